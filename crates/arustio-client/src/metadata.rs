@@ -5,6 +5,7 @@
 //! inside its implementations. Sessions and leases are built on top of it in `session`, and sync
 //! proofs in `commands`.
 
+mod any_rpc;
 pub(crate) mod clock_skew;
 pub mod epoch;
 pub mod leader_router;

@@ -28,6 +28,7 @@ use arustio_ufs::secrets::Secrets;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use arustio_ufs::{UfsError, UnderFileSystem};
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -397,7 +398,7 @@ impl MountTable {
             return false;
         }
         let cached = self.cached_entry(mount).map(|(_, mounted)| mounted);
-        let current = Box::pin(self.fetch_mount(mount, cached)).await;
+        let current = self.fetch_mount(mount, cached).await;
         current.is_ok_and(|mounted| mounted.is_reader())
     }
 
@@ -416,39 +417,41 @@ impl MountTable {
 
     /// Fetches a mount from the metadata service and caches it. Reuses the open store in `cached`
     /// if the mount has not changed.
-    async fn fetch_mount(
+    fn fetch_mount(
         &self,
         mount: MountId,
         cached: Option<Arc<OpenedMount>>,
-    ) -> Result<Arc<OpenedMount>> {
-        let query = Query::OpenMount { mount };
-        let (entry, secrets, mode) = match self
-            .metadata
-            .checked_query(query, Consistency::Linearizable)
-            .await
-        {
-            Ok(QueryResponse::OpenedMount {
-                entry,
-                secrets,
-                mode,
-            }) => (entry, secrets, mode),
-            Ok(other) => return Err(unexpected("opening a mount", &other)),
-            Err(error) => {
-                if error.kind() == ErrorKind::Stale {
-                    self.invalidate(mount);
+    ) -> BoxFuture<'_, Result<Arc<OpenedMount>>> {
+        Box::pin(async move {
+            let query = Query::OpenMount { mount };
+            let (entry, secrets, mode) = match self
+                .metadata
+                .checked_query(query, Consistency::Linearizable)
+                .await
+            {
+                Ok(QueryResponse::OpenedMount {
+                    entry,
+                    secrets,
+                    mode,
+                }) => (entry, secrets, mode),
+                Ok(other) => return Err(unexpected("opening a mount", &other)),
+                Err(error) => {
+                    if error.kind() == ErrorKind::Stale {
+                        self.invalidate(mount);
+                    }
+                    return Err(error);
                 }
-                return Err(error);
+            };
+            if let Some(mounted) = cached
+                && mounted.entry == entry
+                && mounted.secrets == secrets
+                && mounted.mode == mode
+            {
+                return Ok(self.cache(mounted));
             }
-        };
-        if let Some(mounted) = cached
-            && mounted.entry == entry
-            && mounted.secrets == secrets
-            && mounted.mode == mode
-        {
-            return Ok(self.cache(mounted));
-        }
-        let mounted = self.open_entry(entry, secrets, mode)?;
-        Ok(self.cache(Arc::new(mounted)))
+            let mounted = self.open_entry(entry, secrets, mode)?;
+            Ok(self.cache(Arc::new(mounted)))
+        })
     }
 
     /// Fails with `Stale` if the mount of an open file has been unmounted (see N8 in

@@ -43,6 +43,7 @@ use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, ObjectHeaders};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
@@ -306,61 +307,63 @@ impl UfsSync {
     /// Checks the store for the first missing component of a path, and adds it to the namespace if
     /// it exists. `generation` is [`FreshnessCache::generation`] from before the namespace was
     /// queried.
-    pub(crate) async fn sync_missing(
-        &self,
-        absent: &Absent,
+    pub(crate) fn sync_missing<'a>(
+        &'a self,
+        absent: &'a Absent,
         generation: u64,
         force: bool,
-    ) -> Result<SyncOutcome> {
-        let Some(mount) = absent.mount else {
-            return Ok(SyncOutcome::Unchanged);
-        };
-        let path = absent.dir.join(&absent.name)?;
-        self.freshness.record_missing(&path, absent);
-        let max_age = if force {
-            Duration::ZERO
-        } else {
-            max_age_of_absence(absent)
-        };
-        let mounted = self.mounts.mounted(mount).await?;
-        mounted.check_key_len(&path)?;
-        if mounted.is_reader() {
-            return self.delegate_missing(mount, &path, force).await;
-        }
-        let key = mounted.file_key(&path)?;
-        if self.freshness.synced_within(mount, key.as_str(), max_age) {
-            // Another task may have added the entry while the response that it is missing was in
-            // flight.
-            return Ok(if self.freshness.generation() == generation {
-                SyncOutcome::Unchanged
+    ) -> BoxFuture<'a, Result<SyncOutcome>> {
+        Box::pin(async move {
+            let Some(mount) = absent.mount else {
+                return Ok(SyncOutcome::Unchanged);
+            };
+            let path = absent.dir.join(&absent.name)?;
+            self.freshness.record_missing(&path, absent);
+            let max_age = if force {
+                Duration::ZERO
             } else {
-                SyncOutcome::SyncedByPeer
-            });
-        }
-        let prefix = mounted.directory_key(&absent.dir)?;
-        if self
-            .freshness
-            .is_being_filled(mount, prefix.as_str(), max_age)
-        {
-            return Ok(SyncOutcome::Unchanged);
-        }
-        let dir = ParentDir {
-            path: &absent.dir,
-            inode: absent.dir_inode,
-        };
-        let synced = self.sync_name_or_dir(
-            &mounted,
-            dir,
-            &absent.name,
-            None,
-            max_age,
-            HeaderCheck::Skip,
-        );
-        match synced.await {
-            Err(error) if self.mounts.became_reader(mount, &error).await => {}
-            result => return result,
-        }
-        self.delegate_missing(mount, &path, force).await
+                max_age_of_absence(absent)
+            };
+            let mounted = self.mounts.mounted(mount).await?;
+            mounted.check_key_len(&path)?;
+            if mounted.is_reader() {
+                return self.delegate_missing(mount, &path, force).await;
+            }
+            let key = mounted.file_key(&path)?;
+            if self.freshness.synced_within(mount, key.as_str(), max_age) {
+                // Another task may have added the entry while the response that it is missing was in
+                // flight.
+                return Ok(if self.freshness.generation() == generation {
+                    SyncOutcome::Unchanged
+                } else {
+                    SyncOutcome::SyncedByPeer
+                });
+            }
+            let prefix = mounted.directory_key(&absent.dir)?;
+            if self
+                .freshness
+                .is_being_filled(mount, prefix.as_str(), max_age)
+            {
+                return Ok(SyncOutcome::Unchanged);
+            }
+            let dir = ParentDir {
+                path: &absent.dir,
+                inode: absent.dir_inode,
+            };
+            let synced = self.sync_name_or_dir(
+                &mounted,
+                dir,
+                &absent.name,
+                None,
+                max_age,
+                HeaderCheck::Skip,
+            );
+            match synced.await {
+                Err(error) if self.mounts.became_reader(mount, &error).await => {}
+                result => return result,
+            }
+            self.delegate_missing(mount, &path, force).await
+        })
     }
 
     /// Has a server check the store for `path`, which the namespace does not have.
@@ -381,51 +384,53 @@ impl UfsSync {
     /// Syncs the entry `name` of a directory with the store, or the whole directory if that is
     /// cheaper. `known` is the namespace's status of the entry, if any. Does nothing if another
     /// client has synced it within `max_age`.
-    async fn sync_name_or_dir(
-        &self,
-        mounted: &OpenedMount,
-        dir: ParentDir<'_>,
-        name: &str,
-        known: Option<&FileStatus>,
+    fn sync_name_or_dir<'a>(
+        &'a self,
+        mounted: &'a OpenedMount,
+        dir: ParentDir<'a>,
+        name: &'a str,
+        known: Option<&'a FileStatus>,
         max_age: Duration,
         check: HeaderCheck,
-    ) -> Result<SyncOutcome> {
-        if let Some(outcome) = self
-            .list_dir_if_cheaper(mounted, dir.path, dir.inode, max_age)
-            .await?
-        {
-            return Ok(outcome);
-        }
-        let target = SyncTarget {
-            dir: dir.inode,
-            name: Some(name.to_owned()),
-        };
-        let Some(lock) = self.acquire_lock(target, max_age).await? else {
-            return Ok(SyncOutcome::SyncedByPeer);
-        };
-        let target_dir = SyncDir {
-            path: dir.path.clone(),
-            inode: dir.inode,
-            mount: mounted.id(),
-            seen: lock.seen,
-            status: None,
-        };
-        let result =
-            self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at, check);
-        let result = result.await;
-        let is_current = matches!(&result, Ok(synced) if synced.is_current);
-        lock.release(is_current).await;
-        let synced = result?;
-        if synced.needs_tree_removal {
-            self.remove_stale_tree(&target_dir, name).await?;
-        }
-        match synced.merged {
-            // Commands have changed this entry since, or are about to, so another sync would not
-            // help.
-            true if !synced.is_current && known.is_none() => Ok(SyncOutcome::SyncedByPeer),
-            true => Ok(SyncOutcome::Updated),
-            false => Ok(SyncOutcome::Unchanged),
-        }
+    ) -> BoxFuture<'a, Result<SyncOutcome>> {
+        Box::pin(async move {
+            if let Some(outcome) = self
+                .list_dir_if_cheaper(mounted, dir.path, dir.inode, max_age)
+                .await?
+            {
+                return Ok(outcome);
+            }
+            let target = SyncTarget {
+                dir: dir.inode,
+                name: Some(name.to_owned()),
+            };
+            let Some(lock) = self.acquire_lock(target, max_age).await? else {
+                return Ok(SyncOutcome::SyncedByPeer);
+            };
+            let target_dir = SyncDir {
+                path: dir.path.clone(),
+                inode: dir.inode,
+                mount: mounted.id(),
+                seen: lock.seen,
+                status: None,
+            };
+            let result =
+                self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at, check);
+            let result = result.await;
+            let is_current = matches!(&result, Ok(synced) if synced.is_current);
+            lock.release(is_current).await;
+            let synced = result?;
+            if synced.needs_tree_removal {
+                self.remove_stale_tree(&target_dir, name).await?;
+            }
+            match synced.merged {
+                // Commands have changed this entry since, or are about to, so another sync would not
+                // help.
+                true if !synced.is_current && known.is_none() => Ok(SyncOutcome::SyncedByPeer),
+                true => Ok(SyncOutcome::Updated),
+                false => Ok(SyncOutcome::Unchanged),
+            }
+        })
     }
 
     /// Syncs the entry `name` of `dir` with the store. If the store has nothing there, returns a
@@ -434,20 +439,26 @@ impl UfsSync {
     ///
     /// Returns `None` if the entry exists. The namespace then has the entry, and a proof for a
     /// directory would wrongly claim that the directory is empty.
-    pub(crate) async fn prove_name(&self, dir: &FsPath, name: &str) -> Result<Option<Proof>> {
-        let (target_dir, synced) = self.force_sync_name(dir, name).await?;
-        if synced.needs_tree_removal {
-            self.remove_stale_tree(&target_dir, name).await?;
-        }
-        let proof = || -> Result<Proof> {
-            Ok(Proof {
-                path: dir.join(name)?,
-                seen: target_dir.seen,
-            })
-        };
-        (synced.found == ProbeResult::Missing)
-            .then(proof)
-            .transpose()
+    pub(crate) fn prove_name<'a>(
+        &'a self,
+        dir: &'a FsPath,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Proof>>> {
+        Box::pin(async move {
+            let (target_dir, synced) = self.force_sync_name(dir, name).await?;
+            if synced.needs_tree_removal {
+                self.remove_stale_tree(&target_dir, name).await?;
+            }
+            let proof = || -> Result<Proof> {
+                Ok(Proof {
+                    path: dir.join(name)?,
+                    seen: target_dir.seen,
+                })
+            };
+            (synced.found == ProbeResult::Missing)
+                .then(proof)
+                .transpose()
+        })
     }
 
     /// Syncs the entry `name` of `dir` with the store, regardless of how fresh its metadata is and
@@ -539,52 +550,54 @@ impl UfsSync {
     /// from the store. After that, returns a [`SyncLock`] that holds no lock, so that the caller
     /// syncs concurrently with the holder. Returns `None` if a client has synced `target` within
     /// `max_age`.
-    async fn acquire_lock_timeout(
+    fn acquire_lock_timeout(
         &self,
         target: SyncTarget,
         max_age: Duration,
         max_wait: Duration,
-    ) -> Result<Option<SyncLock>> {
-        let started = Instant::now();
-        loop {
-            let request = SyncRequest {
-                target: target.clone(),
-                max_age: (max_age < UNLIMITED_AGE).then_some(max_age),
-                keep: None,
-                paused: false,
-            };
-            let requested_at = Instant::now();
-            let result = self.metadata.begin_sync(request).await;
-            if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
-                // A write grant has been reduced or revoked since its mount was opened.
-                self.mounts.invalidate_all();
+    ) -> BoxFuture<'_, Result<Option<SyncLock>>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            loop {
+                let request = SyncRequest {
+                    target: target.clone(),
+                    max_age: (max_age < UNLIMITED_AGE).then_some(max_age),
+                    keep: None,
+                    paused: false,
+                };
+                let requested_at = Instant::now();
+                let result = self.metadata.begin_sync(request).await;
+                if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
+                    // A write grant has been reduced or revoked since its mount was opened.
+                    self.mounts.invalidate_all();
+                }
+                match result? {
+                    SyncLockResult::Fresh { .. } => return Ok(None),
+                    SyncLockResult::Acquired { ticket, seen } => {
+                        let metadata = Arc::clone(&self.metadata);
+                        let guard =
+                            lock::SyncLockGuard::new(metadata, self.tasks.clone(), target, ticket);
+                        return Ok(Some(SyncLock {
+                            seen,
+                            requested_at,
+                            guard: Some(guard),
+                        }));
+                    }
+                    SyncLockResult::Busy { .. } if started.elapsed() >= max_wait => {
+                        return Ok(Some(SyncLock {
+                            requested_at: Instant::now(),
+                            seen: self.metadata.applied_index().await?,
+                            guard: None,
+                        }));
+                    }
+                    SyncLockResult::Busy { retry_in } => {
+                        let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
+                        let _phase = crate::telemetry::timing::waiting();
+                        tokio::time::sleep(self.entropy.jitter(wait)).await;
+                    }
+                }
             }
-            match result? {
-                SyncLockResult::Fresh { .. } => return Ok(None),
-                SyncLockResult::Acquired { ticket, seen } => {
-                    let metadata = Arc::clone(&self.metadata);
-                    let guard =
-                        lock::SyncLockGuard::new(metadata, self.tasks.clone(), target, ticket);
-                    return Ok(Some(SyncLock {
-                        seen,
-                        requested_at,
-                        guard: Some(guard),
-                    }));
-                }
-                SyncLockResult::Busy { .. } if started.elapsed() >= max_wait => {
-                    return Ok(Some(SyncLock {
-                        requested_at: Instant::now(),
-                        seen: self.metadata.applied_index().await?,
-                        guard: None,
-                    }));
-                }
-                SyncLockResult::Busy { retry_in } => {
-                    let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
-                    let _phase = crate::telemetry::timing::waiting();
-                    tokio::time::sleep(self.entropy.jitter(wait)).await;
-                }
-            }
-        }
+        })
     }
 
     /// Returns the maximum age of metadata at `path`, from its `sync.interval`. `None` means no
@@ -633,70 +646,72 @@ impl UfsSync {
 
     /// Probes the store for the entry `name`, and updates the namespace if the result differs from
     /// `known`, the namespace's status of that entry. `started` is when the sync began.
-    async fn probe_and_merge(
-        &self,
-        mounted: &OpenedMount,
-        target_dir: &SyncDir,
-        name: &str,
-        mut known: Option<&FileStatus>,
+    fn probe_and_merge<'a>(
+        &'a self,
+        mounted: &'a OpenedMount,
+        target_dir: &'a SyncDir,
+        name: &'a str,
+        mut known: Option<&'a FileStatus>,
         started: Instant,
         check: HeaderCheck,
-    ) -> Result<NameSyncResult> {
-        let path = target_dir.path.join(name)?;
-        let key = match known {
-            Some(status) if status.is_dir() => mounted.directory_key(&path)?,
-            _ => mounted.file_key(&path)?,
-        };
-        let mut target_dir = target_dir.clone();
-        let mut merged = false;
-        loop {
-            let recorded = self.recorded_headers(known, check);
-            let (found, recorded) = tokio::join!(self.probe(mounted, &path), recorded);
-            let (found, recorded) = (found?, recorded?);
-            let has_new_headers = match (found.headers(), recorded) {
-                (Some(stored), Some(recorded)) => !recorded.matches_stored(stored),
-                (Some(_), None) => check == HeaderCheck::Record,
-                (None, _) => false,
+    ) -> BoxFuture<'a, Result<NameSyncResult>> {
+        Box::pin(async move {
+            let path = target_dir.path.join(name)?;
+            let key = match known {
+                Some(status) if status.is_dir() => mounted.directory_key(&path)?,
+                _ => mounted.file_key(&path)?,
             };
-            let unchanged = known.filter(|status| status.is_dir() || !has_new_headers);
-            let mut report = MergeReport::default();
-            if let Some((range, entries)) = probe::merge_for_probe(name, unchanged, &found) {
-                merged = true;
-                report = self.merge(&target_dir, range, entries).await?;
+            let mut target_dir = target_dir.clone();
+            let mut merged = false;
+            loop {
+                let recorded = self.recorded_headers(known, check);
+                let (found, recorded) = tokio::join!(self.probe(mounted, &path), recorded);
+                let (found, recorded) = (found?, recorded?);
+                let has_new_headers = match (found.headers(), recorded) {
+                    (Some(stored), Some(recorded)) => !recorded.matches_stored(stored),
+                    (Some(_), None) => check == HeaderCheck::Record,
+                    (None, _) => false,
+                };
+                let unchanged = known.filter(|status| status.is_dir() || !has_new_headers);
+                let mut report = MergeReport::default();
+                if let Some((range, entries)) = probe::merge_for_probe(name, unchanged, &found) {
+                    merged = true;
+                    report = self.merge(&target_dir, range, entries).await?;
+                }
+                if let Some(file) = known.filter(|_| report.changed + report.removed > 0) {
+                    self.cache.mark_obsolete(file);
+                }
+                let was_directory = known.is_some_and(FileStatus::is_dir);
+                if was_directory && report.removed > 0 && matches!(found, ProbeResult::File(..)) {
+                    // A sync that is older than the removal of an entry cannot recreate it (L2), so
+                    // read a new index.
+                    target_dir.seen = self.metadata.applied_index().await?;
+                    known = None;
+                    continue;
+                }
+                let needs_tree_removal = !report.full.is_empty();
+                // The skip is irrelevant if the entry was removed, because this merge covered nothing
+                // else.
+                let skipped = !report.skipped.is_empty() && report.removed == 0;
+                let is_current = !skipped && !report.moved_on && !needs_tree_removal;
+                if is_current {
+                    self.freshness
+                        .record_key(target_dir.mount, key.as_str(), started);
+                }
+                if is_current && found == ProbeResult::Missing {
+                    let prefix = mounted.directory_key(&path)?;
+                    let prefix = prefix.as_str();
+                    self.freshness
+                        .record_empty_prefix(target_dir.mount, prefix, started);
+                }
+                return Ok(NameSyncResult {
+                    found,
+                    merged,
+                    is_current,
+                    needs_tree_removal,
+                });
             }
-            if let Some(file) = known.filter(|_| report.changed + report.removed > 0) {
-                self.cache.mark_obsolete(file);
-            }
-            let was_directory = known.is_some_and(FileStatus::is_dir);
-            if was_directory && report.removed > 0 && matches!(found, ProbeResult::File(..)) {
-                // A sync that is older than the removal of an entry cannot recreate it (L2), so
-                // read a new index.
-                target_dir.seen = self.metadata.applied_index().await?;
-                known = None;
-                continue;
-            }
-            let needs_tree_removal = !report.full.is_empty();
-            // The skip is irrelevant if the entry was removed, because this merge covered nothing
-            // else.
-            let skipped = !report.skipped.is_empty() && report.removed == 0;
-            let is_current = !skipped && !report.moved_on && !needs_tree_removal;
-            if is_current {
-                self.freshness
-                    .record_key(target_dir.mount, key.as_str(), started);
-            }
-            if is_current && found == ProbeResult::Missing {
-                let prefix = mounted.directory_key(&path)?;
-                let prefix = prefix.as_str();
-                self.freshness
-                    .record_empty_prefix(target_dir.mount, prefix, started);
-            }
-            return Ok(NameSyncResult {
-                found,
-                merged,
-                is_current,
-                needs_tree_removal,
-            });
-        }
+        })
     }
 }
 

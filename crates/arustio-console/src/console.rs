@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use arustio_client::{ErrorKind, FsError, Result};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::header::{COOKIE, HOST, SET_COOKIE};
 use http::request::Parts;
 use http::uri::Authority;
@@ -184,44 +185,46 @@ impl Console {
         Ok(cookie.set(response::document(&json!({})), "", Duration::ZERO))
     }
 
-    async fn view(
-        &self,
-        name: &str,
-        request: &Parts,
-        cookie: &SessionCookie,
-    ) -> Result<Response<Bytes>> {
-        let secret = session_secret(request, cookie)?;
-        let session = self.sessions.lock().get(&secret, Instant::now()).cloned();
-        let session = session.ok_or_else(|| unauthenticated("your session has ended"))?;
-        if name == "session" {
-            return Ok(response::document(&self.describe(&session.user)));
-        }
-        let query = request.uri.query().unwrap_or_default();
-        let view = async {
-            let _permit = if views::is_expensive(name) {
-                Some(self.view_limit.acquire(&session.user.name).await)
-            } else {
-                None
-            };
-            Box::pin(views::render(&session, name, query)).await
-        };
-        let error = match timeout(VIEW_TIMEOUT, view).await {
-            Ok(Ok(document)) => return Ok(response::document(&document)),
-            Ok(Err(error)) => error,
-            Err(_) => FsError::new(ErrorKind::Timeout, "the cluster did not respond in time"),
-        };
-        if error.kind() != ErrorKind::Unauthenticated {
-            return Err(error);
-        }
-        // A store that rejects its mount's credentials causes the same kind of error.
-        let identity = async { session.client().await?.whoami().await };
-        match Box::pin(identity).await {
-            Err(rejection) if rejection.kind() == ErrorKind::Unauthenticated => {
-                self.end_session(&secret);
-                Err(rejection)
+    fn view<'a>(
+        &'a self,
+        name: &'a str,
+        request: &'a Parts,
+        cookie: &'a SessionCookie,
+    ) -> BoxFuture<'a, Result<Response<Bytes>>> {
+        Box::pin(async move {
+            let secret = session_secret(request, cookie)?;
+            let session = self.sessions.lock().get(&secret, Instant::now()).cloned();
+            let session = session.ok_or_else(|| unauthenticated("your session has ended"))?;
+            if name == "session" {
+                return Ok(response::document(&self.describe(&session.user)));
             }
-            _ => Err(FsError::new(ErrorKind::PermissionDenied, error.to_string())),
-        }
+            let query = request.uri.query().unwrap_or_default();
+            let view = async {
+                let _permit = if views::is_expensive(name) {
+                    Some(self.view_limit.acquire(&session.user.name).await)
+                } else {
+                    None
+                };
+                Box::pin(views::render(&session, name, query)).await
+            };
+            let error = match timeout(VIEW_TIMEOUT, view).await {
+                Ok(Ok(document)) => return Ok(response::document(&document)),
+                Ok(Err(error)) => error,
+                Err(_) => FsError::new(ErrorKind::Timeout, "the cluster did not respond in time"),
+            };
+            if error.kind() != ErrorKind::Unauthenticated {
+                return Err(error);
+            }
+            // A store that rejects its mount's credentials causes the same kind of error.
+            let identity = async { session.client().await?.whoami().await };
+            match Box::pin(identity).await {
+                Err(rejection) if rejection.kind() == ErrorKind::Unauthenticated => {
+                    self.end_session(&secret);
+                    Err(rejection)
+                }
+                _ => Err(FsError::new(ErrorKind::PermissionDenied, error.to_string())),
+            }
+        })
     }
 
     fn describe(&self, user: &ConsoleUser) -> Value {

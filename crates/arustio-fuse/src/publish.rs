@@ -18,6 +18,7 @@ use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{FileId, FsPath};
+use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -159,63 +160,70 @@ impl Publisher {
         let _only_fails_at_shutdown = tokio::task::spawn_blocking(invalidate).await;
     }
 
-    async fn run(&self, inode: &Arc<Inode>, scope: Scope, trigger: Trigger) -> Result<()> {
-        let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
-            return Ok(());
-        };
-        let mut slot = staging.upload.lock().await;
-        let started = staging.record_between_writes().state.start_publish(scope);
-        if started != Ok(true) {
-            if started.is_err() {
-                upload::abort(slot.take()).await;
-            }
-            return started.map(drop);
-        }
-        let began = Instant::now();
-        let result = self.commit(inode, &entry, &staging, slot.take()).await;
-        staging.record().stream_permit = None;
-        let now = Instant::now();
-        let result = match result {
-            Ok(status) => {
-                // Update the inode first. Lookups go to the namespace once the file is clean.
-                let status = Arc::new(status);
-                self.inodes.published(inode, &entry, Arc::clone(&status));
-                let mut record = staging.record();
-                record.state.publish_succeeded();
-                record.timer.reset(now - began, now);
-                if record.state.phase() == Phase::Dirty && record.state.poison().is_none() {
-                    record.timer.record_append(now);
+    fn run<'a>(
+        &'a self,
+        inode: &'a Arc<Inode>,
+        scope: Scope,
+        trigger: Trigger,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
+                return Ok(());
+            };
+            let mut slot = staging.upload.lock().await;
+            let started = staging.record_between_writes().state.start_publish(scope);
+            if started != Ok(true) {
+                if started.is_err() {
+                    upload::abort(slot.take()).await;
                 }
-                (record.modified, record.changed) = (status.modified, status.changed);
-                (record.base, record.new_id) = (Some(status), None);
-                record.pending = AttributeChange::default();
-                record.in_doubt.clear();
-                drop(record);
-                staging.drop_partial_copy();
-                self.failures.clear(&entry.display());
-                entry.parent.expire();
-                self.kernel.invalidate_attributes(entry.parent.number);
-                self.kernel.invalidate_attributes(inode.number);
-                Ok(())
+                return started.map(drop);
             }
-            Err(error) => {
-                let errno = errno::number(&error);
-                let mut record = staging.record();
-                record
-                    .state
-                    .publish_failed(errno, trigger == Trigger::Timer);
-                if is_transient(&error) {
-                    record.timer.postpone(now)
-                } else {
-                    record.timer.reset(Duration::ZERO, now)
+            let began = Instant::now();
+            let result = self.commit(inode, &entry, &staging, slot.take()).await;
+            staging.record().stream_permit = None;
+            let now = Instant::now();
+            let result = match result {
+                Ok(status) => {
+                    // Update the inode first. Lookups go to the namespace once the file is clean.
+                    let status = Arc::new(status);
+                    self.inodes.published(inode, &entry, Arc::clone(&status));
+                    let mut record = staging.record();
+                    record.state.publish_succeeded();
+                    record.timer.reset(now - began, now);
+                    if record.state.phase() == Phase::Dirty && record.state.poison().is_none() {
+                        record.timer.record_append(now);
+                    }
+                    (record.modified, record.changed) = (status.modified, status.changed);
+                    (record.base, record.new_id) = (Some(status), None);
+                    record.pending = AttributeChange::default();
+                    record.in_doubt.clear();
+                    drop(record);
+                    staging.drop_partial_copy();
+                    self.failures.clear(&entry.display());
+                    entry.parent.expire();
+                    self.kernel.invalidate_attributes(entry.parent.number);
+                    self.kernel.invalidate_attributes(inode.number);
+                    Ok(())
                 }
-                drop(record);
-                self.report(&entry, &staging, &error);
-                Err(errno)
-            }
-        };
-        staging.timer_changed.notify_one();
-        result
+                Err(error) => {
+                    let errno = errno::number(&error);
+                    let mut record = staging.record();
+                    record
+                        .state
+                        .publish_failed(errno, trigger == Trigger::Timer);
+                    if is_transient(&error) {
+                        record.timer.postpone(now)
+                    } else {
+                        record.timer.reset(Duration::ZERO, now)
+                    }
+                    drop(record);
+                    self.report(&entry, &staging, &error);
+                    Err(errno)
+                }
+            };
+            staging.timer_changed.notify_one();
+            result
+        })
     }
 
     /// Uploads and commits a locally written file, retrying until that succeeds, a conflict cannot

@@ -3,6 +3,7 @@
 use arustio_types::FsPath;
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::{FileStatus, QueryResponse};
+use futures::future::BoxFuture;
 
 use super::Client;
 use crate::error::Result;
@@ -33,7 +34,7 @@ impl Client {
     /// ```
     pub async fn explain(&self, path: &FsPath) -> Result<Explanation> {
         self.check_open()?;
-        let explained = Box::pin(self.build_explanation(path)).await;
+        let explained = self.build_explanation(path).await;
         explained.map_err(|error| error.at(path).during("explain"))
     }
 
@@ -61,68 +62,71 @@ impl Client {
         Ok(Some(pins))
     }
 
-    async fn build_explanation(&self, path: &FsPath) -> Result<Explanation> {
-        let services = &self.services;
-        let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
-            QueryResponse::Status(status) => (status, false),
-            QueryResponse::Absent(_) => {
-                let status = services.namespace.stat(path, SyncPolicy::IfExpired);
-                (status.await?, true)
+    fn build_explanation<'a>(&'a self, path: &'a FsPath) -> BoxFuture<'a, Result<Explanation>> {
+        Box::pin(async move {
+            let services = &self.services;
+            let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
+                QueryResponse::Status(status) => (status, false),
+                QueryResponse::Absent(_) => {
+                    let status = services.namespace.stat(path, SyncPolicy::IfExpired);
+                    (status.await?, true)
+                }
+                other => return Err(unexpected("querying a path", &other)),
+            };
+            let (pins, mounts, settings) = tokio::try_join!(
+                self.pins_covering(&status),
+                services.namespace.mounts(),
+                services.metadata.path_conf(path)
+            )?;
+            let mount = mounts
+                .into_iter()
+                .find(|mount| Some(mount.id) == status.mount);
+            let cache_quota = match &mount {
+                Some(mount) => {
+                    services
+                        .metadata
+                        .path_conf(&mount.spec.path)
+                        .await?
+                        .own
+                        .cache_quota
+                }
+                None => None,
+            };
+            let mut explanation = Explanation {
+                mount,
+                cache_quota,
+                settings,
+                metadata_age: status.freshness.and_then(|freshness| freshness.age),
+                is_metadata_expired: is_expired(&status),
+                is_newly_loaded,
+                pins,
+                nodes: Vec::new(),
+                ranges: Vec::new(),
+                cost: None,
+                status,
+            };
+            if explanation.status.is_dir() {
+                return Ok(explanation);
             }
-            other => return Err(unexpected("querying a path", &other)),
-        };
-        let (pins, mounts, settings) = tokio::try_join!(
-            self.pins_covering(&status),
-            services.namespace.mounts(),
-            services.metadata.path_conf(path)
-        )?;
-        let mount = mounts
-            .into_iter()
-            .find(|mount| Some(mount.id) == status.mount);
-        let cache_quota = match &mount {
-            Some(mount) => {
-                services
-                    .metadata
-                    .path_conf(&mount.spec.path)
-                    .await?
-                    .own
-                    .cache_quota
+            let (nodes, ranges) = services.cache.cached_ranges(&explanation.status).await?;
+            explanation.nodes = nodes;
+            if let Some(ranges) = ranges {
+                let cache_bytes = ranges.iter().map(|range| range.cached_bytes).sum();
+                let is_incomplete =
+                    |it: &&CachedRange| it.cached_bytes < it.range.end - it.range.start;
+                let missing = ranges.iter().filter(is_incomplete);
+                let missing: Vec<_> = missing.map(|it| it.range.clone()).collect();
+                let size = explanation.status.size;
+                explanation.cost = Some(ReadCost {
+                    cache_bytes,
+                    store_bytes: size - cache_bytes,
+                    store_reads: services.read.count_store_reads(size, &missing),
+                    store_checks: explanation.is_metadata_expired.into(),
+                });
+                explanation.ranges = ranges;
             }
-            None => None,
-        };
-        let mut explanation = Explanation {
-            mount,
-            cache_quota,
-            settings,
-            metadata_age: status.freshness.and_then(|freshness| freshness.age),
-            is_metadata_expired: is_expired(&status),
-            is_newly_loaded,
-            pins,
-            nodes: Vec::new(),
-            ranges: Vec::new(),
-            cost: None,
-            status,
-        };
-        if explanation.status.is_dir() {
-            return Ok(explanation);
-        }
-        let (nodes, ranges) = services.cache.cached_ranges(&explanation.status).await?;
-        explanation.nodes = nodes;
-        if let Some(ranges) = ranges {
-            let cache_bytes = ranges.iter().map(|range| range.cached_bytes).sum();
-            let is_incomplete = |it: &&CachedRange| it.cached_bytes < it.range.end - it.range.start;
-            let missing = ranges.iter().filter(is_incomplete);
-            let missing: Vec<_> = missing.map(|it| it.range.clone()).collect();
-            let size = explanation.status.size;
-            explanation.cost = Some(ReadCost {
-                cache_bytes,
-                store_bytes: size - cache_bytes,
-                store_reads: services.read.count_store_reads(size, &missing),
-                store_checks: explanation.is_metadata_expired.into(),
-            });
-            explanation.ranges = ranges;
-        }
-        Ok(explanation)
+            Ok(explanation)
+        })
     }
 }
 

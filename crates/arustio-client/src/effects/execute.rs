@@ -27,6 +27,7 @@ use arustio_ufs::{
     UfsWriteOptions, WriteMode, delete_many,
 };
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::abandoned::Abandoned;
@@ -139,10 +140,7 @@ impl EffectRunner {
             }
         };
         let retry = self.store_retry();
-        let run_group = |group| {
-            let work = Arc::clone(self).execute_concurrently(origin, group, session, retry.clone());
-            self.tasks.run_to_completion(work)
-        };
+        let run_group = |group| self.start_group(origin, group, session, retry.clone());
         let depth = |(effect, _): &(Effect, RunningGuard)| depth_of(&effect.kind);
         if !has_real_directories(&mounted) {
             let (files, markers) = started
@@ -169,13 +167,20 @@ impl EffectRunner {
     ) -> Result<()> {
         // The caller retries. Until then the effects are released, so that others can claim them.
         let no_retry = StoreRetry::new(None, Arc::clone(&self.entropy));
-        let work = Arc::clone(self).execute_concurrently(
-            origin,
-            self.mark_running(effects),
-            session,
-            no_retry,
-        );
-        self.tasks.run_to_completion(work).await
+        self.start_group(origin, self.mark_running(effects), session, no_retry)
+            .await
+    }
+
+    /// Returns a future that executes `effects` concurrently. They complete even if it is dropped.
+    fn start_group(
+        self: &Arc<Self>,
+        origin: EffectOrigin,
+        effects: Vec<(Effect, RunningGuard)>,
+        session: SessionId,
+        retry: StoreRetry,
+    ) -> BoxFuture<'static, Result<()>> {
+        let work = Arc::clone(self).execute_concurrently(origin, effects, session, retry);
+        Box::pin(self.tasks.run_to_completion(work))
     }
 
     /// Records the error of a failed effect and lets other clients claim it. After an outage, this

@@ -10,6 +10,7 @@ use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::EffectRunner;
@@ -285,37 +286,39 @@ fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
 
 impl EffectRunner {
     /// Claims an intent or effect for this client's session, and completes it.
-    pub(super) async fn take_over(
+    pub(super) fn take_over(
         self: &Arc<Self>,
         origin: EffectOrigin,
         pending_op: PendingOp,
-    ) -> Result<ClaimResult> {
-        let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
-        match outcome {
-            // This must precede the next arm, because a write is starting before it is running.
-            Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
-                Ok(ClaimResult::RetryAfter(Duration::ZERO))
+    ) -> BoxFuture<'_, Result<ClaimResult>> {
+        Box::pin(async move {
+            let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
+            match outcome {
+                // This must precede the next arm, because a write is starting before it is running.
+                Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
+                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
+                }
+                // Another task of this client is working on it, or has just released it.
+                Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
+                    if self.running.contains(pending_op) =>
+                {
+                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
+                }
+                Outcome::EffectClaimed(effect) => {
+                    self.execute_group(origin, vec![effect], session).await?;
+                    Ok(ClaimResult::Completed)
+                }
+                Outcome::IntentClaimed(intent) => {
+                    self.recover(intent, session).await?;
+                    Ok(ClaimResult::Completed)
+                }
+                // The operation has completed in the meantime.
+                Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
+                Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
+                Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
+                other => Err(unexpected("claiming a pending operation", &other)),
             }
-            // Another task of this client is working on it, or has just released it.
-            Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
-                if self.running.contains(pending_op) =>
-            {
-                Ok(ClaimResult::RetryAfter(Duration::ZERO))
-            }
-            Outcome::EffectClaimed(effect) => {
-                self.execute_group(origin, vec![effect], session).await?;
-                Ok(ClaimResult::Completed)
-            }
-            Outcome::IntentClaimed(intent) => {
-                self.recover(intent, session).await?;
-                Ok(ClaimResult::Completed)
-            }
-            // The operation has completed in the meantime.
-            Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
-            Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
-            Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
-            other => Err(unexpected("claiming a pending operation", &other)),
-        }
+        })
     }
 
     /// Scans for intents and effects without a live owner, and takes over and completes at most

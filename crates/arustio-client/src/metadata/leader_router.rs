@@ -32,12 +32,14 @@ use arustio_transport::net::{Channel, is_connect_error};
 use arustio_transport::tls::TlsError;
 use arustio_types::{Backoff, Classify, ClusterId, ErrorKind, Incarnation, NodeId};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ClusterIdentity;
+use super::any_rpc::{AnyMessage, AnyRpc, downcast};
 use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
 use crate::config::ClientConfig;
@@ -364,38 +366,53 @@ impl LeaderRouter {
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
     ) -> Result<RoutedResponse<T>, RequestFailure>
     where
-        T: Send,
+        T: Send + 'static,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let _phase = crate::telemetry::timing::metadata();
-        let mut state = CallState::new(call);
-        loop {
-            let cached = self.cached_server(call.target);
-            let was_cached = cached.is_some();
-            let candidate = match cached {
-                None => self.discover_server(&mut state).await,
-                cached => cached,
-            };
-            let Some(server) = candidate else {
-                self.back_off(&mut state).await?;
-                continue;
-            };
-            let attempt_timeout = state.attempt_timeout(self.base_timeout(&server));
-            match self.attempt(&server, attempt_timeout, &request).await {
-                Ok(response) => {
-                    self.record_success(call.target, &server, forwarded_to(&response));
-                    return Ok(RoutedResponse {
-                        value: response.into_inner(),
-                        attempts: state.attempts_in_doubt + 1,
-                        server,
-                    });
-                }
-                Err(failed) => {
-                    self.prepare_retry(&mut state, server, was_cached, failed)
-                        .await?
+        let routed = self.route(call, &request).await?;
+        Ok(RoutedResponse {
+            value: downcast(routed.value),
+            attempts: routed.attempts,
+            server: routed.server,
+        })
+    }
+
+    fn route<'a>(
+        self: &'a Arc<Self>,
+        call: CallOptions,
+        request: &'a dyn AnyRpc,
+    ) -> BoxFuture<'a, Result<RoutedResponse<AnyMessage>, RequestFailure>> {
+        Box::pin(async move {
+            let _phase = crate::telemetry::timing::metadata();
+            let mut state = CallState::new(call);
+            loop {
+                let cached = self.cached_server(call.target);
+                let was_cached = cached.is_some();
+                let candidate = match cached {
+                    None => self.discover_server(&mut state).await,
+                    cached => cached,
+                };
+                let Some(server) = candidate else {
+                    self.back_off(&mut state).await?;
+                    continue;
+                };
+                let attempt_timeout = state.attempt_timeout(self.base_timeout(&server));
+                match self.attempt(&server, attempt_timeout, request).await {
+                    Ok(response) => {
+                        self.record_success(call.target, &server, forwarded_to(&response));
+                        return Ok(RoutedResponse {
+                            value: response.into_inner(),
+                            attempts: state.attempts_in_doubt + 1,
+                            server,
+                        });
+                    }
+                    Err(failed) => {
+                        self.prepare_retry(&mut state, server, was_cached, failed)
+                            .await?
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Sends a request that only `server` can execute, without retries. If `server` is unreachable,
@@ -408,32 +425,44 @@ impl LeaderRouter {
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
     ) -> Result<T, RequestFailure>
     where
-        T: Send,
+        T: Send + 'static,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let mut state = CallState::new(CallOptions::new(
-            RouteTarget::Any,
-            RetryPolicy::IfNotExecuted,
-            timeout,
-        ));
-        let mut failed = match self.attempt(server, timeout, &request).await {
-            Ok(response) => return Ok(response.into_inner()),
-            Err(failed) => failed,
-        };
-        let relay = self.cached_server(RouteTarget::Leader);
-        if let Some(relay) = relay.filter(|relay| failed.unsent && relay != server) {
-            match self.attempt(&relay, state.time_left(), &request).await {
+        let message = self.route_to_server(server, timeout, &request).await?;
+        Ok(downcast(message))
+    }
+
+    fn route_to_server<'a>(
+        &'a self,
+        server: &'a str,
+        timeout: Duration,
+        request: &'a dyn AnyRpc,
+    ) -> BoxFuture<'a, Result<AnyMessage, RequestFailure>> {
+        Box::pin(async move {
+            let mut state = CallState::new(CallOptions::new(
+                RouteTarget::Any,
+                RetryPolicy::IfNotExecuted,
+                timeout,
+            ));
+            let mut failed = match self.attempt(server, timeout, request).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(relayed) if relayed.is_final() => failed = relayed,
-                // The direct error is more useful: it names the server that is unreachable.
-                Err(_) => {}
+                Err(failed) => failed,
+            };
+            let relay = self.cached_server(RouteTarget::Leader);
+            if let Some(relay) = relay.filter(|relay| failed.unsent && relay != server) {
+                match self.attempt(&relay, state.time_left(), request).await {
+                    Ok(response) => return Ok(response.into_inner()),
+                    Err(relayed) if relayed.is_final() => failed = relayed,
+                    // The direct error is more useful: it names the server that is unreachable.
+                    Err(_) => {}
+                }
             }
-        }
-        state.attempts_in_doubt = u32::from(failed.is_in_doubt());
-        state.server_errors.record(server, failed.to_server_error());
-        let is_final = failed.failure.from_service || failed.is_untrusted();
-        let final_failure = is_final.then_some(failed.failure);
-        Err(state.take_failure(final_failure))
+            state.attempts_in_doubt = u32::from(failed.is_in_doubt());
+            state.server_errors.record(server, failed.to_server_error());
+            let is_final = failed.failure.from_service || failed.is_untrusted();
+            let final_failure = is_final.then_some(failed.failure);
+            Err(state.take_failure(final_failure))
+        })
     }
 
     /// Records a failed attempt and backs off if necessary. Returns `Ok` when the next attempt may
@@ -612,55 +641,57 @@ impl LeaderRouter {
         Some(discovery)
     }
 
-    async fn probe_servers(&self, time_limit: Duration) -> Discovery {
-        let mut probed = self.servers.lock().all();
-        let hello = |server: &String| self.hello(server.clone(), time_limit);
-        let mut hellos: FuturesUnordered<_> = probed.iter().map(hello).collect();
-        let mut deadline = Instant::now() + time_limit;
-        let mut discovery = Discovery::default();
-        while let Ok(Some((server, result))) = timeout_at(deadline, hellos.next()).await {
-            let error = match result {
-                Ok(hello) if hello.is_leader => {
-                    discovery.leader = Some(server);
-                    return discovery;
-                }
-                Ok(wire::HelloResponse { leader, .. }) => {
-                    deadline = deadline.min(Instant::now() + DISCOVERY_GRACE_PERIOD);
-                    discovery.followers.push(server.clone());
-                    if !leader.is_empty() {
-                        discovery.relays.push(server.clone());
+    fn probe_servers(&self, time_limit: Duration) -> BoxFuture<'_, Discovery> {
+        Box::pin(async move {
+            let mut probed = self.servers.lock().all();
+            let hello = |server: &String| self.hello(server.clone(), time_limit);
+            let mut hellos: FuturesUnordered<_> = probed.iter().map(hello).collect();
+            let mut deadline = Instant::now() + time_limit;
+            let mut discovery = Discovery::default();
+            while let Ok(Some((server, result))) = timeout_at(deadline, hellos.next()).await {
+                let error = match result {
+                    Ok(hello) if hello.is_leader => {
+                        discovery.leader = Some(server);
+                        return discovery;
                     }
-                    let hinted = || {
-                        self.servers
-                            .lock()
-                            .accept_hint(&server, &leader, Instant::now())
-                    };
-                    if !probed.contains(&leader) && hinted() {
-                        hellos.push(self.hello(leader.clone(), time_limit));
-                        probed.push(leader.clone());
+                    Ok(wire::HelloResponse { leader, .. }) => {
+                        deadline = deadline.min(Instant::now() + DISCOVERY_GRACE_PERIOD);
+                        discovery.followers.push(server.clone());
+                        if !leader.is_empty() {
+                            discovery.relays.push(server.clone());
+                        }
+                        let hinted = || {
+                            self.servers
+                                .lock()
+                                .accept_hint(&server, &leader, Instant::now())
+                        };
+                        if !probed.contains(&leader) && hinted() {
+                            hellos.push(self.hello(leader.clone(), time_limit));
+                            probed.push(leader.clone());
+                        }
+                        ServerError::NotLeader(Some(leader).filter(|leader| !leader.is_empty()))
                     }
-                    ServerError::NotLeader(Some(leader).filter(|leader| !leader.is_empty()))
-                }
-                Err(failed) => {
-                    let error = match self.servers.lock().identity() {
-                        Some(_) => failed.to_server_error(),
-                        None => failed.to_first_contact_error(),
-                    };
-                    if failed.is_auth_failure() || failed.is_untrusted() {
-                        discovery.auth_failure = Some(failed.failure);
+                    Err(failed) => {
+                        let error = match self.servers.lock().identity() {
+                            Some(_) => failed.to_server_error(),
+                            None => failed.to_first_contact_error(),
+                        };
+                        if failed.is_auth_failure() || failed.is_untrusted() {
+                            discovery.auth_failure = Some(failed.failure);
+                        }
+                        error
                     }
-                    error
-                }
-            };
-            discovery.server_errors.record(&server, error);
-        }
-        if !discovery.followers.is_empty() {
-            discovery.auth_failure = None;
-        }
-        if let Some(relay) = discovery.relays.first() {
-            self.servers.lock().offer_relay(relay);
-        }
-        discovery
+                };
+                discovery.server_errors.record(&server, error);
+            }
+            if !discovery.followers.is_empty() {
+                discovery.auth_failure = None;
+            }
+            if let Some(relay) = discovery.relays.first() {
+                self.servers.lock().offer_relay(relay);
+            }
+            discovery
+        })
     }
 
     /// Sends a `Hello` RPC to `server` and records the result in the server directory.
@@ -678,7 +709,8 @@ impl LeaderRouter {
             service.hello(request(hello, time_left)).await
         };
         let result = self.attempt(&server, time_limit, &send).await;
-        let result = result.and_then(|hello| self.record_hello(&server, hello.into_inner()));
+        let result =
+            result.and_then(|hello| self.record_hello(&server, downcast(hello.into_inner())));
         if result.is_err() {
             self.servers.lock().record_failure(&server, Instant::now());
         }
@@ -717,15 +749,12 @@ impl LeaderRouter {
         Ok(hello)
     }
 
-    async fn attempt<T, F>(
+    async fn attempt(
         &self,
         server: &str,
         time_limit: Duration,
-        request: &(impl Fn(Channel, Duration) -> F + Send + Sync),
-    ) -> Result<tonic::Response<T>, FailedAttempt>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
-    {
+        request: &dyn AnyRpc,
+    ) -> Result<tonic::Response<AnyMessage>, FailedAttempt> {
         let channel = self.servers.lock().channel(server);
         let channel = channel.map_err(|error| {
             let mut failure = Failure::of(&error);
@@ -737,7 +766,7 @@ impl LeaderRouter {
             FailedAttempt { failure, unsent }
         })?;
         let try_once =
-            async || match timeout(time_limit, request(channel.clone(), time_limit)).await {
+            async || match timeout(time_limit, request.send(channel.clone(), time_limit)).await {
                 Ok(Ok(response)) => Ok(response),
                 Ok(Err(status)) => Err(FailedAttempt::from_status(server, &status)),
                 Err(_) => {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, WallClock};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -286,35 +287,37 @@ impl Sessions {
         self.discard(session);
     }
 
-    async fn open(&self) -> Result<SessionId> {
-        if let Some(id) = self.current() {
-            return Ok(id);
-        }
-        let _opening = self.0.opening.lock().await;
-        if let Some(id) = self.current() {
-            return Ok(id);
-        }
-        let config = &self.0.config;
-        let command = Command::OpenSession {
-            nonce: u128::from(self.0.client.get()) << 64 | config.entropy.bits() >> 64,
-            ttl: config.ttl + config.late_request,
-        };
-        let sent_at = Instant::now();
-        let context = self.context(RequestId::default());
-        let proposed = config.metadata.propose(&context, &command).await?;
-        let id = match proposed.outcome {
-            Outcome::SessionOpened { session } => session,
-            Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
-            other => return Err(unexpected("opening a session", &other)),
-        };
-        *self.0.current.lock() = Some(CurrentSession {
-            id,
-            requests: RequestTracker::default(),
-            lease_until: sent_at + self.lease_duration(),
-        });
-        let keep_alive_task = keep_alive(Arc::downgrade(&self.0), id, config.ttl / 3);
-        config.tasks.background(keep_alive_task);
-        Ok(id)
+    fn open(&self) -> BoxFuture<'_, Result<SessionId>> {
+        Box::pin(async move {
+            if let Some(id) = self.current() {
+                return Ok(id);
+            }
+            let _opening = self.0.opening.lock().await;
+            if let Some(id) = self.current() {
+                return Ok(id);
+            }
+            let config = &self.0.config;
+            let command = Command::OpenSession {
+                nonce: u128::from(self.0.client.get()) << 64 | config.entropy.bits() >> 64,
+                ttl: config.ttl + config.late_request,
+            };
+            let sent_at = Instant::now();
+            let context = self.context(RequestId::default());
+            let proposed = config.metadata.propose(&context, &command).await?;
+            let id = match proposed.outcome {
+                Outcome::SessionOpened { session } => session,
+                Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
+                other => return Err(unexpected("opening a session", &other)),
+            };
+            *self.0.current.lock() = Some(CurrentSession {
+                id,
+                requests: RequestTracker::default(),
+                lease_until: sent_at + self.lease_duration(),
+            });
+            let keep_alive_task = keep_alive(Arc::downgrade(&self.0), id, config.ttl / 3);
+            config.tasks.background(keep_alive_task);
+            Ok(id)
+        })
     }
 
     fn current(&self) -> Option<SessionId> {
@@ -343,15 +346,21 @@ impl Sessions {
         Ok(())
     }
 
-    async fn send(&self, session: SessionId, command: &Command) -> Result<CommandReply> {
-        let id = match &mut *self.0.current.lock() {
-            Some(current) if current.id == session => current.requests.begin(session),
-            _ => return Err(lease_expired()),
-        };
-        let _in_flight = InFlightRequestGuard { sessions: self, id };
-        let context = self.context(id);
-        let reply = self.0.config.metadata.propose(&context, command).await;
-        reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
+    fn send<'a>(
+        &'a self,
+        session: SessionId,
+        command: &'a Command,
+    ) -> BoxFuture<'a, Result<CommandReply>> {
+        Box::pin(async move {
+            let id = match &mut *self.0.current.lock() {
+                Some(current) if current.id == session => current.requests.begin(session),
+                _ => return Err(lease_expired()),
+            };
+            let _in_flight = InFlightRequestGuard { sessions: self, id };
+            let context = self.context(id);
+            let reply = self.0.config.metadata.propose(&context, command).await;
+            reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
+        })
     }
 
     fn context(&self, id: RequestId) -> RequestContext {

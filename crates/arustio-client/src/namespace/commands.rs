@@ -12,6 +12,7 @@ use std::sync::Arc;
 use arustio_types::meta::command::{PendingOn, Proof};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
+use futures::future::BoxFuture;
 
 use crate::effects::EffectRunner;
 use crate::effects::pending::PendingWait;
@@ -20,6 +21,11 @@ use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+
+/// Builds one attempt of a command from the proofs collected so far.
+type CommandBuilder<'a> = dyn Fn(Vec<Proof>) -> Command + Sync + 'a;
+/// Returns `true` if a command must not wait for the given pending operation.
+type WaitFilter<'a> = dyn Fn(&PendingOn) -> bool + Sync + 'a;
 
 /// Submits namespace changes to the metadata service and retries them as needed. If the service
 /// needs fresh metadata, the runner first fetches it from the object store. If an unfinished
@@ -90,63 +96,75 @@ impl CommandRunner {
         depth: SyncDepth,
         build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
     ) -> Result<ExecutedCommand> {
-        let mut saw_unusable_keys = false;
-        let mut proofs = Proofs::default();
-        let mut pending_wait = PendingWait::new();
-        loop {
-            let command = build_command(proofs.list());
-            let guards = command.guards().to_vec();
-            let unguarded = |error: FsError| error.unguarded(&guards);
-            let rename = match &command {
-                Command::Rename { from, to, .. } => Some((from.clone(), to.clone())),
-                _ => None,
-            };
-            let (outcome, session) = self.sessions.propose(command).await?;
-            match outcome {
-                Outcome::NeedsSync { dir, name } => {
-                    proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;
-                    match name {
-                        Some(name) => {
-                            match self.ufs_sync.prove_name(&dir, &name).await {
-                                // The directory was removed concurrently. The command decides
-                                // whether to fail or to create it again.
-                                Err(error) if is_not_found(&error) => {}
-                                proof => proofs.extend(proof.map_err(unguarded)?),
+        self.retry_until_final(&should_not_wait, depth, &build_command)
+            .await
+    }
+
+    fn retry_until_final<'a>(
+        &'a self,
+        should_not_wait: &'a WaitFilter<'a>,
+        depth: SyncDepth,
+        build_command: &'a CommandBuilder<'a>,
+    ) -> BoxFuture<'a, Result<ExecutedCommand>> {
+        Box::pin(async move {
+            let mut saw_unusable_keys = false;
+            let mut proofs = Proofs::default();
+            let mut pending_wait = PendingWait::new();
+            loop {
+                let command = build_command(proofs.list());
+                let guards = command.guards().to_vec();
+                let unguarded = |error: FsError| error.unguarded(&guards);
+                let rename = match &command {
+                    Command::Rename { from, to, .. } => Some((from.clone(), to.clone())),
+                    _ => None,
+                };
+                let (outcome, session) = self.sessions.propose(command).await?;
+                match outcome {
+                    Outcome::NeedsSync { dir, name } => {
+                        proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;
+                        match name {
+                            Some(name) => {
+                                match self.ufs_sync.prove_name(&dir, &name).await {
+                                    // The directory was removed concurrently. The command decides
+                                    // whether to fail or to create it again.
+                                    Err(error) if is_not_found(&error) => {}
+                                    proof => proofs.extend(proof.map_err(unguarded)?),
+                                }
                             }
-                        }
-                        None => {
-                            let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
-                            let loaded = loaded.map_err(unguarded)?;
-                            // The state machine checks key lengths only for small trees (N4).
-                            if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)
-                                && let Some((mount, len)) = loaded.longest_key
-                            {
-                                let len =
-                                    (len + to.as_str().len()).saturating_sub(from.as_str().len());
-                                let mounted = self.mounts.mounted(mount).await?;
-                                let checked = mounted.entry.spec.check_key_len(&to, len);
-                                checked.map_err(FsError::from_rejection)?;
+                            None => {
+                                let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
+                                let loaded = loaded.map_err(unguarded)?;
+                                // The state machine checks key lengths only for small trees (N4).
+                                if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)
+                                    && let Some((mount, len)) = loaded.longest_key
+                                {
+                                    let len = (len + to.as_str().len())
+                                        .saturating_sub(from.as_str().len());
+                                    let mounted = self.mounts.mounted(mount).await?;
+                                    let checked = mounted.entry.spec.check_key_len(&to, len);
+                                    checked.map_err(FsError::from_rejection)?;
+                                }
+                                saw_unusable_keys |= loaded.summary.unusable > 0;
+                                proofs.extend(loaded.proof);
                             }
-                            saw_unusable_keys |= loaded.summary.unusable > 0;
-                            proofs.extend(loaded.proof);
                         }
                     }
-                }
-                Outcome::Pending(blocker) if !should_not_wait(&blocker) => {
-                    pending_wait
-                        .wait_or_take_over(&self.effects, &blocker)
-                        .await?
-                }
-                Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
-                outcome => {
-                    return Ok(ExecutedCommand {
-                        outcome,
-                        session,
-                        saw_unusable_keys,
-                    });
+                    Outcome::Pending(blocker) if !should_not_wait(&blocker) => {
+                        pending_wait
+                            .wait_or_take_over(&self.effects, &blocker)
+                            .await?
+                    }
+                    Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
+                    outcome => {
+                        return Ok(ExecutedCommand {
+                            outcome,
+                            session,
+                            saw_unusable_keys,
+                        });
+                    }
                 }
             }
-        }
+        })
     }
 }
 

@@ -19,6 +19,7 @@ use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::{Consistency, FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex};
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -135,64 +136,66 @@ impl UfsSync {
         self.resolve(path, HeadPurpose::Headers).await
     }
 
-    async fn resolve(&self, path: &FsPath, purpose: HeadPurpose) -> Result<()> {
-        let Some(parent) = path.parent() else {
-            return Ok(());
-        };
-        let directory = self.link_checks.directory(&parent);
-        let choosing = directory.choosing.lock().await;
-        let other_batch = directory.in_flight.lock().get(path).cloned();
-        if let Some(mut ended) = other_batch {
-            drop(choosing);
-            // Nothing is ever sent: this returns when the batch is dropped.
-            let _ = ended.changed().await;
-            return Ok(());
-        }
-        // Another batch may have ended since the caller's query.
-        let for_headers = purpose == HeadPurpose::Headers;
-        let is_unknown = |status: &FileStatus| match purpose {
-            HeadPurpose::Link => status.maybe_link,
-            HeadPurpose::Headers => !status.is_dir() && status.headers.is_none(),
-        };
-        let status = match self.metadata.query_status(path, &[], for_headers).await {
-            Ok(QueryResponse::Status(status)) if is_unknown(&status) => status,
-            Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
-            Ok(_) | Err(_) => return Ok(()),
-        };
-        let mut batch = Batch {
-            directory: Arc::clone(&directory),
-            paths: Vec::new(),
-            ended: watch::Sender::new(()),
-        };
-        batch.add(path);
-        let scope = |credits| match purpose {
-            HeadPurpose::Link => RefreshScope::Link(credits),
-            HeadPurpose::Headers => RefreshScope::Headers,
-        };
-        if let Some(mount) = status.mount
-            && self.mounts.mounted(mount).await?.is_reader()
-        {
-            drop(choosing);
-            // Every lookup earns credits for a larger batch, but the server sees only the lookups
-            // that miss the cache. Pass this client's credits on to it.
-            let credits = directory.credits.swap(0, Ordering::Relaxed);
-            let scope = scope(u32::try_from(credits).unwrap_or(u32::MAX));
-            return self.delegate(mount, path, scope).await.map(drop);
-        }
-        let following = match purpose {
-            HeadPurpose::Link => self.choose_following(&parent, path, &mut batch).await,
-            HeadPurpose::Headers => Vec::new(),
-        };
-        drop(choosing);
-        let Err(error) = self.check_links(&parent, &status, following).await else {
-            return Ok(());
-        };
-        match status.mount {
-            Some(mount) if self.mounts.became_reader(mount, &error).await => {
-                self.delegate(mount, path, scope(0)).await.map(drop)
+    fn resolve<'a>(&'a self, path: &'a FsPath, purpose: HeadPurpose) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(parent) = path.parent() else {
+                return Ok(());
+            };
+            let directory = self.link_checks.directory(&parent);
+            let choosing = directory.choosing.lock().await;
+            let other_batch = directory.in_flight.lock().get(path).cloned();
+            if let Some(mut ended) = other_batch {
+                drop(choosing);
+                // Nothing is ever sent: this returns when the batch is dropped.
+                let _ = ended.changed().await;
+                return Ok(());
             }
-            _ => Err(error),
-        }
+            // Another batch may have ended since the caller's query.
+            let for_headers = purpose == HeadPurpose::Headers;
+            let is_unknown = |status: &FileStatus| match purpose {
+                HeadPurpose::Link => status.maybe_link,
+                HeadPurpose::Headers => !status.is_dir() && status.headers.is_none(),
+            };
+            let status = match self.metadata.query_status(path, &[], for_headers).await {
+                Ok(QueryResponse::Status(status)) if is_unknown(&status) => status,
+                Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
+                Ok(_) | Err(_) => return Ok(()),
+            };
+            let mut batch = Batch {
+                directory: Arc::clone(&directory),
+                paths: Vec::new(),
+                ended: watch::Sender::new(()),
+            };
+            batch.add(path);
+            let scope = |credits| match purpose {
+                HeadPurpose::Link => RefreshScope::Link(credits),
+                HeadPurpose::Headers => RefreshScope::Headers,
+            };
+            if let Some(mount) = status.mount
+                && self.mounts.mounted(mount).await?.is_reader()
+            {
+                drop(choosing);
+                // Every lookup earns credits for a larger batch, but the server sees only the lookups
+                // that miss the cache. Pass this client's credits on to it.
+                let credits = directory.credits.swap(0, Ordering::Relaxed);
+                let scope = scope(u32::try_from(credits).unwrap_or(u32::MAX));
+                return self.delegate(mount, path, scope).await.map(drop);
+            }
+            let following = match purpose {
+                HeadPurpose::Link => self.choose_following(&parent, path, &mut batch).await,
+                HeadPurpose::Headers => Vec::new(),
+            };
+            drop(choosing);
+            let Err(error) = self.check_links(&parent, &status, following).await else {
+                return Ok(());
+            };
+            match status.mount {
+                Some(mount) if self.mounts.became_reader(mount, &error).await => {
+                    self.delegate(mount, path, scope(0)).await.map(drop)
+                }
+                _ => Err(error),
+            }
+        })
     }
 
     /// Adds the files after `path` that may be symbolic links to `batch`, as many as the

@@ -25,6 +25,7 @@ use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncCompletion, SyncLockResu
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -254,12 +255,14 @@ impl<'a> DirWalk<'a> {
 
     /// Applies the next page of the store listing to the namespace. Returns the range of keys that
     /// the page covered in the walk's outermost directory, or `None` at the end of the listing.
-    pub(crate) async fn next(&mut self) -> Result<Option<CoveredRange>> {
-        self.failed = true;
-        self.resume().await?;
-        let covered = self.merge_next_page().await?;
-        self.failed = false;
-        Ok(covered)
+    pub(crate) fn next(&mut self) -> BoxFuture<'_, Result<Option<CoveredRange>>> {
+        Box::pin(async move {
+            self.failed = true;
+            self.resume().await?;
+            let covered = self.merge_next_page().await?;
+            self.failed = false;
+            Ok(covered)
+        })
     }
 
     /// Discards the prefetched pages and restarts the listing, if another client took over the sync
@@ -647,21 +650,23 @@ impl<'a> DirWalk<'a> {
     /// Finishes the walk after its last page, and returns its result. Entries that changed during
     /// the listing were skipped, so this syncs them again. It also records the listing in the cache
     /// of recent syncs.
-    pub(crate) async fn finish(&mut self) -> Result<WalkResult> {
-        let deferred = self.result.deferred.clone();
-        let mut result = std::mem::take(&mut self.result);
-        self.result.deferred = deferred;
-        // Inner directories are still open only if the outermost one was deleted or replaced.
-        if let Some(dir) = self.open.drain(..).next()
-            && !dir.merged_elsewhere
-        {
-            result.complete = !dir.replaced && !dir.is_partial;
-            if result.complete {
-                result.synced_dirs.push(dir.target.inode);
+    pub(crate) fn finish(&mut self) -> BoxFuture<'_, Result<WalkResult>> {
+        Box::pin(async move {
+            let deferred = self.result.deferred.clone();
+            let mut result = std::mem::take(&mut self.result);
+            self.result.deferred = deferred;
+            // Inner directories are still open only if the outermost one was deleted or replaced.
+            if let Some(dir) = self.open.drain(..).next()
+                && !dir.merged_elsewhere
+            {
+                result.complete = !dir.replaced && !dir.is_partial;
+                if result.complete {
+                    result.synced_dirs.push(dir.target.inode);
+                }
+                result.add_summary(&dir.finish(self.sync).await?);
             }
-            result.add_summary(&dir.finish(self.sync).await?);
-        }
-        Ok(result)
+            Ok(result)
+        })
     }
 }
 

@@ -68,15 +68,21 @@ impl UfsSync {
     /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result
     /// includes a proof that the directory is synced. A metadata command that depends on the
     /// directory's contents must carry this proof (guarantee L3).
-    pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: SyncDepth) -> Result<LoadResult> {
-        let target_dir = self.resolve_dir(dir).await?;
-        self.mounts.mounted_for_write(target_dir.mount).await?;
-        let lock = self.force_acquire_lock(&target_dir).await?;
-        if depth == SyncDepth::Tree {
-            return self.load_tree_locked(target_dir, lock).await;
-        }
-        self.load_dir_locked(target_dir, lock, depth == SyncDepth::FirstEntry)
-            .await
+    pub(crate) fn prove_dir<'a>(
+        &'a self,
+        dir: &'a FsPath,
+        depth: SyncDepth,
+    ) -> BoxFuture<'a, Result<LoadResult>> {
+        Box::pin(async move {
+            let target_dir = self.resolve_dir(dir).await?;
+            self.mounts.mounted_for_write(target_dir.mount).await?;
+            let lock = self.force_acquire_lock(&target_dir).await?;
+            if depth == SyncDepth::Tree {
+                return self.load_tree_locked(target_dir, lock).await;
+            }
+            self.load_dir_locked(target_dir, lock, depth == SyncDepth::FirstEntry)
+                .await
+        })
     }
 
     /// Syncs the direct entries of the directory at `path`.
@@ -101,22 +107,24 @@ impl UfsSync {
 
     /// Syncs the tree under `target_dir`, and releases its sync lock. The result has a proof with
     /// which a command can show that the whole tree is synced.
-    pub(super) async fn load_tree_locked(
+    pub(super) fn load_tree_locked(
         &self,
         mut target_dir: SyncDir,
         lock: SyncLock,
-    ) -> Result<LoadResult> {
-        target_dir.seen = lock.seen;
-        let (path, seen, mount) = (target_dir.path.clone(), target_dir.seen, target_dir.mount);
-        let walked = self.walk_tree(target_dir).await;
-        let coverage = walked.as_ref().map(WalkResult::coverage);
-        lock.release_with(coverage.unwrap_or_default()).await;
-        let walked = walked?;
-        let proof = walked.complete.then_some(Proof { path, seen });
-        Ok(LoadResult {
-            summary: walked.summary,
-            proof,
-            longest_key: Some((mount, walked.max_key_len)),
+    ) -> BoxFuture<'_, Result<LoadResult>> {
+        Box::pin(async move {
+            target_dir.seen = lock.seen;
+            let (path, seen, mount) = (target_dir.path.clone(), target_dir.seen, target_dir.mount);
+            let walked = self.walk_tree(target_dir).await;
+            let coverage = walked.as_ref().map(WalkResult::coverage);
+            lock.release_with(coverage.unwrap_or_default()).await;
+            let walked = walked?;
+            let proof = walked.complete.then_some(Proof { path, seen });
+            Ok(LoadResult {
+                summary: walked.summary,
+                proof,
+                longest_key: Some((mount, walked.max_key_len)),
+            })
         })
     }
 
@@ -290,17 +298,19 @@ impl UfsSync {
 
     /// Refreshes one directory from the store, and releases its sync lock. With
     /// `stop_at_first_entry`, stops after the first page that has an entry.
-    pub(super) async fn load_dir_locked(
+    pub(super) fn load_dir_locked(
         &self,
         mut target_dir: SyncDir,
         lock: SyncLock,
         stop_at_first_entry: bool,
-    ) -> Result<LoadResult> {
-        target_dir.seen = lock.seen;
-        let walked = self.walk_dir(target_dir, stop_at_first_entry).await;
-        let complete = matches!(&walked, Ok(loaded) if loaded.proof.is_some());
-        lock.release(complete).await;
-        walked
+    ) -> BoxFuture<'_, Result<LoadResult>> {
+        Box::pin(async move {
+            target_dir.seen = lock.seen;
+            let walked = self.walk_dir(target_dir, stop_at_first_entry).await;
+            let complete = matches!(&walked, Ok(loaded) if loaded.proof.is_some());
+            lock.release(complete).await;
+            walked
+        })
     }
 
     async fn walk_dir(&self, target_dir: SyncDir, stop_at_first_entry: bool) -> Result<LoadResult> {
