@@ -17,6 +17,7 @@ use arustio_types::unit::parse_duration;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
 use clap::{CommandFactory, Parser};
+use futures::future::LocalBoxFuture;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -124,12 +125,12 @@ async fn run(mut cli: Cli, slow_log: SlowLog) -> Result<u8, FsError> {
             config.read.cache &= !verb.no_cache();
             let connection = Connection::open(&cli.global, config).await?;
             let work = command::fs(&connection, &cli.global, verb);
-            interruptible(&connection, work).await
+            interruptible(&connection, Box::pin(work)).await
         }
         CommandGroup::S3 { verb } => {
             let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
             let work = command::s3::run(connection.fs(), &cli.global, verb);
-            interruptible(&connection, work).await
+            interruptible(&connection, Box::pin(work)).await
         }
         CommandGroup::Fuse { verb } => {
             Box::pin(command::fuse::run(&mut cli.global, verb, slow_log)).await
@@ -141,7 +142,7 @@ async fn run(mut cli: Cli, slow_log: SlowLog) -> Result<u8, FsError> {
         CommandGroup::Bench { workload } => {
             let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
             let work = command::bench::run(&connection, &cli.global, workload);
-            interruptible(&connection, work).await
+            interruptible(&connection, Box::pin(work)).await
         }
     }
 }
@@ -150,15 +151,11 @@ async fn run(mut cli: Cli, slow_log: SlowLog) -> Result<u8, FsError> {
 /// gracefully.
 async fn interruptible(
     connection: &Connection,
-    work: impl Future<Output = Result<u8, FsError>>,
+    work: LocalBoxFuture<'_, Result<u8, FsError>>,
 ) -> Result<u8, FsError> {
-    let result = {
-        // Box the future, because it is large.
-        let work = Box::pin(work);
-        tokio::select! {
-            result = work => Some(result),
-            _ = tokio::signal::ctrl_c() => None,
-        }
+    let result = tokio::select! {
+        result = work => Some(result),
+        _ = tokio::signal::ctrl_c() => None,
     };
     let Some(result) = result else {
         eprintln!("interrupted, cleaning up (press Ctrl-C again to exit immediately)");

@@ -15,6 +15,7 @@ use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
+use futures::future::BoxFuture;
 
 use crate::block::framed::fd_passing;
 use crate::block::tokens::{BlockTokens, CacheAccess};
@@ -261,6 +262,16 @@ impl Builder {
     /// if the token or the server's certificate is rejected, and `Unavailable` within a few seconds
     /// if no metadata server responds.
     pub async fn connect(self) -> Result<Client> {
+        self.assemble_boxed().await
+    }
+
+    /// Boxes [`assemble`](Self::assemble), so that it is not compiled again in every crate that
+    /// connects.
+    fn assemble_boxed(self) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(self.assemble())
+    }
+
+    async fn assemble(self) -> Result<Client> {
         let mut config = self.config.with_credentials_from(self.variable);
         if let Some(addresses) = self.addresses {
             config.addresses = addresses;
