@@ -19,7 +19,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use self::steps::{ADVISORIES, BUILD, FULL, Lane, STAGES, Stage, Step};
-use crate::shell::{Cmd, Exit, human_time, is_ci};
+use crate::shell::{BuildEnv, Cmd, Exit, human_time, is_ci};
 use crate::{files, setup, workspace};
 
 /// Run the lints and every functional suite.
@@ -153,12 +153,16 @@ fn summarize(reports: &[Report], time: Duration) -> Result<()> {
 /// Starts each step as `PROGRAM ci --built STEP`.
 struct Runner {
     program: PathBuf,
+    /// The variable with which the program finds the workspace. [`Cmd`] would remove it.
+    env: BuildEnv,
     log_dir: PathBuf,
 }
 
 impl Runner {
     fn new() -> Result<Self> {
+        let manifest_dir = workspace::root()?.join("xtask");
         Ok(Self {
+            env: vec![("CARGO_MANIFEST_DIR".into(), manifest_dir.into())],
             program: std::env::current_exe().context("cannot find the xtask binary")?,
             log_dir: files::empty_dir(workspace::target_dir()?.join("ci/logs"))?,
         })
@@ -182,7 +186,8 @@ impl Runner {
             let command = Cmd::new("nice")
                 .args(["-n", &lane.niceness.to_string()])
                 .arg(&self.program)
-                .args(["ci", "--built", step.name]);
+                .args(["ci", "--built", step.name])
+                .quiet_env(&self.env);
             let log_file = self.log_dir.join(step.name).with_extension("log");
             let report = run_step(step.name, command, &log_file);
             println!("ci: {report}");

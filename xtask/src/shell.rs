@@ -99,15 +99,15 @@ impl Cmd {
 
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_cargo_package_var(name)) {
+            command.env_remove(name);
+        }
         command
             .args(&self.args)
             .envs(self.shown_env.iter().map(|(name, value)| (name, value)))
             .envs(self.quiet_env.iter().map(|(name, value)| (name, value)));
         if let Some(dir) = &self.current_dir {
             command.current_dir(dir);
-        }
-        for (name, _) in std::env::vars_os().filter(|(name, _)| is_cargo_package_var(name)) {
-            command.env_remove(name);
         }
         command
     }
