@@ -5,8 +5,9 @@
 //! finishes this client's own failed work. A server that does this work uses a client of its own,
 //! and only decides when to run it.
 //!
-//! The steps follow the model-checked rules. Each step is one store request or one command, and a
-//! crash between any two leaves a state from which the next executor can resume.
+//! Each step is one store request or one command, and a crash between any two leaves a state from
+//! which the next executor can resume. The crate `arustio-model` checks a model of these steps for
+//! single files. The model has no rejected deletes and no permissions; its README lists the limits.
 
 pub(crate) mod abandoned;
 pub(crate) mod execute;

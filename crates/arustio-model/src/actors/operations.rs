@@ -1,0 +1,182 @@
+//! The commands with which an idle client starts an operation.
+//!
+//! Opening a file for writing and recording its intent are one step. A delete or rename is
+//! acknowledged as soon as its command is applied, and a rename may replace its destination.
+
+use crate::config::{ModelConfig, Operation};
+use crate::ids::{Actor, ClientId, Key, Token, Version};
+use crate::rules::ModelRule;
+use crate::state::{
+    Activity, Destination, Effect, Entry, Intent, State, Write, WriteStep, Writing,
+};
+use crate::successors::Successors;
+
+/// Adds a step for each operation that `client` can start.
+pub(super) fn steps(state: &State, config: &ModelConfig, client: ClientId, out: &mut Successors) {
+    if state.clients[client].operations_left == 0 {
+        return;
+    }
+    let caller = Caller {
+        state,
+        config,
+        client,
+    };
+    for &key in config.bounds.keys {
+        caller.open(key, Operation::Write, out);
+        caller.open(key, Operation::MultipartWrite, out);
+        if state.entries[key].exists && caller.can_change(key) {
+            caller.delete(key, out);
+            for &destination in config.bounds.keys {
+                caller.rename(key, destination, out);
+            }
+        }
+    }
+    if config.allows(Operation::Directory) {
+        caller.remove_directory(out);
+        caller.create_directory(out);
+    }
+}
+
+struct Caller<'a> {
+    state: &'a State,
+    config: &'a ModelConfig,
+    client: ClientId,
+}
+
+impl Caller<'_> {
+    fn open(&self, key: Key, operation: Operation, out: &mut Successors) {
+        let config = self.config;
+        let is_blocked = self.awaits_effect(key)
+            || (config.has(ModelRule::ExclusiveIntents) && self.state.has_intent(key))
+            || self.state.intents[self.client].is_some();
+        if !config.allows(operation) || is_blocked {
+            return;
+        }
+        let mut next = self.start_command();
+        next.create_parent(config, key);
+        let write_id = next.new_token();
+        let content = if config.store.hashes_content() {
+            Token::SHARED
+        } else {
+            write_id
+        };
+        let write = Write {
+            key,
+            expected: self.state.current_version(key),
+            write_id,
+            content,
+        };
+        let is_multipart = operation == Operation::MultipartWrite;
+        if config.has(ModelRule::RecordIntent) {
+            next.intents[self.client] = Some(Intent {
+                write,
+                has_lease: true,
+                is_multipart,
+                has_upload_id: false,
+            });
+        }
+        let step = if is_multipart {
+            WriteStep::CreateUpload
+        } else {
+            WriteStep::Commit { is_multipart }
+        };
+        next.clients[self.client].activity = Activity::Writing(Writing {
+            write,
+            step,
+            written: Version::NONE,
+        });
+        out.push(next, self.client, format_args!("opens {key} for writing"));
+    }
+
+    fn delete(&self, key: Key, out: &mut Successors) {
+        if self.config.allows(Operation::Delete) {
+            let mut next = self.start_command();
+            self.unlink(&mut next, key, None);
+            out.push(next, self.client, format_args!("deletes {key}"));
+        }
+    }
+
+    fn rename(&self, from: Key, to: Key, out: &mut Successors) {
+        if !self.config.allows(Operation::Rename) || from == to || !self.can_change(to) {
+            return;
+        }
+        let mut next = self.start_command();
+        next.create_parent(self.config, to);
+        next.entries[to] = Entry {
+            changed_at: next.log_index,
+            ..self.state.entries[from]
+        };
+        next.history.acknowledged[to] = next.history.acknowledged[from];
+        next.history.removed[to] = Token::NONE;
+        let destination = Destination {
+            key: to,
+            expected: self.state.current_version(to),
+        };
+        self.unlink(&mut next, from, Some(destination));
+        out.push(next, self.client, format_args!("renames {from} to {to}"));
+    }
+
+    fn remove_directory(&self, out: &mut Successors) {
+        if !self.state.has_directory || !self.can_change(Key::Nested) {
+            return;
+        }
+        let mut next = self.start_command();
+        if next.entries[Key::Nested].exists {
+            self.unlink(&mut next, Key::Nested, None);
+        }
+        next.has_directory = false;
+        next.last_root_removal = next.log_index;
+        next.last_directory_removal = 0;
+        out.push(next, self.client, "deletes the directory d recursively");
+    }
+
+    fn create_directory(&self, out: &mut Successors) {
+        if !self.state.has_directory {
+            let mut next = self.start_command();
+            next.create_parent(self.config, Key::Nested);
+            out.push(next, self.client, "creates the directory d");
+        }
+    }
+
+    /// Removes the entry `key`, and records the effect that deletes its object or moves it to
+    /// `destination`.
+    fn unlink(&self, next: &mut State, key: Key, destination: Option<Destination>) {
+        let entry = next.entries[key];
+        next.remove_entry(key);
+        next.history.acknowledged[key] = Token::NONE;
+        next.history.removed[key] = entry.content;
+        next.history.displaced = Token::NONE;
+        let effect = Effect {
+            key: entry.source,
+            version: entry.version,
+            destination,
+            write_id: next.new_token(),
+            executor: Actor::Client(self.client),
+        };
+        if self.config.has(ModelRule::RecordEffectAtomically) {
+            next.effects[self.client] = Some(effect);
+            next.clients[self.client].activity = Activity::CheckingEffect(effect);
+        } else {
+            next.clients[self.client].activity = Activity::RecordingEffect(effect);
+        }
+    }
+
+    /// Returns whether the client can delete or rename `key` now. The model has space for only one
+    /// effect of each client.
+    fn can_change(&self, key: Key) -> bool {
+        let awaits_intent = self.config.has(ModelRule::AwaitIntents) && self.state.has_intent(key);
+        !awaits_intent && !self.awaits_effect(key) && self.state.effects[self.client].is_none()
+    }
+
+    fn awaits_effect(&self, key: Key) -> bool {
+        self.config.has(ModelRule::AwaitEffects) && self.state.has_effect(key)
+    }
+
+    /// Returns a copy of the state with the log index of the operation's command.
+    fn start_command(&self) -> State {
+        let mut next = *self.state;
+        next.clients[self.client].operations_left -= 1;
+        next.log_index += 1;
+        next
+    }
+}
