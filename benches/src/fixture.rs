@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, S3Choice, SECRET_KEY, StoreLink,
 };
@@ -119,15 +120,15 @@ impl Fixture {
         settings: &[(&str, &str)],
     ) -> Result<Self> {
         let data = temp_dir.path().join("server");
-        let (server, address) = processes::start_server_with(bin_dir, &data, settings).await?;
+        let server = ServerProcess::start(bin_dir, &data, settings).await?;
         let fixture = Self {
-            cli: ArustioCommand::new(bin_dir, &address, temp_dir.path()),
+            cli: ArustioCommand::new(bin_dir, &server.grpc, temp_dir.path()),
             temp_dir,
             bin_dir: bin_dir.to_owned(),
             endpoint,
             stats,
             s3,
-            server: Some(server),
+            server: Some(server.process),
         };
         fixture.mount().await?;
         Ok(fixture)
@@ -191,10 +192,9 @@ impl Fixture {
     /// Restarts the Arustio server with its existing data directory.
     pub(crate) async fn start_server(&mut self, settings: &[(&str, &str)]) -> Result<()> {
         let data = self.path("server");
-        let started = processes::start_server_with(&self.bin_dir, &data, settings);
-        let (server, address) = started.await?;
-        self.cli = ArustioCommand::new(&self.bin_dir, &address, self.temp_dir.path());
-        self.server = Some(server);
+        let server = ServerProcess::start(&self.bin_dir, &data, settings).await?;
+        self.cli = ArustioCommand::new(&self.bin_dir, &server.grpc, self.temp_dir.path());
+        self.server = Some(server.process);
         Ok(())
     }
 
@@ -329,12 +329,12 @@ impl Fixture {
     pub(crate) async fn cold_start(&self, round: usize) -> Result<(Duration, Duration)> {
         let data = self.path(&format!("start-{round}"));
         let started = Instant::now();
-        let (server, address) = processes::start_server(&self.bin_dir, &data).await?;
+        let server = ServerProcess::start(&self.bin_dir, &data, &[]).await?;
         let ready = started.elapsed();
-        let cli = ArustioCommand::new(&self.bin_dir, &address, &data);
+        let cli = ArustioCommand::new(&self.bin_dir, &server.grpc, &data);
         cli.output(&["fs", "ls", "/"]).await?;
         let served = started.elapsed();
-        server.stop().await?;
+        server.process.stop().await?;
         Ok((ready, served))
     }
 

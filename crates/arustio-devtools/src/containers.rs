@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use arustio_testkit::wait::retry_for;
 use compose::Project;
 use daemon::Daemon;
 use images::Images;
@@ -275,14 +276,14 @@ fn check_startup_time(ready: Duration) -> Result<String> {
 async fn eventually(
     description: &str,
     timeout: Duration,
-    mut condition: impl AsyncFnMut() -> Result<bool>,
+    condition: impl AsyncFn() -> Result<bool>,
 ) -> Result<Duration> {
     let started = Instant::now();
-    while !condition().await? {
-        if started.elapsed() > timeout {
-            bail!("timed out after {timeout:?} waiting until {description}");
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // An error of `condition` ends the wait.
+    let check = async || match condition().await {
+        Ok(false) => bail!("waiting until {description}"),
+        result => Ok(result),
+    };
+    retry_for(timeout, check).await??;
     Ok(started.elapsed())
 }

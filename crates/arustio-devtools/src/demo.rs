@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3Choice, SECRET_KEY,
     StoreLink,
@@ -104,8 +105,9 @@ impl Fixture {
         let s3_data = dir.path().join("s3");
         let (s3, store) = start_store(options, &s3_data).await?;
         let endpoint = &store.endpoint;
-        let (server, address) =
-            processes::start_server(&options.bin_dir, &dir.path().join("server")).await?;
+        let server =
+            ServerProcess::start(&options.bin_dir, &dir.path().join("server"), &[]).await?;
+        let address = server.grpc;
         eprintln!(
             "started an S3 server at {endpoint} and an Arustio server (metadata and \
                    cache) at {address}"
@@ -116,7 +118,7 @@ impl Fixture {
             cli,
             store,
             s3,
-            server,
+            server: server.process,
         })
     }
 

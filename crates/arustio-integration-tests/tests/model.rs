@@ -20,6 +20,7 @@ mod stores;
 mod tree;
 mod world;
 
+use arustio_testkit::size::test_size;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use self::runner::Seed;
@@ -29,8 +30,11 @@ use self::tree::Content;
 /// The number of random operations per seed. Each seed runs in its own `World` (a server with its
 /// stores and clients).
 const STEPS_PER_SEED: usize = 500;
-/// The total number of steps unless `ARUSTIO_MODEL_STEPS` overrides it, as `cargo xtask ci` does.
-const DEFAULT_TOTAL_STEPS: usize = 2_000;
+/// The number of seeds and their steps in a quick run. Four consecutive seeds cover the variants
+/// of a `World`.
+const QUICK_RUN: (usize, usize) = (4, 200);
+/// The number of seeds and their steps in an exhaustive run.
+const EXHAUSTIVE_RUN: (usize, usize) = (20, STEPS_PER_SEED);
 /// The number of seeds that run concurrently.
 const SEED_CONCURRENCY: usize = 4;
 
@@ -38,13 +42,11 @@ const SEED_CONCURRENCY: usize = 4;
 async fn file_system_matches_the_model_tree() {
     let env_number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
     let first: u64 = env_number("ARUSTIO_MODEL_SEED").unwrap_or(1);
-    let total_steps =
-        env_number("ARUSTIO_MODEL_STEPS").map_or(DEFAULT_TOTAL_STEPS, |steps| steps as usize);
-    let worlds = total_steps.div_ceil(STEPS_PER_SEED) as u64;
-    let seeds = (first..first + worlds).map(|number| Seed {
-        number,
-        steps: total_steps.min(STEPS_PER_SEED),
-    });
+    let (worlds, steps) = match env_number("ARUSTIO_MODEL_STEPS").map(|steps| steps as usize) {
+        Some(total) => (total.div_ceil(STEPS_PER_SEED), total.min(STEPS_PER_SEED)),
+        None => test_size(QUICK_RUN, EXHAUSTIVE_RUN),
+    };
+    let seeds = (first..).take(worlds).map(|number| Seed { number, steps });
     let runs = futures::stream::iter(seeds).map(|seed| async move {
         match seed.run().await {
             Ok(()) => Ok(()),

@@ -10,3 +10,4 @@
 mod cli;
 mod cluster;
 mod reference;
+mod systemd;

@@ -8,6 +8,7 @@
 )]
 
 mod console;
+mod loopback;
 mod metadata_group;
 mod s3_endpoint;
 mod security;

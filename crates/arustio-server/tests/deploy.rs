@@ -133,46 +133,6 @@ fn the_cluster_drop_in_replaces_the_command_and_passes_the_key() {
     assert!(starts[1].ends_with("--key-file ${CREDENTIALS_DIRECTORY}/cluster.key"));
 }
 
-/// Validates all keys and values with `systemd-analyze verify`. Skipped if that is not installed.
-#[test]
-fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
-    let dir = tempfile::tempdir().unwrap();
-    let unit = dir.path().join("arustio-server.service");
-    let drop_ins = dir.path().join("arustio-server.service.d");
-    std::fs::create_dir(&drop_ins).unwrap();
-    // `systemd-analyze` checks that the executable exists, so substitute one that does.
-    let copy = |from: &str, to: &Path| {
-        let text = std::fs::read_to_string(deploy_path(from)).unwrap();
-        std::fs::write(
-            to,
-            text.replace("/usr/local/bin/arustio-server", "/bin/true"),
-        )
-        .unwrap();
-    };
-    copy("systemd/arustio-server.service", &unit);
-    copy(
-        "systemd/arustio-server.service.d/cluster.conf",
-        &drop_ins.join("cluster.conf"),
-    );
-    let verify = Command::new("systemd-analyze")
-        .args(["verify", "--man=no"])
-        .arg(&unit)
-        .output();
-    let Ok(verify) = verify else {
-        println!(
-            "skipped because systemd-analyze is not installed; other tests still parse the \
-                  unit files"
-        );
-        return;
-    };
-    let stderr = String::from_utf8_lossy(&verify.stderr);
-    let complaints: Vec<&str> = stderr
-        .lines()
-        .filter(|line| line.contains("arustio"))
-        .collect();
-    assert!(complaints.is_empty(), "{complaints:?}");
-}
-
 /// A shell script that stands in for `docker`. It simulates the command to run in the container,
 /// which it finds at the end of its arguments. A simulated mount accepts only the user `test-user`
 /// with the password `right`. The file `$CLUSTER` holds the simulated cluster's only valid token.

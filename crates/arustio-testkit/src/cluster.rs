@@ -10,11 +10,13 @@
 //! which it is an administrator and, on loopback, does not use TLS.
 //!
 //! The servers keep running after the process that started them exits, unless it stops them. Tests
-//! should use [`LocalCluster::stop_on_drop`].
+//! should use [`LocalCluster::stop_on_drop`]. A test that needs only one server, with its default
+//! settings or a command line of its own, uses a [`ServerProcess`].
 
 pub mod network;
 pub mod plan;
 pub mod process;
+mod server;
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
@@ -30,6 +32,9 @@ use tokio::time::{Instant, sleep};
 
 pub use plan::{ClusterShape, Node, NodeRole, Plan};
 pub use process::ProcessId;
+pub use server::ServerProcess;
+
+use crate::wait::retry_for;
 
 /// Timeout for a node to become ready. Allows for a first start on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -270,7 +275,7 @@ impl LocalCluster {
             let complete_lines = stdout.rsplit_once('\n').map_or("", |(lines, _)| lines);
             if complete_lines
                 .lines()
-                .any(|line| line.starts_with("ready:"))
+                .any(|line| line.starts_with(server::READY_PREFIX))
             {
                 return Ok(());
             }
@@ -374,10 +379,7 @@ impl LocalCluster {
     pub async fn join_with_token(&mut self, name: &str, admin: &Admin) -> Result<u64> {
         let issued = admin.create_join_token(JoinRoles::Metadata, START_TIMEOUT);
         let token = issued.await?.token;
-        self.reload()?;
-        self.plan.join_with_token(name, &token)?;
-        self.plan.save()?;
-        self.start(name).await?;
+        self.add_node(name, NodeRole::Metadata, &token).await?;
         let members = admin.group().await?.members;
         let node = self.node_mut(name)?;
         let address = node.grpc.to_string();
@@ -389,6 +391,17 @@ impl LocalCluster {
         node.member = Some(id);
         self.plan.save()?;
         Ok(id)
+    }
+
+    /// Starts the new node `name`, which joins with `token`, and waits until it is ready.
+    ///
+    /// # Errors
+    /// Fails if the name is in use, or if the node does not become ready.
+    pub async fn add_node(&mut self, name: &str, role: NodeRole, token: &str) -> Result<()> {
+        self.reload()?;
+        self.plan.join_with_token(name, role, token)?;
+        self.plan.save()?;
+        self.start(name).await
     }
 
     /// Adds a block node, starts it, and returns its name. The node registers itself.
@@ -464,15 +477,10 @@ impl LocalCluster {
 
     /// Waits for a process to exit. Returns `false` on timeout.
     async fn wait_for_exit(&mut self, process: ProcessId) -> bool {
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while process.is_alive() {
-            if Instant::now() >= deadline {
-                return false;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        let check_exit = async || (!process.is_alive()).then_some(()).context("still running");
+        let has_exited = retry_for(STOP_TIMEOUT, check_exit).await.is_ok();
         self.reap();
-        true
+        has_exited
     }
 
     /// Reaps child processes that have exited, so that they do not remain as zombies.

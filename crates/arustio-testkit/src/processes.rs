@@ -1,4 +1,5 @@
-//! Starts real server processes for the demo, tests and benchmarks.
+//! Starts stores, the CLI and other child processes for the demo, tests and benchmarks. The module
+//! [`cluster`](crate::cluster) starts `arustio-server`.
 //!
 //! Other processes on the machine are not affected: servers listen on free ports, are signaled by
 //! PID and never by name, and are killed when their handle is dropped.
@@ -18,12 +19,13 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use self::requests::CounterSource;
 pub use self::requests::{S3RequestCounts, stats};
 use crate::cluster::network;
 use crate::direct_s3;
+use crate::wait::retry_for;
 
 /// The access key ID of every S3 server that this module starts. It grants access to nothing else.
 pub const ACCESS_KEY: &str = "minioadmin";
@@ -349,7 +351,7 @@ pub async fn find_minio() -> Result<PathBuf> {
 }
 
 /// Returns the path of MinIO if it is on the `PATH`, or if [`find_minio`] has installed it.
-pub fn installed_minio() -> Option<PathBuf> {
+fn installed_minio() -> Option<PathBuf> {
     find_program("minio").or_else(|| {
         let cache = user_cache().ok()?.join("arustio");
         let candidates = ["bin/minio", "minio/bin/minio"].map(|path| cache.join(path));
@@ -381,58 +383,10 @@ pub fn user_cache() -> Result<PathBuf> {
 /// Waits until `endpoint` accepts TCP connections.
 pub async fn wait_for_http(endpoint: &str) -> Result<()> {
     let address = endpoint.trim_start_matches("http://");
-    let connected = async {
-        while TcpStream::connect(address).await.is_err() {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(START_TIMEOUT, connected)
-        .await
-        .with_context(|| format!("timed out connecting to {endpoint}"))
-}
-
-/// Starts `arustio-server` and returns its process and gRPC address.
-pub async fn start_server(bin_dir: &Path, data: &Path) -> Result<(Process, String)> {
-    start_server_with(bin_dir, data, &[]).await
-}
-
-/// Starts `arustio-server` with `settings` as environment variables, and returns its process and
-/// gRPC address.
-pub async fn start_server_with(
-    bin_dir: &Path,
-    data: &Path,
-    settings: &[(&str, &str)],
-) -> Result<(Process, String)> {
-    let mut command = server_command(&bin_dir.join("arustio-server"), data);
-    command.envs(settings.iter().copied());
-    let (process, [grpc, _]) = start_daemon(&mut command).await?;
-    Ok((process, grpc))
-}
-
-/// Returns a command that runs the server binary `program` on free loopback ports, with `data` as
-/// its data directory.
-pub fn server_command(program: &Path, data: &Path) -> Command {
-    let mut command = Command::new(program);
-    command.args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"]);
-    command.arg("--data-dir").arg(data);
-    command.env("ARUSTIO_LOG", "warn");
-    command.env_remove("ARUSTIO_CONFIG");
-    command.stdin(Stdio::null()).kill_on_drop(true);
-    command
-}
-
-/// Spawns a server command, waits until it is ready, and returns its process and its `[gRPC, HTTP]`
-/// addresses.
-pub async fn start_daemon(command: &mut Command) -> Result<(Process, [String; 2])> {
-    let mut process = Process::spawn("arustio-server", command)?;
-    let line = process.first_line().await?;
-    let address = |name| {
-        let mut tokens = line.split_whitespace().skip_while(|word| *word != name);
-        let address = tokens.nth(1).map(str::to_owned);
-        address.with_context(|| format!("cannot parse the server's first line of output: {line}"))
-    };
-    let addresses = [address("grpc")?, address("http")?];
-    Ok((process, addresses))
+    let connect = async || Ok(TcpStream::connect(address).await?);
+    let connected = retry_for(START_TIMEOUT, connect).await;
+    connected.with_context(|| format!("cannot connect to {endpoint}"))?;
+    Ok(())
 }
 
 /// Runs the `arustio` CLI as a subprocess against a given server.

@@ -26,19 +26,17 @@ use arustio_client::{
 use arustio_server::{Role, ServerConfig};
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 pub use self::group::free_address;
 pub use self::server::{TestServer, metric};
 use crate::s3::{Backdoor, FaultRule, Profile, RuleId, S3Server};
+pub use crate::wait::{HANG_TIMEOUT, eventually};
 
 /// The name of the bucket in every test cluster.
 pub const BUCKET: &str = "test-bucket";
 /// The secret access key of the test cluster's S3 server.
 pub const SECRET: &str = "a-secret-that-must-not-leak";
-/// Timeout for anything that a test waits for. It is reached only if the operation hangs.
-pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// In-process Arustio servers and an S3 server with one bucket.
 #[derive(Debug)]
@@ -222,27 +220,4 @@ pub fn p(text: &str) -> FsPath {
 pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     let result = timeout(HANG_TIMEOUT, future).await;
     result.expect("the operation timed out")
-}
-
-/// Polls `check` until it succeeds and returns its value. Panics with the last error after
-/// [`HANG_TIMEOUT`].
-pub async fn eventually<T, E, F>(check: impl Fn() -> F) -> T
-where
-    E: ToString,
-    F: Future<Output = std::result::Result<T, E>>,
-{
-    let mut last_error = String::new();
-    let polling = async {
-        loop {
-            match check().await {
-                Ok(value) => return value,
-                Err(error) => last_error = error.to_string(),
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    match timeout(HANG_TIMEOUT, polling).await {
-        Ok(value) => value,
-        Err(_) => panic!("timed out waiting for a condition; last error: {last_error}"),
-    }
 }

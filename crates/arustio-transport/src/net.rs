@@ -163,34 +163,7 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
 
 #[cfg(test)]
 mod tests {
-    use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
-    use tokio::net::TcpListener;
-
     use super::*;
-
-    #[tokio::test]
-    async fn loopback_connections_use_cubic_congestion_control() {
-        for address in ["127.0.0.1:0", "[::1]:0"] {
-            let Ok(listener) = TcpListener::bind(address).await else {
-                // This machine has no IPv6.
-                continue;
-            };
-            if set_tcp_congestion(&listener, "cubic").is_err() {
-                // CUBIC is unavailable on this machine, so there is nothing to test.
-                return;
-            }
-            // Reno is available in every kernel and to all users.
-            set_tcp_congestion(&listener, "reno").unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            let (client, accepted) = tokio::join!(connect(&address), listener.accept());
-            let client = client.unwrap();
-            let (accepted, _) = accepted.unwrap();
-            assert_eq!(tcp_congestion(&client).unwrap(), "cubic");
-            assert_eq!(tcp_congestion(&accepted).unwrap(), "reno");
-            use_cubic_on_loopback(&accepted);
-            assert_eq!(tcp_congestion(&accepted).unwrap(), "cubic");
-        }
-    }
 
     #[tokio::test]
     async fn a_connect_timeout_is_a_connect_error_and_a_request_timeout_is_not() {

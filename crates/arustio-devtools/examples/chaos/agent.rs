@@ -17,6 +17,7 @@ use arustio_client::{
     FsError, FsPath, ListOptions, ObjectsMove, OpenOptions, Precondition, RenameOptions,
 };
 use arustio_testkit::processes::{ArustioCommand, Process};
+use arustio_testkit::wait::retry_for;
 use futures::TryStreamExt as _;
 use rustix::fs::{CWD, RenameFlags};
 use serde::{Deserialize, Serialize};
@@ -24,7 +25,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::content;
 use crate::operation::{Operation, ROOT, Reply, TREE_FILES};
-use crate::wait::eventually;
+use crate::wait::RECOVERY_LIMIT;
 
 /// How a client accesses the file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +87,7 @@ impl Backend {
                     let builder = Builder::new().config(ClientConfig::new().token(&*config.token));
                     Ok(builder.addresses(&config.servers).connect().await?)
                 };
-                Ok(Self::Library(eventually(connect).await?))
+                Ok(Self::Library(retry_for(RECOVERY_LIMIT, connect).await?))
             }
             Interface::Cli => Ok(Self::Cli(cli)),
             Interface::Mount => {

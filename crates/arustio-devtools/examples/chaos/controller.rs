@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_client::{Client, PendingItem, RecoveryControl as _};
+use arustio_testkit::wait::retry_until;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -19,7 +20,7 @@ use crate::history::{self, History, Record};
 use crate::liveness;
 use crate::schedule::{self, Round};
 use crate::testbed::Testbed;
-use crate::wait::{RECOVERY_LIMIT, retry_until};
+use crate::wait::RECOVERY_LIMIT;
 use crate::workload::{self, Recorder};
 
 const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(1);

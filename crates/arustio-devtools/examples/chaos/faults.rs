@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_admin::{GroupChange, GroupRole};
 use arustio_testkit::cluster::{NodeRole, ProcessId, network};
+use arustio_testkit::wait::retry_for;
 use arustio_types::NodeId;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -30,7 +31,7 @@ use crate::schedule::{Fault, Round};
 use crate::testbed::{
     DISK_ONLY_NODE, DISK_SIZE, STATIC_FILES, Testbed, mount_disk, run, static_file,
 };
-use crate::wait::eventually;
+use crate::wait::RECOVERY_LIMIT;
 
 const DROP: &str = "counter drop";
 const DROP_SOME: &str = "numgen random mod 100 < 10 counter drop";
@@ -88,11 +89,14 @@ impl<'a> Injection<'a> {
         let name = self.choose(&followers)?;
         self.testbed.cluster.signal(&name, Signal::TERM).await?;
         self.testbed.cluster.start(&name).await?;
-        eventually(|| self.testbed.cluster.check_health(&self.testbed.admin)).await?;
+        retry_for(RECOVERY_LIMIT, || {
+            self.testbed.cluster.check_health(&self.testbed.admin)
+        })
+        .await?;
         self.inject(fault).await?;
         let testbed = &*self.testbed;
         let id = testbed.cluster.plan().find(&name)?.member.map(NodeId::new);
-        eventually(async || {
+        retry_for(RECOVERY_LIMIT, async || {
             if testbed.admin.group().await?.leader != id {
                 testbed.admin.transfer(id).await?;
             }
@@ -128,7 +132,10 @@ impl<'a> Injection<'a> {
                 self.kill_servers(&[follower]).await?;
                 // Truncate the log, so that the follower needs a snapshot to catch up.
                 sleep(Duration::from_millis(500)).await;
-                eventually(async || Ok(self.testbed.admin.snapshot().await.map(drop)?)).await
+                retry_for(RECOVERY_LIMIT, async || {
+                    Ok(self.testbed.admin.snapshot().await.map(drop)?)
+                })
+                .await
             }
             Fault::KillBlockNode => self.kill_servers(&block_node).await,
             Fault::KillStore => {
@@ -206,7 +213,7 @@ impl<'a> Injection<'a> {
         if self.filtered_hosts.is_empty() {
             return Ok(());
         }
-        eventually(async || {
+        retry_for(RECOVERY_LIMIT, async || {
             for host in &self.filtered_hosts {
                 let rules = nft(host, "list table inet chaos").await?;
                 let mut counters = rules.split("counter packets ").skip(1);
@@ -275,7 +282,10 @@ impl<'a> Injection<'a> {
         let token = self.rng.random_range(0..STATIC_FILES);
         let path = static_file(token);
         let read = Operation::Read { path: path.clone() };
-        eventually(async || Ok(call_library(&self.testbed.fs, &read).await?)).await?;
+        retry_for(RECOVERY_LIMIT, async || {
+            Ok(call_library(&self.testbed.fs, &read).await?)
+        })
+        .await?;
         let store = self.store_process()?;
         store.signal(Signal::STOP)?;
         let write = client.call(Operation::Write {
@@ -367,7 +377,7 @@ impl<'a> Injection<'a> {
         let http = node.http.to_string();
         let before = detected_corruptions(&http).await?;
         let seed = self.rng.random();
-        let wrong_read = eventually(async || {
+        let wrong_read = retry_for(RECOVERY_LIMIT, async || {
             damage_blocks(&node.data, &mut SmallRng::seed_from_u64(seed))?;
             for token in 0..STATIC_FILES {
                 let path = static_file(token);
@@ -390,7 +400,10 @@ impl<'a> Injection<'a> {
     /// then outdated, which must not affect a later restart.
     async fn rotate_key(&mut self) -> Result<()> {
         self.targets.clone_from(&self.testbed.members);
-        let rotated = eventually(async || Ok(self.testbed.admin.rotate_key().await?)).await?;
+        let rotated = retry_for(RECOVERY_LIMIT, async || {
+            Ok(self.testbed.admin.rotate_key().await?)
+        })
+        .await?;
         ensure!(
             rotated.members == self.targets.len() as u64 && rotated.credentials == 1,
             "the rotation missed a member or the mount's credential: {rotated:?}"
@@ -422,7 +435,7 @@ impl<'a> Injection<'a> {
         self.targets.extend([old_name, name.clone()]);
         testbed.members.push(name);
         let admin = &testbed.admin;
-        eventually(async || {
+        retry_for(RECOVERY_LIMIT, async || {
             let members = admin.group().await?.members;
             let role = |id| members.iter().find(|m| m.id == id).map(|m| m.role);
             let change = match (role(old_id), role(id)) {
@@ -451,7 +464,7 @@ impl<'a> Injection<'a> {
 }
 
 async fn wait_for_exit(process: ProcessId) -> Result<()> {
-    eventually(async || {
+    retry_for(RECOVERY_LIMIT, async || {
         ensure!(!process.is_alive(), "the server has not exited");
         Ok(())
     })

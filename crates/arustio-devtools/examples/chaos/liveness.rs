@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use arustio_client::{FileSystem as _, FsPath, ListOptions, RecoveryControl as _};
 use arustio_meta::testing::history::Call;
 use arustio_testkit::processes;
+use arustio_testkit::wait::retry_until;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
@@ -19,7 +20,6 @@ use crate::content;
 use crate::history::{NAMES, Subject};
 use crate::operation::{Operation, ROOT, Reply};
 use crate::testbed::{BUCKET, STATIC_FILES, Testbed, static_file};
-use crate::wait::retry_until;
 use crate::workload::Recorder;
 
 /// How many files or directories are checked concurrently.

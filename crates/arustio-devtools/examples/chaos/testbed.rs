@@ -18,6 +18,7 @@ use arustio_client::{
 };
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, Node, NodeRole, add_user};
 use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, ProcessHost, SECRET_KEY};
+use arustio_testkit::wait::retry_for;
 use arustio_types::access::Access;
 use futures::future::try_join_all;
 use tokio::process::{Child, Command};
@@ -25,7 +26,7 @@ use tokio::process::{Child, Command};
 use crate::agent::{AgentConfig, Interface, call_library, fs_path};
 use crate::client::{Client, Host};
 use crate::operation::{Operation, ROOT};
-use crate::wait::eventually;
+use crate::wait::RECOVERY_LIMIT;
 
 pub(crate) const BUCKET: &str = "chaos";
 /// The block node without a memory tier, which serves every read from its cache files.
@@ -133,7 +134,7 @@ impl Testbed {
     }
 
     async fn populate(&self) -> Result<()> {
-        eventually(|| self.cluster.check_health(&self.admin)).await?;
+        retry_for(RECOVERY_LIMIT, || self.cluster.check_health(&self.admin)).await?;
         for directory in ["static", "staging", "probes"] {
             create_directory(&self.fs, directory).await?;
         }
@@ -143,7 +144,10 @@ impl Testbed {
                 token,
                 overwrite: true,
             };
-            eventually(async || Ok(call_library(&self.fs, &write).await?)).await?;
+            retry_for(RECOVERY_LIMIT, async || {
+                Ok(call_library(&self.fs, &write).await?)
+            })
+            .await?;
         }
         Ok(())
     }
@@ -151,7 +155,7 @@ impl Testbed {
     /// Returns the node name of the current leader.
     pub(crate) async fn leader(&self) -> Result<String> {
         let query = async || self.admin.group().await?.leader.context("no leader");
-        let leader = eventually(query).await?.get();
+        let leader = retry_for(RECOVERY_LIMIT, query).await?.get();
         Ok(self.cluster.plan().find_member(leader)?.name.clone())
     }
 
@@ -217,7 +221,10 @@ async fn mount_bucket(fs: &arustio_client::Client, store: &Store) -> Result<()> 
         .option("endpoint", &store.endpoint)
         .option("access_key_id", ACCESS_KEY)
         .option("secret_access_key", SECRET_KEY);
-    let mounted = eventually(async || Ok(fs.mount(request.clone()).await?)).await;
+    let mounted = retry_for(RECOVERY_LIMIT, async || {
+        Ok(fs.mount(request.clone()).await?)
+    })
+    .await;
     mounted.map(drop).context("cannot mount the bucket")
 }
 
@@ -237,7 +244,10 @@ pub(crate) fn static_file(token: u64) -> String {
 /// Creates a directory, and retries while the cluster is unavailable.
 pub(crate) async fn create_directory(fs: &arustio_client::Client, path: &str) -> Result<()> {
     let options = MkdirOptions::new().exist_ok(true);
-    eventually(async || Ok(fs.mkdir(&fs_path(path)?, options.clone()).await?)).await?;
+    retry_for(RECOVERY_LIMIT, async || {
+        Ok(fs.mkdir(&fs_path(path)?, options.clone()).await?)
+    })
+    .await?;
     Ok(())
 }
 

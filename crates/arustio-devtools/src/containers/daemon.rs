@@ -5,6 +5,7 @@
 //! PID 1 of the namespace, so the kernel kills the daemon and all containers when that process
 //! exits. The daemon has no access to other networks, so images are prepared beforehand.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -207,9 +208,9 @@ impl Daemon {
 
     async fn wait_until_ready(&mut self) -> Result<()> {
         let host = self.host();
-        let child = &mut self.child;
+        let child = RefCell::new(&mut self.child);
         let ready = eventually("dockerd responds", START_TIMEOUT, async || {
-            if let Some(status) = child.try_wait()? {
+            if let Some(status) = child.borrow_mut().try_wait()? {
                 bail!("dockerd exited with {status}");
             }
             Ok(is_reachable(Some(&host)).await)

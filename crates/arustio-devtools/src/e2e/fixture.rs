@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, add_user};
@@ -14,11 +14,12 @@ use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3RequestCounts, SECRET_KEY,
 };
 use arustio_testkit::scratch::ScratchDir;
+use arustio_testkit::wait::retry_for;
 use object_store::aws::AmazonS3;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::E2eOptions;
 use super::logs::LogChecker;
@@ -51,7 +52,6 @@ const BLOCK_NODES: usize = 3;
 const MAX_DISPLAYED_ARGS: usize = 16;
 /// Timeout for the cluster to recover after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a CLI command: its JSON summary and its number of metadata retries.
 #[derive(Debug)]
@@ -348,19 +348,8 @@ pub(crate) async fn eventually<F>(description: &str, check: impl Fn() -> F) -> R
 where
     F: Future<Output = Result<()>>,
 {
-    let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    loop {
-        let Err(error) = check().await else {
-            return Ok(());
-        };
-        if Instant::now() >= deadline {
-            bail!(
-                "{description} after {} s: {error:#}",
-                RECOVERY_TIMEOUT.as_secs()
-            );
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let result = retry_for(RECOVERY_TIMEOUT, check).await;
+    result.with_context(|| description.to_owned())
 }
 
 /// Formats a CLI command for messages. A long command is abbreviated to its first and last

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
-    ACCESS_KEY, ArustioCommand, Process, SECRET_KEY, find_program, start_s3, start_server,
+    ACCESS_KEY, ArustioCommand, Process, SECRET_KEY, find_program, start_s3,
 };
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -58,8 +59,8 @@ impl Fixture {
         let path_of = |name: &str| temp_dir.path().join(name);
         let (s3, endpoint) =
             start_s3(options.s3, &options.bin_dir, &path_of("store"), BUCKET).await?;
-        let (server, address) = start_server(&options.bin_dir, &path_of("server")).await?;
-        let arustio = ArustioCommand::new(&options.bin_dir, &address, temp_dir.path());
+        let server = ServerProcess::start(&options.bin_dir, &path_of("server"), &[]).await?;
+        let arustio = ArustioCommand::new(&options.bin_dir, &server.grpc, temp_dir.path());
         let settings = [
             format!("endpoint={endpoint}"),
             format!("access_key_id={ACCESS_KEY}"),
@@ -77,7 +78,7 @@ impl Fixture {
         Ok(Self {
             one: FuseMount::start(&arustio, temp_dir.path(), "one").await?,
             other: FuseMount::start(&arustio, temp_dir.path(), "other").await?,
-            server,
+            server: server.process,
             s3,
             temp_dir,
         })

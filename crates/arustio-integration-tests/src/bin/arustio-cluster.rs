@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
-use arustio_testkit::cluster::{ClusterShape, LocalCluster};
+use anyhow::{Result, ensure};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster, NodeRole, Plan};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -42,6 +42,23 @@ enum ClusterCommand {
         /// Exit once the cluster is ready and leave it running, instead of waiting for Ctrl-C
         #[arg(long)]
         detach: bool,
+        /// Only write the configuration files, so that they can be edited before the next `up`
+        #[arg(long, conflicts_with = "detach")]
+        no_start: bool,
+    },
+    /// Add a node with a join token, and start it
+    Add {
+        /// The cluster's directory
+        #[arg(long)]
+        dir: PathBuf,
+        /// Role of the node
+        #[arg(long, value_enum)]
+        role: NodeRole,
+        /// Token from `arustio admin join-token`
+        #[arg(long)]
+        token: String,
+        /// Name of the new node
+        node: String,
     },
     /// Stop the cluster's processes
     Down {
@@ -118,6 +135,7 @@ async fn run(args: Args) -> Result<()> {
             dir,
             netns,
             detach,
+            no_start,
         } => {
             let shape = ClusterShape {
                 metadata: meta,
@@ -127,6 +145,16 @@ async fn run(args: Args) -> Result<()> {
             let mut interrupted = signal(SignalKind::interrupt())?;
             let mut terminated = signal(SignalKind::terminate())?;
             let program = args.bin_dir.join("arustio-server");
+            if no_start {
+                ensure!(
+                    Plan::read(&dir)?.is_none(),
+                    "{} already contains a cluster",
+                    dir.display()
+                );
+                let cluster = LocalCluster::planned(&dir, &program, shape)?;
+                println!("{}", cluster.plan().json());
+                return Ok(());
+            }
             let started = tokio::select! {
                 cluster = LocalCluster::up(&dir, &program, shape) => Some(cluster?),
                 _ = interrupted.recv() => None,
@@ -148,6 +176,16 @@ async fn run(args: Args) -> Result<()> {
                 }
             }
             cluster.down().await
+        }
+        ClusterCommand::Add {
+            dir,
+            role,
+            token,
+            node,
+        } => {
+            LocalCluster::open(&dir)?
+                .add_node(&node, role, &token)
+                .await
         }
         ClusterCommand::Down { dir, purge } => {
             let mut cluster = LocalCluster::open(&dir)?;

@@ -6,6 +6,8 @@ use std::time::Duration;
 use arustio_proto::frame::Status;
 use arustio_proto::meta::v1::HelloRequest;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_testkit::size::test_size;
+use arustio_testkit::wait::eventually;
 use arustio_transport::net;
 use futures::stream::{self, StreamExt as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -15,10 +17,12 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-use super::daemon::{Daemon, wait_until};
+use super::daemon::Daemon;
 use super::peer::{Peer, TEST_TIMEOUT, key, read, whole_write};
 
 const FLOOD_CONNECTIONS: usize = 10_000;
+/// The size of a flood in a quick run. It exceeds every connection and descriptor limit below.
+const QUICK_FLOOD_CONNECTIONS: usize = 1_500;
 /// The server's connection limit.
 const MAX_CONNECTIONS: usize = 100;
 /// The number of connections opened concurrently. It is smaller than the kernel's listen backlog.
@@ -47,7 +51,7 @@ fn flood_size() -> usize {
     let _ = setrlimit(Resource::Nofile, raised);
     let max_descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let max_descriptors = usize::try_from(max_descriptors).unwrap_or(usize::MAX);
-    FLOOD_CONNECTIONS
+    test_size(QUICK_FLOOD_CONNECTIONS, FLOOD_CONNECTIONS)
         .min(max_descriptors.saturating_sub(500))
         .max(CONNECT_BATCH)
 }
@@ -98,7 +102,7 @@ async fn connect_metadata(daemon: &Daemon) -> Result<MetadataServiceClient<net::
 async fn flood_of_the_frames_port_locks_out_no_client_and_leaks_nothing() {
     let _guard = FLOOD_LOCK.lock().await;
     let max_connections = MAX_CONNECTIONS.to_string();
-    let daemon = Daemon::start(&[("ARUSTIO_FRAMES__CONNECTIONS", &max_connections)]);
+    let daemon = Daemon::start(&[("ARUSTIO_FRAMES__CONNECTIONS", &max_connections)]).await;
     let mut good = daemon.peer().await;
     let stored = good.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
     assert_eq!(stored.0.status, Status::Ok);
@@ -121,21 +125,24 @@ async fn flood_of_the_frames_port_locks_out_no_client_and_leaks_nothing() {
     assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
 
     assert!(good.responds_to_ping().await);
-    wait_until("the flood's descriptors are released", || {
-        daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
+    eventually(async || {
+        let is_released = daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK;
+        is_released
+            .then_some(())
+            .ok_or("the flood still has descriptors")
     })
     .await;
     let open = "arustio_server_block_connections{wire=\"tcp\"}";
     assert_eq!(daemon.metric(open).await, 1.0);
     Peer::new(daemon.connect("frames").await).handshake().await;
-    daemon.stop();
+    daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
     let _guard = FLOOD_LOCK.lock().await;
     let max_connections = MAX_CONNECTIONS.to_string();
-    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", &max_connections)]);
+    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", &max_connections)]).await;
     let mut good = connect_metadata(&daemon).await.unwrap();
     let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
 
@@ -154,8 +161,11 @@ async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
     received.collect::<Vec<_>>().await;
     let memory_growth = daemon.resident_memory().saturating_sub(memory);
     assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
-    wait_until("the flood's descriptors are released", || {
-        daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
+    eventually(async || {
+        let is_released = daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK;
+        is_released
+            .then_some(())
+            .ok_or("the flood still has descriptors")
     })
     .await;
     good.hello(HelloRequest::default()).await.unwrap();
@@ -163,12 +173,12 @@ async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
     let log = daemon.log();
     let full = log.matches("connection limit reached").count();
     assert!((1..10).contains(&full), "{log}");
-    daemon.stop();
+    daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_that_stall_in_the_http2_preface_lock_out_no_client() {
-    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", "20")]);
+    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", "20")]).await;
     let mut stalled = Vec::new();
     for _ in 0..20 {
         let mut stream = TcpStream::connect(daemon.address("grpc")).await.unwrap();
@@ -178,18 +188,18 @@ async fn connections_that_stall_in_the_http2_preface_lock_out_no_client() {
     connect_metadata(&daemon).await.unwrap();
     read_until_closed(stalled.remove(0)).await;
     drop(stalled);
-    daemon.stop();
+    daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_http_port_rejects_http2() {
-    let daemon = Daemon::start(&[]);
+    let daemon = Daemon::start(&[]).await;
     let mut stream = TcpStream::connect(daemon.address("http")).await.unwrap();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     stream.write_all(preface).await.unwrap();
     // An HTTP/2 server would respond with its settings.
     assert!(stream.read_u8().await.is_err());
-    daemon.stop();
+    daemon.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,7 +212,8 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
                 ("ARUSTIO_BLOCK__MEMORY__MEMFD", "false"),
                 ("ARUSTIO_BLOCK__DISK__CAPACITY", "0"),
             ],
-        );
+        )
+        .await;
         let mut good = daemon.peer().await;
         let stored = good.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
         assert_eq!(stored.0.status, Status::Ok);
@@ -212,8 +223,11 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
             .buffer_unordered(CONNECT_BATCH);
         let mut peers: Vec<_> = peers.collect().await;
         if port != "http" {
-            wait_until("the server runs out of descriptors", || {
-                daemon.log().contains("failed to accept a")
+            eventually(async || {
+                let has_run_out = daemon.log().contains("failed to accept a");
+                has_run_out
+                    .then_some(())
+                    .ok_or("the server still has descriptors")
             })
             .await;
         }
@@ -228,13 +242,16 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
         let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
         assert_eq!((response.status, payload.len()), (Status::Ok, LENGTH));
         peers.clear();
-        wait_until("the flood's descriptors are released", || {
-            daemon.open_descriptors() < LOW_DESCRIPTOR_LIMIT / 2
+        eventually(async || {
+            let is_released = daemon.open_descriptors() < LOW_DESCRIPTOR_LIMIT / 2;
+            is_released
+                .then_some(())
+                .ok_or("the flood still has descriptors")
         })
         .await;
         connect_metadata(&daemon).await.unwrap();
         daemon.peer().await;
         daemon.metric("arustio_meta_leading").await;
-        daemon.stop();
+        daemon.stop().await;
     }
 }

@@ -2,76 +2,67 @@
 //! time and log.
 
 use std::fs::{self, File};
-use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::test_cluster;
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
+use tokio::process::Command;
 
-use super::peer::{Peer, TEST_TIMEOUT};
+use super::peer::Peer;
 
 /// A server process that is killed when this value is dropped.
 pub(crate) struct Daemon {
-    child: Child,
-    ready_line: String,
+    server: ServerProcess,
     pub(crate) dir: TempDir,
 }
 
 impl Daemon {
     /// Starts a server with `settings` as environment variables.
-    pub(crate) fn start(settings: &[(&str, &str)]) -> Self {
+    pub(crate) async fn start(settings: &[(&str, &str)]) -> Self {
         Self::run(
             Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test")),
             settings,
         )
+        .await
     }
 
     /// Starts a server that can have at most `max_descriptors` open descriptors.
-    pub(crate) fn with_descriptor_limit(max_descriptors: usize, settings: &[(&str, &str)]) -> Self {
+    pub(crate) async fn with_descriptor_limit(
+        max_descriptors: usize,
+        settings: &[(&str, &str)],
+    ) -> Self {
         let mut shell = Command::new("sh");
         let program = env!("CARGO_BIN_EXE_arustio-server-under-test");
         let limited = format!("ulimit -n {max_descriptors} && exec \"$0\" \"$@\"");
         shell.args(["-c", &limited, program]);
-        Self::run(shell, settings)
+        Self::run(shell, settings).await
     }
 
-    fn run(mut command: Command, settings: &[(&str, &str)]) -> Self {
+    async fn run(mut command: Command, settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let log = File::create(dir.path().join("log")).unwrap();
-        let mut child = command
-            .args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"])
-            .arg("--data-dir")
-            .arg(dir.path().join("data"))
-            .env("ARUSTIO_LOG", "warn")
+        ServerProcess::configure(&mut command, &dir.path().join("data"));
+        command
             // The peers in these tests send handcrafted bytes and present no token.
             .env("ARUSTIO_SERVER__INSECURE", "true")
             .env("ARUSTIO_BLOCK__DISK__CAPACITY", "64MiB")
             .env("ARUSTIO_BLOCK__MEMORY__CAPACITY", "8MiB")
             .envs(settings.iter().copied())
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        let mut ready_line = String::new();
-        let out = child.stdout.take().unwrap();
-        BufReader::new(out).read_line(&mut ready_line).unwrap();
-        assert!(ready_line.starts_with("ready: "), "{ready_line}");
-        Self {
-            child,
-            ready_line,
-            dir,
-        }
+.stderr(log);
+        let server = ServerProcess::spawn(&mut command).await.unwrap();
+        Self { server, dir }
     }
 
     /// Returns the address of the listener `name`: `grpc`, `frames` or `http`.
     pub(crate) fn address(&self, name: &str) -> &str {
-        let mut words = self.ready_line.split_whitespace();
-        words.find(|word| *word == name).unwrap();
-        words.next().unwrap()
+        match name {
+            "grpc" => &self.server.grpc,
+            "frames" => &self.server.frames,
+            "http" => &self.server.http,
+            _ => panic!("unknown listener {name}"),
+        }
     }
 
     /// Connects to the server's port for block data and completes the handshake.
@@ -86,7 +77,7 @@ impl Daemon {
     }
 
     fn proc_path(&self, file: &str) -> String {
-        format!("/proc/{}/{file}", self.child.id())
+        format!("/proc/{}/{file}", self.server.process.id().unwrap())
     }
 
     /// Returns the number of descriptors that the server has open.
@@ -122,30 +113,10 @@ impl Daemon {
     }
 
     /// Shuts the server down gracefully, and asserts that it never panicked or logged an error.
-    pub(crate) fn stop(mut self) {
-        kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
-        let code = self.child.wait().unwrap().code();
-        let log = self.log();
-        assert_eq!(code, Some(0), "{log}");
+    pub(crate) async fn stop(self) {
+        let stopped = self.server.process.stop().await;
+        let log = fs::read_to_string(self.dir.path().join("log")).unwrap();
+        assert!(stopped.is_ok(), "{stopped:?}: {log}");
         assert!(!log.contains("panicked") && !log.contains("ERROR"), "{log}");
     }
-}
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        // The process has already exited unless the test failed.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Polls `condition` until it returns `true`. Panics on timeout with the description `what`.
-pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let waiting = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let waited = tokio::time::timeout(3 * TEST_TIMEOUT, waiting).await;
-    waited.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }

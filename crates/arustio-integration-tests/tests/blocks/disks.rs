@@ -6,6 +6,7 @@ use std::time::Duration;
 use arustio_block::config::DirectoryConfig;
 use arustio_client::internal::block::{BlockClient as _, BlockRead};
 use arustio_testkit::test_cluster::TestServer;
+use arustio_testkit::wait::eventually;
 use arustio_types::{BlockKey, ByteSize};
 
 use super::peer::{BlockNode as _, TEST_TIMEOUT, bytes_of, framed, key, start, store};
@@ -20,13 +21,11 @@ async fn metric(server: &TestServer, name: &str) -> f64 {
 
 /// Waits until exactly `directories` cache directories are offline.
 async fn wait_until_offline(server: &TestServer, directories: f64) {
-    let waiting = async {
-        while metric(server, "arustio_block_directories_off").await != directories {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let waited = tokio::time::timeout(2 * TEST_TIMEOUT, waiting).await;
-    waited.expect("timed out waiting for a cache directory to go offline or online");
+    eventually(async || {
+        let offline = metric(server, "arustio_block_directories_off").await;
+        (offline == directories).then_some(()).ok_or(offline)
+    })
+    .await;
 }
 
 /// Returns the indexes of the cached blocks, and asserts that their bytes are correct.

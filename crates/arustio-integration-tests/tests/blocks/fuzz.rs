@@ -2,6 +2,7 @@
 //! sender's connection, logs at most one line about it, and keeps serving other peers.
 
 use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header};
+use arustio_testkit::size::test_size;
 use futures::future::join_all;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -60,7 +61,7 @@ async fn send_until_closed(mut stream: impl AsyncRead + AsyncWrite + Unpin, byte
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_at_any_port_is_closed_and_logged_once_at_most() {
-    let daemon = Daemon::start(&[]);
+    let daemon = Daemon::start(&[]).await;
     let mut good = daemon.peer().await;
     let mut sent = 0;
     for input in &garbage_inputs() {
@@ -82,7 +83,7 @@ async fn garbage_at_any_port_is_closed_and_logged_once_at_most() {
     assert!(lines.count() <= sent, "{log}");
     assert_eq!(daemon.metric("arustio_meta_leading").await, 1.0);
     daemon.peer().await;
-    daemon.stop();
+    daemon.stop().await;
 }
 
 /// A generated frame. Its header has an arbitrary operation, arbitrary fields and a valid checksum.
@@ -141,14 +142,14 @@ fn fuzzed_frame() -> impl Strategy<Value = FuzzedFrame> {
 fn arbitrary_frames_do_not_affect_other_connections() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (daemon, good) = runtime.block_on(async {
-        let daemon = Daemon::start(&[("ARUSTIO_FRAMES__STALL_TIMEOUT", "200ms")]);
+        let daemon = Daemon::start(&[("ARUSTIO_FRAMES__STALL_TIMEOUT", "200ms")]).await;
         let mut good = daemon.peer().await;
         good.request(whole_write(&key(9, 0), 70_000)).await.unwrap();
         (daemon, tokio::sync::Mutex::new(good))
     });
     let memory = daemon.resident_memory();
     let mut runner = TestRunner::new(Config {
-        cases: 200,
+        cases: test_size(50, 200),
         failure_persistence: None,
         ..Config::default()
     });
@@ -172,5 +173,5 @@ fn arbitrary_frames_do_not_affect_other_connections() {
     result.unwrap();
     let memory_growth = daemon.resident_memory().saturating_sub(memory);
     assert!(memory_growth < 64 << 20, "{memory_growth} bytes");
-    daemon.stop();
+    runtime.block_on(daemon.stop());
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelector};
 use arustio_proto::frame::body::Hello;
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
+use arustio_testkit::wait::eventually;
 use arustio_types::{ByteSize, ErrorKind};
 use tokio::net::UnixStream;
 
@@ -229,13 +230,13 @@ async fn a_client_that_stops_reading_stalls_only_itself_and_is_closed() {
         assert_eq!((response.status, payload.len()), (Status::Ok, 1 << 20));
     }
     let open = "arustio_server_block_connections{wire=\"tcp\"}";
-    let closed = async {
-        while server.metric(open).await > 1.0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let closed = tokio::time::timeout(TEST_TIMEOUT, closed).await;
-    closed.expect("the server should close a peer that stops reading");
+    eventually(async || {
+        let is_closed = server.metric(open).await <= 1.0;
+        is_closed
+            .then_some(())
+            .ok_or("the server should close a peer that stops reading")
+    })
+    .await;
     // Responses already in the socket buffers still arrive, and then the connection closes.
     let mut responses = 0;
     while stalled.receive().await.is_some() {

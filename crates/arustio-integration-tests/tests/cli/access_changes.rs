@@ -9,7 +9,7 @@ use std::time::Duration;
 use arustio_auth::ca::{CertificateAuthority, LeafKey};
 use arustio_auth::keys::ClusterKey;
 use arustio_server::{Role, ServerConfig};
-use arustio_testkit::processes::start_daemon;
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::test_cluster::{BUCKET, TestServer, eventually};
 use arustio_transport::tls::{Trust, provider};
 use arustio_types::token::{BearerToken, METADATA_NAME};
@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio_rustls::TlsAcceptor;
 
-use crate::cli::env::{CommandOutput, TestEnv, can_mount, server_command};
+use crate::cli::env::{CommandOutput, TestEnv, server_command};
 
 /// Runs a command line with the server's local token, even if a login is stored.
 async fn as_root(env: &TestEnv, line: &str) -> CommandOutput {
@@ -39,10 +39,8 @@ async fn login(env: &TestEnv, token: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a_mount_follows_a_new_login_of_its_user_but_not_of_another() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     login(&env, &env.user_with_grant("ann", &["write"]).await).await;
     let _mount = env.fuse_as(None, "mount", &[]).await;
@@ -118,10 +116,8 @@ async fn a_login_fails_if_the_server_reports_a_ca_that_it_does_not_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a11_a_mount_follows_its_grant_from_write_to_read_and_back() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "dir/f", "");
     let token = env.user_with_grant("ann", &["write"]).await;
@@ -146,10 +142,8 @@ impl Drop for Unmount {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a_write_that_fails_after_a_revocation_logs_that_cause() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let token = env.user_with_grant("ann", &["write"]).await;
     let dir = Unmount(env.path("mount"));
@@ -208,8 +202,10 @@ async fn mount_list_shows_a_credential_that_a_restore_has_omitted() {
     restore.arg("--data-dir").arg(&data);
     restore.args(["metadata", "restore", backup]);
     env.finish(restore).await.ok();
-    let (_server, [address, _]) = start_daemon(&mut server_command(&data)).await.unwrap();
-    env.address = address;
+    let server = ServerProcess::spawn(&mut server_command(&data))
+        .await
+        .unwrap();
+    env.address = server.grpc.clone();
     let listed = env.run(&["fs", "list", "-v"]).await.ok();
     assert!(listed.contains("credential: missing"), "{listed}");
     let update =

@@ -24,15 +24,7 @@ use tokio::process::{Child, Command};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::cli::env::{TestEnv, can_mount};
-
-fn can_run_driver() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        eprintln!("skipped: the node driver needs root");
-    }
-    is_root && can_mount()
-}
+use crate::cli::env::TestEnv;
 
 /// Starts `arustio-csi ROLE`, after `configure` has completed its command, and connects to it.
 async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (Child, Channel) {
@@ -175,10 +167,8 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k1_each_volume_has_its_own_process_and_only_its_users_grants() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let bob = env.user_with_grant("bob", &["read"]).await;
@@ -219,10 +209,8 @@ async fn k1_each_volume_has_its_own_process_and_only_its_users_grants() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
-    if !can_run_driver() {
-        return;
-    }
     let mut env = TestEnv::mounted().await;
     env.put("/data/file", b"").await;
     let ann = env.user_with_grant("ann", &["read"]).await;
@@ -248,10 +236,8 @@ async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let delay = ["fs", "set-conf", "/data", "append.delay=1m"];
     env.run(&delay).await.ok();
@@ -283,10 +269,8 @@ async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
@@ -322,10 +306,8 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -344,10 +326,8 @@ async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn k4_unpublishing_reports_a_mount_pod_that_is_killed_before_its_final_report() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -366,10 +346,8 @@ async fn k4_unpublishing_reports_a_mount_pod_that_is_killed_before_its_final_rep
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn a_pod_cannot_have_more_than_16_volumes() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["read"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -398,10 +376,8 @@ async fn a_pod_cannot_have_more_than_16_volumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn a_volume_whose_mount_point_was_removed_is_cleaned_up() {
-    if !can_run_driver() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;

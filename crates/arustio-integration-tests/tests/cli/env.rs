@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
-use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
+use arustio_testkit::cluster::ServerProcess;
+use arustio_testkit::processes::{ACCESS_KEY, Process, SECRET_KEY};
 use arustio_testkit::s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually};
 use tokio::process::{Child, Command};
@@ -117,13 +118,13 @@ impl TestEnv {
             .await
             .unwrap();
         let temp_dir = tempfile::tempdir().unwrap();
-        let (server, [address, http]) = start_server(&temp_dir.path().join("data"), settings).await;
+        let server = start_server(&temp_dir.path().join("data"), settings).await;
         let env = Self {
             s3,
             temp_dir,
-            server: Some(server),
-            address,
-            http,
+            server: Some(server.process),
+            address: server.grpc,
+            http: server.http,
             settings,
         };
         env.set_session_ttl("60s");
@@ -249,32 +250,11 @@ impl TestEnv {
     }
 
     async fn start_again(&mut self) {
-        let (server, [address, http]) = start_server(&self.path("data"), self.settings).await;
-        self.server = Some(server);
-        self.address = address;
-        self.http = http;
+        let server = start_server(&self.path("data"), self.settings).await;
+        self.server = Some(server.process);
+        self.address = server.grpc;
+        self.http = server.http;
     }
-}
-
-/// Returns `true` if this process can create a FUSE mount: `/dev/fuse` can be opened, and either
-/// the process has `CAP_SYS_ADMIN` or `fusermount3` is installed. Containers often have neither.
-/// Prints a notice that the test is skipped if it returns `false`.
-pub(crate) fn can_mount() -> bool {
-    const SYS_ADMIN: u32 = 21;
-    let device = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/fuse");
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let capabilities = u64::from_str_radix(capabilities.unwrap().trim(), 16).unwrap();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let has_fusermount = std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists());
-    let allowed = device.is_ok() && (capabilities >> SYS_ADMIN & 1 == 1 || has_fusermount);
-    if !allowed {
-        eprintln!("skipped: this process cannot create FUSE mounts ({device:?})");
-    }
-    allowed
 }
 
 /// Sends a signal to a child process of the test.
@@ -285,13 +265,13 @@ pub(crate) fn signal(child: &Child, signal: rustix::process::Signal) {
 }
 
 pub(crate) fn server_command(data: &Path) -> Command {
-    let program = env!("CARGO_BIN_EXE_arustio-server-under-test");
-    processes::server_command(program.as_ref(), data)
+    let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
+    ServerProcess::configure(&mut command, data);
+    command
 }
 
-/// Starts a server, and returns its process and its gRPC and HTTP addresses.
-async fn start_server(data: &Path, settings: &[(&str, &str)]) -> (Process, [String; 2]) {
+async fn start_server(data: &Path, settings: &[(&str, &str)]) -> ServerProcess {
     let mut command = server_command(data);
     command.envs(settings.iter().copied());
-    processes::start_daemon(&mut command).await.unwrap()
+    ServerProcess::spawn(&mut command).await.unwrap()
 }

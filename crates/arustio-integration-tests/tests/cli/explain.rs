@@ -7,7 +7,7 @@ use arustio_types::access::Access;
 use arustio_types::meta::setting::PathConf;
 use serde_json::{Value, json};
 
-use super::env::{TestEnv, can_mount};
+use super::env::TestEnv;
 
 const BLOCK: u64 = 64 << 10;
 
@@ -139,10 +139,8 @@ async fn an_error_escapes_the_control_characters_in_a_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a_local_path_in_a_fuse_mount_is_rejected_with_its_namespace_path() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "dir/file", "text");
     let _mount = env.fuse_as(None, "mount", &[]).await;

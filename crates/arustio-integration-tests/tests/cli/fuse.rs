@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::env::{CommandOutput, TestEnv, can_mount, signal};
+use super::env::{CommandOutput, TestEnv, signal};
 
 /// A FUSE mount point and the process that serves it.
 pub(crate) struct FuseMount {
@@ -108,10 +108,8 @@ impl FuseMount {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn status_prints_json() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let mount = env.fuse("one").await;
     let dir = mount.dir.to_str().unwrap();
@@ -121,10 +119,8 @@ async fn status_prints_json() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn log_lines_have_a_time_and_a_level() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (dir, log) = (env.path("one"), env.path("log"));
     let mut command = env.command();
@@ -157,10 +153,8 @@ async fn log_lines_have_a_time_and_a_level() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m1_open_sees_every_earlier_close_on_any_mount() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     for round in 0..10 {
@@ -185,10 +179,8 @@ async fn m1_open_sees_every_earlier_close_on_any_mount() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let shown = one
@@ -204,10 +196,8 @@ async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let resume_pipe = env.path("go-on").display().to_string();
@@ -239,10 +229,8 @@ async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     one.stdout_of("echo old > f").await;
@@ -264,10 +252,8 @@ async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let mut one = env.fuse("one").await;
     assert!(
@@ -330,10 +316,8 @@ async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     one.stdout_of("echo 000 000 > f").await;
@@ -353,10 +337,8 @@ async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m3_reader_of_a_large_file_sees_writes_by_other_processes() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let other = env.fuse("other").await;
     for (name, options) in [("with", &[][..]), ("without", &["-o", "passthrough=no"])] {
@@ -384,10 +366,8 @@ async fn m3_reader_of_a_large_file_sees_writes_by_other_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m8_lock_excludes_others_until_its_holder_closes_the_file() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let mount = env.fuse("one").await;
     let script = "for size in 10 2000000; do
@@ -401,10 +381,8 @@ async fn m8_lock_excludes_others_until_its_holder_closes_the_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn common_unix_tools_work_on_the_mount() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     for name in ["src/a", "src/d/b", "src/d/with blank"] {
         env.file(name, name.repeat(1_000).as_bytes());
@@ -442,10 +420,8 @@ async fn common_unix_tools_work_on_the_mount() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn rename_and_delete_work_while_files_are_being_written() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let large = "head -c 20000000 /dev/zero";
@@ -479,10 +455,8 @@ async fn rename_and_delete_work_while_files_are_being_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn attributes_seen_while_a_file_is_open_still_hold_after_close() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let scripts = [
@@ -520,10 +494,8 @@ async fn attributes_seen_while_a_file_is_open_still_hold_after_close() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     one.stdout_of("echo old > f; cat f").await;
@@ -560,10 +532,8 @@ async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m7_log_that_stays_open_is_published_while_it_is_written() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     let mut writer = one
@@ -579,10 +549,8 @@ async fn m7_log_that_stays_open_is_published_while_it_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn failed_fuse_mount_reports_the_reason() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     env.put("/data/file", b"x").await;
     env.file("full/file", b"x");
@@ -617,10 +585,8 @@ async fn failed_fuse_mount_reports_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn background_mount_is_ready_on_return_and_closes_inherited_descriptors() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let dir = env.path("one");
     std::fs::create_dir(&dir).unwrap();
@@ -642,10 +608,8 @@ async fn background_mount_is_ready_on_return_and_closes_inherited_descriptors() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     env.run(&["fs", "mkdir", "/data/rests", "/data/moves"])
         .await
@@ -675,10 +639,8 @@ async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn token_option_authenticates_to_the_server_of_another_user() {
-    if !can_mount() {
-        return;
-    }
     let runtime = tempfile::tempdir().unwrap();
     let runtime_dir: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
     let env = TestEnv::with_settings(vec![("XDG_RUNTIME_DIR", runtime_dir)].leak()).await;
@@ -696,11 +658,8 @@ async fn token_option_authenticates_to_the_server_of_another_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn fd_option_serves_a_descriptor_mounted_by_another_process() {
-    // Only root can mount without `fusermount3`.
-    if !can_mount() || !rustix::process::geteuid().is_root() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let script = "mkdir \"$1\"; exec 7<> /dev/fuse
         mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0 driver \"$1\"
@@ -722,10 +681,8 @@ async fn fd_option_serves_a_descriptor_mounted_by_another_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn edit_uploads_only_the_changed_parts_of_a_file() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let (one, local_copy) = (env.fuse("one").await, env.path("twin"));
     let both = format!("f {}", local_copy.display());
@@ -753,10 +710,8 @@ async fn edit_uploads_only_the_changed_parts_of_a_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn r1_open_file_stays_readable_after_a_rename_moves_its_object() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     for key in ["d/before", "d/after"] {
         env.s3.backdoor().put(BUCKET, key, vec![7; 2 << 20]);
@@ -791,10 +746,8 @@ async fn r1_open_file_stays_readable_after_a_rename_moves_its_object() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let store = env.s3.backdoor();
     let first = (0..256).map(|number| format!("d/a/{number}"));
@@ -820,10 +773,8 @@ async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn reading_many_small_files_prefetches_their_directory() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     for number in 100..200 {
         env.s3
@@ -846,10 +797,8 @@ async fn reading_many_small_files_prefetches_their_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m3_page_read_during_a_write_is_not_stale_after_the_write() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let script = "exec 5> f; printf 0 >&5

@@ -14,8 +14,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use super::env::can_mount;
-
 /// Timeout for each line of output of a code block. A block may have to wait for three servers to
 /// bootstrap a cluster on a busy machine.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -145,7 +143,19 @@ fn install_programs(dir: &Path) -> PathBuf {
 }
 
 #[tokio::test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn every_command_of_getting_started_works() {
+    run_page(|_| true).await;
+}
+
+#[tokio::test]
+#[cfg(lacks = "fuse")]
+async fn every_command_of_getting_started_except_for_the_mount_works() {
+    run_page(|commands| !commands.contains("arustio fuse")).await;
+}
+
+/// Runs the code blocks of the page for whose commands `is_selected` returns `true`.
+async fn run_page(is_selected: fn(&str) -> bool) {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/getting-started.md");
     let page = std::fs::read_to_string(page).unwrap();
     let s3 = S3Server::builder()
@@ -182,13 +192,12 @@ async fn every_command_of_getting_started_works() {
         "the page has fewer code blocks than expected"
     );
     let mut printed = Vec::new();
-    let can_mount = can_mount();
     for CodeBlock {
         machine_name,
         commands,
     } in code_blocks
     {
-        if commands.contains("arustio fuse") && !can_mount {
+        if !is_selected(&commands) {
             continue;
         }
         match machine_name.as_str() {

@@ -3,7 +3,7 @@
 use arustio_testkit::test_cluster::BUCKET;
 use serde_json::Value;
 
-use crate::cli::env::{CommandOutput, TestEnv, can_mount};
+use crate::cli::env::{CommandOutput, TestEnv};
 
 impl TestEnv {
     /// Creates a user with a grant on `/data`, and returns the user's token.
@@ -98,10 +98,8 @@ async fn a11_a_server_signs_with_its_own_identity_only_for_recovery_stores() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a11_a_reader_can_mount_and_read_but_not_write() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     let bucket = env.s3.backdoor();
     for number in 0..20 {

@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 use arustio_server::http_client::http_get;
-use arustio_testkit::processes;
+use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, eventually, free_address, metric, with_timeout};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-use super::env::{TestEnv, can_mount, server_command};
+use super::env::{TestEnv, server_command};
 
 /// Creates the object `f`, whose reads take the store at least 300 ms.
 fn put_slow_file(env: &TestEnv) {
@@ -50,8 +50,8 @@ async fn o12_the_s3_endpoint_logs_a_slow_read() {
     let mut server = server_command(&env.path("second"));
     server.env("ARUSTIO_LOG__SLOW_THRESHOLD", "200ms");
     server.stderr(File::create(env.path("log")).unwrap());
-    let (_server, [address, _]) = processes::start_daemon(&mut server).await.unwrap();
-    let first = std::mem::replace(&mut env.address, address);
+    let server = ServerProcess::spawn(&mut server).await.unwrap();
+    let first = std::mem::replace(&mut env.address, server.grpc.clone());
     env.mount("/data", "s3://test-bucket").await.ok();
     let key = env.run(&["s3", "credentials", "--json"]).await.ok();
     let key: Value = key.parse().unwrap();
@@ -68,10 +68,8 @@ async fn o12_the_s3_endpoint_logs_a_slow_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn o13_a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     put_slow_file(&env);
     let (dir, address) = (env.path("one"), free_address());

@@ -11,7 +11,7 @@ use futures::TryStreamExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-use super::env::{TestEnv, can_mount};
+use super::env::TestEnv;
 
 const MIB: usize = 1 << 20;
 
@@ -115,10 +115,8 @@ async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn o1_reads_from_the_page_cache_of_a_fuse_mount_count_as_hits() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "file", vec![7; 12_000]);
     let mount = env.fuse_as(None, "mount", &[]).await;

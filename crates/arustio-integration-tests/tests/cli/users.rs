@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use arustio_testkit::test_cluster::BUCKET;
 use serde_json::{Value, json};
 
-use super::env::{CommandOutput, TestEnv, can_mount};
+use super::env::{CommandOutput, TestEnv};
 
 impl TestEnv {
     /// Runs a command line with the server's local token.
@@ -169,10 +169,8 @@ async fn a_stored_login_never_replaces_an_address_and_is_used_only_for_its_own()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn a6_a_fuse_mount_uses_the_stored_login_and_has_only_its_grants() {
-    if !can_mount() {
-        return;
-    }
     let env = TestEnv::start().await;
     let bucket = env.s3.backdoor();
     for (path, prefix) in [

@@ -3,6 +3,7 @@
 use arustio_client::{
     CacheControl as _, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
 };
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_tree::copy::CopyOptions;
 use arustio_tree::mirror::MirrorOptions;
@@ -35,9 +36,9 @@ fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'sta
 fn t5_recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
         // These operations send requests for each directory, and the server resolves the whole path
-        // of each request. The time therefore grows with the square of the depth: 4 s at the default,
-        // and 30 s at `TREE_DEPTH=510`, which CI sets. That gives the longest key that S3 accepts.
-        let depth = std::env::var("TREE_DEPTH").map_or(160, |text| text.parse().unwrap());
+        // of each request. The time therefore grows with the square of the depth: 4 s at 160, and
+        // 30 s at 510, which gives the longest key that S3 accepts.
+        let depth = test_size(160, 510);
         let (cluster, fs) = TestCluster::mounted().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
         let top = p("/data/t");

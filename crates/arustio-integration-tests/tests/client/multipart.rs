@@ -117,10 +117,8 @@ async fn s7_parts_arrive_in_any_order_through_any_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
 async fn s7_a_writer_with_a_temporary_credential_uploads_to_minio() {
-    if processes::installed_minio().is_none() && std::env::var_os("CI").is_none() {
-        return eprintln!("skipped: MinIO is not installed");
-    }
     let data = tempfile::tempdir().unwrap();
     let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
     let (_minio, endpoint) = minio.await.unwrap();

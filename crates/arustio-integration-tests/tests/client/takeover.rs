@@ -9,6 +9,7 @@ use arustio_client::{
     MountRequest, Precondition, RecoveryControl as _, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{
     BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
 };
@@ -202,11 +203,17 @@ async fn run_and_kill(
 /// try, and must exceed the number of store requests in any of the operations.
 async fn die_at_every_request(profile: Profile, operations: &[Operation], max_requests: u64) {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+    let deaths_per_request = test_size(1, 2);
     let mut scenarios = Vec::new();
     for operation in operations {
-        for death in [Death::Before, Death::After] {
-            for request_index in 0..max_requests {
-                scenarios.push((*operation, death, request_index));
+        for request_index in 0..max_requests {
+            let mut deaths = [Death::Before, Death::After];
+            // A quick run kills at every request too, but each store gets only one of the deaths.
+            if request_index.is_multiple_of(2) == (profile == Profile::Aws) {
+                deaths.reverse();
+            }
+            for death in &deaths[..deaths_per_request] {
+                scenarios.push((*operation, *death, request_index));
             }
         }
     }
@@ -239,7 +246,7 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
         "no operation finished before its fault; raise max_requests"
     );
     assert!(
-        died >= operations.len() * 2,
+        died >= operations.len() * deaths_per_request,
         "only {died} operations reached their fault"
     );
     cluster.s3.faults().clear();

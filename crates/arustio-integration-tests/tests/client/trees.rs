@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arustio_client::{Client, DeleteOptions, FileSystem as _, ListOptions, UsageOptions};
 use arustio_testkit::s3::{Backdoor, FaultAction, FaultRule, S3Operation, S3Server};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, p};
 use arustio_tree::TreeRunner;
 use arustio_types::path::name_fault;
@@ -190,7 +191,7 @@ async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
         ".",
         "..",
     ];
-    for seed in 0..4 {
+    for seed in 0..test_size(2, 4) {
         let mut rng = StdRng::seed_from_u64(seed);
         let page = rng.random_range(1..12);
         let (cluster, fs) = with_pages_of(page).await;

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use arustio_client::{Client, FileSystem as _, StatOptions};
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
+use arustio_testkit::test_cluster::p;
+use arustio_testkit::wait::eventually;
 use rustix::process::Signal;
-use tokio::time::{sleep, timeout};
 
 use crate::cluster::clients::{
     client, client_for_server, create_dir, leader, leader_other_than, list_recursive, start,
@@ -31,14 +30,11 @@ impl Workload {
     /// Waits until the writers have created `DIRS_PER_PHASE` more directories.
     async fn wait_for_progress(&self) {
         let target = self.created.load(Ordering::Acquire) + DIRS_PER_PHASE;
-        let progress = async {
-            while self.created.load(Ordering::Acquire) < target {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(HANG_TIMEOUT, progress)
-            .await
-            .expect("the writers made no progress");
+        eventually(async || {
+            let is_done = self.created.load(Ordering::Acquire) >= target;
+            is_done.then_some(()).ok_or("the writers made no progress")
+        })
+        .await;
     }
 }
 

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::{Builder, Client, FileSystem as _, StatOptions};
-use arustio_testkit::cluster::LocalCluster;
-use arustio_testkit::processes::{self, Process};
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
+use arustio_testkit::cluster::{LocalCluster, ServerProcess};
+use arustio_testkit::processes::Process;
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, p};
 use futures::StreamExt as _;
 use futures::stream;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::cluster::clients::{client, create_dir, leader, run_cli, start};
 
@@ -57,11 +57,11 @@ fn backup_target() -> (TempDir, String) {
 /// Starts a standalone metadata server on the data directory `data`. Returns the process, which is
 /// killed on drop, and its gRPC address.
 async fn daemon(data: &Path) -> (Process, String) {
-    let program = Path::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
-    let mut command = processes::server_command(program, data);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
+    ServerProcess::configure(&mut command, data);
     command.args(["--role", "metadata"]);
-    let (daemon, [grpc, _]) = processes::start_daemon(&mut command).await.unwrap();
-    (daemon, grpc)
+    let server = ServerProcess::spawn(&mut command).await.unwrap();
+    (server.process, server.grpc)
 }
 
 async fn run_offline(data: &Path, args: &[&str]) -> Output {
@@ -193,17 +193,6 @@ async fn cluster_with_slow_backups() -> LocalCluster {
     cluster
 }
 
-async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + HANG_TIMEOUT;
-    while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out waiting until {description}"
-        );
-        sleep(std::time::Duration::from_millis(10)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
     let mut cluster = cluster_with_slow_backups().await;
@@ -217,13 +206,14 @@ async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
         command.env("ARUSTIO_SERVER", &server).kill_on_drop(true);
         command.stderr(Stdio::piped()).spawn().unwrap()
     };
-    let first_chunk_written = || {
+    let first_chunk_written = async || {
         let entries = std::fs::read_dir(temp_dir.path()).unwrap().flatten();
         let mut sizes = entries.filter_map(|entry| entry.metadata().ok());
-        sizes.any(|metadata| metadata.len() >= 1 << 20)
+        let chunk = sizes.find(|metadata| metadata.len() >= 1 << 20);
+        chunk.ok_or("the first chunk is not written")
     };
     let interrupted = start_backup();
-    eventually("the first chunk is written", first_chunk_written).await;
+    eventually(first_chunk_written).await;
     assert_eq!(file_names(&snapshots).len(), 1);
     let pid = i32::try_from(interrupted.id().unwrap()).unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::INT).unwrap();
@@ -232,13 +222,16 @@ async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
         .unwrap();
     assert_eq!(output.unwrap().status.code(), Some(130));
     assert_eq!(file_names(temp_dir.path()), [""; 0]);
-    eventually("the server's copy is removed", || {
-        file_names(&snapshots).is_empty()
+    eventually(async || {
+        let is_removed = file_names(&snapshots).is_empty();
+        is_removed
+            .then_some(())
+            .ok_or("the server still has its copy")
     })
     .await;
 
     let orphaned = start_backup();
-    eventually("the first chunk is written", first_chunk_written).await;
+    eventually(first_chunk_written).await;
     cluster.signal("meta-1", Signal::KILL).await.unwrap();
     let output = timeout(HANG_TIMEOUT, orphaned.wait_with_output())
         .await

@@ -64,13 +64,12 @@ async fn v4_a_request_for_another_host_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "external-ipv4", ignore = "needs a routed IPv4 address")]
 async fn v4_plaintext_from_another_address_gets_only_a_redirect_and_the_metrics() {
     let interfaces = if_addrs::get_if_addrs().unwrap().into_iter();
     let mut addresses = interfaces.map(|interface| interface.ip());
-    let Some(source) = addresses.find(|ip| ip.is_ipv4() && !ip.is_loopback()) else {
-        eprintln!("skipped: this machine has no IPv4 address other than loopback");
-        return;
-    };
+    let source = addresses.find(|ip| ip.is_ipv4() && !ip.is_loopback());
+    let source = source.expect("this test needs an IPv4 address other than loopback");
     let cluster = TestCluster::start().await;
     let session = Session::new(&cluster.admin()).await;
     let (login, address) = (Login::new(&cluster.admin()).await, session.address);

@@ -9,11 +9,11 @@ use std::time::UNIX_EPOCH;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use rustix::process::{Gid, Uid, geteuid};
+use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open_log, write};
-use crate::isolation::isolated;
+use crate::isolation::isolated_as_root;
 use crate::syscalls::close;
 
 const USER: u32 = 61_234;
@@ -23,10 +23,7 @@ const APPEND: OFlags = OFlags::RDWR.union(OFlags::APPEND);
 
 /// Runs `test` with two mounts of a directory in which every user can create files.
 fn with_two_hosts(test: fn(&Cluster, &Mount, &Mount)) {
-    isolated(move || {
-        if !geteuid().is_root() {
-            return eprintln!("skipped: switching users needs root");
-        }
+    isolated_as_root(move || {
         let cluster = Cluster::start();
         let options = MountOptions {
             options: &["allow_other"],
@@ -65,6 +62,7 @@ fn replace(mount: &Mount, text: &str, mode: u32) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m4_new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_replaces() {
     with_two_hosts(|cluster, here, other| {
         let mut private = File::create(other.path("d/f")).unwrap();
@@ -83,6 +81,7 @@ fn m4_new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_repl
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m4_descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "public", 0o666);
@@ -101,6 +100,7 @@ fn m4_descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "public", 0o644);
@@ -124,6 +124,7 @@ fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "old", 0o666);
@@ -136,6 +137,7 @@ fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
@@ -148,6 +150,7 @@ fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m2_former_owner_cannot_chmod_through_an_old_descriptor() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -170,6 +173,7 @@ fn stored_permissions(mount: &Mount) -> String {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_write_by_a_former_owner_does_not_restore_the_old_mode() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -184,6 +188,7 @@ fn m17_write_by_a_former_owner_does_not_restore_the_old_mode() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, APPEND | OFlags::CREATE).unwrap();
@@ -200,6 +205,7 @@ fn m17_change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its_owner() {
     with_two_hosts(|_, here, other| {
         replace(other, "old", 0o600);
@@ -212,6 +218,7 @@ fn m17_chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -223,6 +230,7 @@ fn m17_owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_setuid_applies_only_to_the_contents_that_it_was_set_for() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -241,6 +249,7 @@ fn m17_setuid_applies_only_to_the_contents_that_it_was_set_for() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
@@ -252,6 +261,7 @@ fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted()
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
     with_two_hosts(|_, here, other| {
         here.shell("cd d; ln -s x link; mkdir dir; chown -h 77 link dir; touch -hd @1000 link dir");
@@ -261,6 +271,7 @@ fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m17_wider_mode_never_applies_to_the_previous_contents() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "secret", 0o600);
@@ -277,6 +288,7 @@ fn m17_wider_mode_never_applies_to_the_previous_contents() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m3_narrower_mode_applies_without_publishing_the_file() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "old", 0o644);

@@ -25,6 +25,7 @@ fn wait_for_next_timestamp() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_directory_mtime_advances_when_its_entries_change() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -51,6 +52,7 @@ fn m16_directory_mtime_advances_when_its_entries_change() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_ctime_advances_with_every_change_even_if_mtime_is_restored() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -78,6 +80,7 @@ fn m16_ctime_advances_with_every_change_even_if_mtime_is_restored() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_directory_emptied_through_the_mount_survives_a_sync() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -106,6 +109,7 @@ fn take_entries(dir: &mut Dir, count: usize) -> Vec<(String, i64)> {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -135,6 +139,7 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -158,6 +163,7 @@ fn m16_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_object_headers_survive_append_and_rename_and_new_files_get_a_content_type() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -223,6 +229,7 @@ fn with_shared_mount(test: impl FnOnce(&Cluster, &Path)) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m16_private_file_is_never_readable_by_another_user() {
     isolated_as_root(|| {
         with_shared_mount(|cluster, dir| {
@@ -251,6 +258,7 @@ fn m16_private_file_is_never_readable_by_another_user() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m2_m16_chmod_on_another_host_applies_to_a_file_that_is_open_for_writing() {
     isolated_as_root(|| {
         with_shared_mount(|cluster, dir| {

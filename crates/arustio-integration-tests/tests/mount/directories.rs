@@ -19,6 +19,7 @@ fn list(dir: &File) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_appends_survive_concurrent_renames_of_their_directory() {
     isolated(|| {
         const RENAMES: usize = 30;
@@ -58,6 +59,7 @@ fn m11_appends_survive_concurrent_renames_of_their_directory() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_directory_moved_by_another_host_can_be_moved_again() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -70,6 +72,7 @@ fn m11_directory_moved_by_another_host_can_be_moved_again() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_close_publishes_into_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -85,6 +88,7 @@ fn m11_close_publishes_into_the_directory_that_another_host_moved() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -100,6 +104,7 @@ fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_directory_moved_into_its_own_former_path_stays_usable() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -122,6 +127,7 @@ fn m11_directory_moved_into_its_own_former_path_stays_usable() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m5_m11_close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -138,6 +144,7 @@ fn m5_m11_close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_directory_with_an_unpublished_file_is_not_empty() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -152,6 +159,7 @@ fn m3_directory_with_an_unpublished_file_is_not_empty() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -173,6 +181,7 @@ fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_under_the_other() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -198,6 +207,7 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
     isolated(|| {
         const FILES: usize = 50;

@@ -11,12 +11,14 @@ use std::process::{Child, Command, Stdio};
 use std::str::FromStr;
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
+use arustio_testkit::cluster::ServerProcess;
+use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::S3Server;
 pub(crate) use arustio_testkit::test_cluster::BUCKET;
 use arustio_testkit::test_cluster::HANG_TIMEOUT;
+pub(crate) use arustio_testkit::wait::blocking::eventually;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -35,25 +37,12 @@ pub(crate) const MIB: usize = 1 << 20;
 /// to test.
 pub(crate) const BIN_DIR: &str = "ARUSTIO_MOUNT_BIN_DIR";
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The minimum time between two wakeups of the watchdog.
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the value of the environment variable `name`, or `default` if it is not set.
 pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
-}
-
-/// Polls `check` until it succeeds. Panics with its last error after half of `HANG_TIMEOUT`, before
-/// the watchdog kills the test's mounts.
-#[track_caller]
-pub(crate) fn eventually<T, E: Debug>(mut check: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + HANG_TIMEOUT / 2;
-    loop {
-        match check() {
-            Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < deadline, "timed out: {error:?}"),
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
 }
 
 /// Returns `length` pseudorandom bytes.
@@ -121,7 +110,7 @@ pub(crate) struct Cluster {
     pub(crate) address: String,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
     progress: mpsc::SyncSender<()>,
-    _server: Process,
+    _server: ServerProcess,
     pub(crate) runtime: Runtime,
     temp: tempfile::TempDir,
 }
@@ -139,15 +128,17 @@ impl Cluster {
         let s3 = runtime.block_on(s3.bucket(BUCKET).start()).unwrap();
         let built = env!("CARGO_BIN_EXE_arustio-server-under-test");
         let program = binary("arustio-server", built);
-        let mut command = processes::server_command(&program, &temp.path().join("server"));
+        let mut command = tokio::process::Command::new(program);
+        ServerProcess::configure(&mut command, &temp.path().join("server"));
         command.stderr(File::create(temp.path().join("server.log")).unwrap());
-        let started = runtime.block_on(processes::start_daemon(&mut command));
-        let (server, [address, _]) = started.unwrap();
+        let server = runtime
+            .block_on(ServerProcess::spawn(&mut command))
+            .unwrap();
 
         let mount_pids = Arc::default();
         let cluster = Self {
             s3,
-            address,
+            address: server.grpc.clone(),
             progress: start_watchdog(Arc::clone(&mount_pids)),
             mount_pids,
             _server: server,
@@ -301,7 +292,7 @@ fn start_watchdog(mounts: Arc<Mutex<Vec<Pid>>>) -> mpsc::SyncSender<()> {
     thread::spawn(move || {
         loop {
             match receiver.recv_timeout(HANG_TIMEOUT) {
-                Ok(()) => thread::sleep(POLL_INTERVAL),
+                Ok(()) => thread::sleep(WATCHDOG_INTERVAL),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 Err(mpsc::RecvTimeoutError::Timeout) => {
                     eprintln!("no progress for {HANG_TIMEOUT:?}: killing the mounts");
@@ -330,7 +321,7 @@ pub(crate) struct Mount {
     pub(crate) dir: PathBuf,
     pub(crate) cache_dir: PathBuf,
     /// The line that the mount printed at startup.
-    pub(crate) banner: String,
+    banner: String,
     log: PathBuf,
     process: Child,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
@@ -347,6 +338,12 @@ impl Mount {
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(&self.dir);
         CommandOutput::from_output(command.output().unwrap()).ok()
+    }
+
+    /// Asserts that the kernel has enabled passthrough for this mount.
+    #[track_caller]
+    pub(crate) fn assert_passthrough(&self) {
+        assert!(!self.banner.contains("no passthrough"), "{}", self.banner);
     }
 
     pub(crate) fn signal(&self, signal: Signal) {

@@ -13,6 +13,7 @@ use crate::isolation::{isolated, verify_mapped};
 use crate::syscalls::close;
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m10_identical_objects_under_two_names_are_two_files() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -42,6 +43,7 @@ fn m10_identical_objects_under_two_names_are_two_files() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m10_inode_number_survives_rename_append_and_remount() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -66,6 +68,7 @@ fn m10_inode_number_survives_rename_append_and_remount() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m10_listings_report_the_same_inode_numbers_as_stat() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -85,6 +88,7 @@ fn m10_listings_report_the_same_inode_numbers_as_stat() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m10_file_rewritten_by_another_host_is_a_new_inode() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -100,6 +104,7 @@ fn m10_file_rewritten_by_another_host_is_a_new_inode() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m9_m10_cached_names_follow_a_rename() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -121,6 +126,7 @@ fn m9_m10_cached_names_follow_a_rename() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m6_close_of_a_replaced_file_never_overwrites_its_replacement() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -151,6 +157,7 @@ fn m6_close_of_a_replaced_file_never_overwrites_its_replacement() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -180,6 +187,7 @@ fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn r3_object_changed_in_the_bucket_after_a_listing_is_usable() {
     isolated(|| {
         let cluster = Cluster::start();

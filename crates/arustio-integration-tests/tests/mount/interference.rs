@@ -9,13 +9,13 @@ use std::time::Duration;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::fs::{FlockOperation, OFlags, RawDir, flock};
 use rustix::io::Errno;
-use rustix::process::{Signal, geteuid};
+use rustix::process::Signal;
 
 use crate::fixture::{
     Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, open, open_log,
     random_bytes, read, write,
 };
-use crate::isolation::isolated;
+use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::close;
 
 fn mode(mount: &Mount, name: &str) -> u32 {
@@ -23,6 +23,7 @@ fn mode(mount: &Mount, name: &str) -> u32 {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_rename_moves_the_directory_that_has_the_name_now() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -38,6 +39,7 @@ fn m11_rename_moves_the_directory_that_has_the_name_now() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -56,6 +58,7 @@ fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -73,6 +76,7 @@ fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_m16_file_keeps_a_chmod_when_another_host_rotates_it() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -91,20 +95,19 @@ fn m4_m16_file_keeps_a_chmod_when_another_host_rotates_it() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m4_new_file_does_not_adopt_a_file_that_its_user_may_not_open() {
     assert_private_file_is_protected(OFlags::empty());
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m4_new_file_does_not_replace_a_file_that_its_user_may_not_open() {
     assert_private_file_is_protected(OFlags::TRUNC);
 }
 
 fn assert_private_file_is_protected(extra_flags: OFlags) {
-    isolated(move || {
-        if !geteuid().is_root() {
-            return eprintln!("skipped: switching users needs root");
-        }
+    isolated_as_root(move || {
         let cluster = Cluster::start();
         let options = MountOptions {
             options: &["allow_other"],
@@ -134,6 +137,7 @@ fn assert_private_file_is_protected(extra_flags: OFlags) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -173,6 +177,7 @@ fn close_in_doubt(
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -192,6 +197,7 @@ fn m12_append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_private_file_that_recovery_publishes_over_a_public_one_stays_private() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -208,6 +214,7 @@ fn m16_private_file_that_recovery_publishes_over_a_public_one_stays_private() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -234,6 +241,7 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -245,6 +253,7 @@ fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -274,6 +283,7 @@ fn mount_with_option(cluster: &Cluster, option: &str) -> Mount {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_edit_fails_after_the_file_of_another_host_was_adopted() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -288,6 +298,7 @@ fn m4_edit_fails_after_the_file_of_another_host_was_adopted() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m13_write_that_rebases_delayed_appends_does_not_deadlock() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -306,6 +317,7 @@ fn m13_write_that_rebases_delayed_appends_does_not_deadlock() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m13_delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -325,6 +337,7 @@ fn m13_delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_failed_write_to_an_open_log_does_not_block_other_processes() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -346,6 +359,7 @@ fn m15_failed_write_to_an_open_log_does_not_block_other_processes() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -366,6 +380,7 @@ fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m13_every_close_that_succeeds_before_sigterm_ends_the_mount_is_published() {
     isolated(|| {
         let cluster = Cluster::start();

@@ -13,16 +13,16 @@ use std::os::fd::AsFd as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::cli_env::can_mount;
+use crate::prerequisites::probes::{can_mount, can_mount_as_root};
 use crate::syscalls::with_mapping;
 
 /// The environment variable that specifies what a re-executed test binary should do.
-const ROLE: &str = "ARUSTIO_MOUNT_ROLE";
+pub(crate) const ROLE: &str = "ARUSTIO_MOUNT_ROLE";
 
 /// The name of the one test that this process runs.
 static TEST_NAME: OnceLock<String> = OnceLock::new();
 
-/// Runs `test` in a new process, or skips it if this process cannot mount.
+/// Runs `test` in a new process. Panics if this process cannot mount.
 pub(crate) fn isolated(test: impl FnOnce()) {
     let name = std::thread::current().name().unwrap().to_owned();
     let role = std::env::var(ROLE).unwrap_or_default();
@@ -40,18 +40,17 @@ pub(crate) fn isolated(test: impl FnOnce()) {
             let verify = |bytes: &mut [u8]| assert_eq!(crc32c::crc32c(bytes).to_string(), checksum);
             with_mapping(io::stdin().as_fd(), false, verify).unwrap();
         }
-        _ if can_mount() => run_in_child(&name),
-        _ => {}
+        _ => {
+            assert!(can_mount(), "this test needs FUSE");
+            run_in_child(&name);
+        }
     }
 }
 
-/// Like [`isolated`], but also skips the test unless it runs as root.
+/// Like [`isolated`], but also panics unless this process is root.
 pub(crate) fn isolated_as_root(test: impl FnOnce()) {
-    if rustix::process::geteuid().is_root() {
-        isolated(test)
-    } else {
-        eprintln!("skipped: this test needs root")
-    }
+    assert!(can_mount_as_root(), "this test needs FUSE and root");
+    isolated(test);
 }
 
 /// Returns the name of the running test.
@@ -61,7 +60,7 @@ pub(crate) fn test_name() -> &'static str {
 
 fn spawn(test: &str, role: &str, stdin: Stdio, stderr: Stdio) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]);
+    command.args(["--exact", test, "--include-ignored", "--nocapture"]);
     command.env(ROLE, role).stdin(stdin).stderr(stderr);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }

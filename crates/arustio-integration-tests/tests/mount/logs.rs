@@ -13,6 +13,7 @@ use crate::isolation::isolated;
 use crate::syscalls::close;
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -34,6 +35,7 @@ fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m7_m12_open_log_is_still_published_after_another_host_appends() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -51,6 +53,7 @@ fn m7_m12_open_log_is_still_published_after_another_host_appends() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -72,6 +75,7 @@ fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_append_whose_response_is_lost_appears_once() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -86,6 +90,7 @@ fn m12_append_whose_response_is_lost_appears_once() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_tail_on_another_host_prints_each_line_once() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -125,6 +130,7 @@ fn m12_tail_on_another_host_prints_each_line_once() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m12_repeated_append_to_a_small_file_costs_one_request() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -144,6 +150,7 @@ fn m12_repeated_append_to_a_small_file_costs_one_request() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m7_failed_background_publish_fails_the_next_write() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -159,6 +166,7 @@ fn m7_failed_background_publish_fails_the_next_write() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m13_append_delay_batches_reopened_appends_until_unmount() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -179,6 +187,7 @@ fn m13_append_delay_batches_reopened_appends_until_unmount() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m13_delayed_append_is_published_by_fsync_or_after_the_delay() {
     isolated(|| {
         let cluster = Cluster::start();

@@ -8,10 +8,7 @@
 )]
 
 #[path = "../cli/env.rs"]
-#[expect(
-    dead_code,
-    reason = "only `can_mount` and `CommandOutput` are used here"
-)]
+#[expect(dead_code, reason = "only `CommandOutput` is used here")]
 mod cli_env;
 mod fixture;
 mod isolation;
@@ -27,5 +24,6 @@ mod mirror;
 mod model;
 mod outages;
 mod passthrough;
+mod prerequisites;
 mod publishing;
 mod resources;

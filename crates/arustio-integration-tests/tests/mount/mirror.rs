@@ -175,6 +175,7 @@ fn with_link_to_a_mount() -> Fixture {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
@@ -185,6 +186,7 @@ fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
@@ -195,6 +197,7 @@ fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_mount_moved_in_a_file_store_target_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
@@ -208,6 +211,7 @@ fn t2_a_mount_moved_in_a_file_store_target_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unmount_in_a_file_store_source_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
@@ -219,6 +223,7 @@ fn t2_an_unmount_in_a_file_store_source_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_remounted_local_target_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
@@ -233,6 +238,7 @@ fn t2_a_remounted_local_target_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unrelated_mount_does_not_prevent_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
@@ -255,6 +261,7 @@ fn replace_mount(fixture: &Fixture, mount_point: &str) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
@@ -266,6 +273,7 @@ fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
@@ -276,6 +284,7 @@ fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_link_that_is_redirected_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
@@ -289,6 +298,7 @@ fn t2_a_link_that_is_redirected_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_mount_on_an_excluded_directory_behind_a_link_does_not_prevent_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
@@ -305,6 +315,7 @@ fn t2_a_mount_on_an_excluded_directory_behind_a_link_does_not_prevent_deletion()
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
         let (fixture, cluster) = (Fixture::new(), Cluster::start());
@@ -321,6 +332,7 @@ fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
         let (fixture, cluster) = (Fixture::new(), Cluster::start());

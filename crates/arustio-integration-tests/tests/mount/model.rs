@@ -14,31 +14,70 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use arustio_testkit::s3::{FaultAction, FaultRule, Faults};
+use arustio_testkit::size::test_size;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use crate::fixture::{BIN_DIR, Cluster, Mount, MountOptions, parameter};
-use crate::isolation::{isolated, test_name};
+use crate::isolation::{isolated, isolated_as_root, test_name};
 
 const SEED: &str = "ARUSTIO_MOUNT_SEED";
 const OPS: &str = "ARUSTIO_MOUNT_OPS";
 const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
 
-const DEFAULT_CONFIGS: &str = "default,names-ttl,passthrough,pid-namespace,faults";
+const FEATURES: &str = "default,names-ttl,passthrough,pid-namespace,faults";
+/// The configurations that need nothing but FUSE.
+const PORTABLE_CONFIGS: &str = "default,names-ttl,faults";
 const THREADS: u64 = 4;
 /// The size of a large test file, in bytes. It is just above 1 MiB, the minimum file size for FUSE
 /// passthrough.
 const LARGE_BYTES: usize = (1 << 20) + 8192;
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory() {
-    isolated(|| run_configs(400, one_mount::run));
+    isolated(|| run_configs(PORTABLE_CONFIGS, one_mount_ops(), one_mount::run));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
-    isolated(|| run_configs(150, two_mounts::run));
+    isolated(|| run_configs(PORTABLE_CONFIGS, two_mounts_ops(), two_mounts::run));
+}
+
+#[test]
+#[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
+fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory_with_passthrough() {
+    isolated(|| run_configs("passthrough", one_mount_ops(), one_mount::run));
+}
+
+#[test]
+#[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
+fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_with_passthrough() {
+    isolated(|| run_configs("passthrough", two_mounts_ops(), two_mounts::run));
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory_in_a_pid_namespace() {
+    isolated_as_root(|| run_configs("pid-namespace", one_mount_ops(), one_mount::run));
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_in_a_pid_namespace() {
+    isolated_as_root(|| run_configs("pid-namespace", two_mounts_ops(), two_mounts::run));
+}
+
+/// Returns the number of operations per configuration with one mount.
+fn one_mount_ops() -> u64 {
+    test_size(120, 400)
+}
+
+/// Returns the number of operations per configuration with two mounts.
+fn two_mounts_ops() -> u64 {
+    test_size(60, 150)
 }
 
 /// The combination of features that a run of the model test enables, such as `names-ttl+faults`.
@@ -62,7 +101,7 @@ impl Config {
                 "passthrough" => config.passthrough = true,
                 "pid-namespace" => config.pid_namespace = true,
                 "faults" => config.faults = true,
-                _ => panic!("{CONFIGS}: {feature:?} is not one of {DEFAULT_CONFIGS}"),
+                _ => panic!("{CONFIGS}: {feature:?} is not one of {FEATURES}"),
             }
         }
         config
@@ -110,8 +149,8 @@ impl Run {
             ..MountOptions::default()
         };
         let mount = self.cluster.mount_with(name, &options);
-        if self.config.passthrough && mount.banner.contains("no passthrough") {
-            eprintln!("passthrough is not tested: {}", mount.banner.trim_end());
+        if self.config.passthrough {
+            mount.assert_passthrough();
         }
         let dir = mount.path("");
         self.mounts.lock().push(mount);
@@ -188,17 +227,12 @@ fn run_workers(
 }
 
 /// Runs the test function `mode` with every selected combination of features, and reports each
-/// failure with its replay command. `default_ops` is the number of operations unless the
-/// environment overrides it.
-fn run_configs(default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
+/// failure with its replay command. The environment can override both defaults.
+fn run_configs(default_configs: &str, default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
     let (seed, ops) = (parameter(SEED, 1), parameter(OPS, default_ops));
     let mut failed = Vec::new();
-    for name in parameter(CONFIGS, DEFAULT_CONFIGS.to_owned()).split(',') {
+    for name in parameter(CONFIGS, default_configs.to_owned()).split(',') {
         let config = Config::parse(name);
-        if config.pid_namespace && !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: {name} needs root");
-            continue;
-        }
         let (run, started) = (Run::new(config, seed, ops), Instant::now());
         let result = catch_unwind(AssertUnwindSafe(|| mode(&run)));
         let summary = format!(
@@ -215,7 +249,7 @@ fn run_configs(default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
                 let binaries = std::env::var(BIN_DIR).map(|dir| format!("{BIN_DIR}={dir} "));
                 eprintln!(
                     "replay: {}{SEED}={seed} {OPS}={ops} {CONFIGS}={name} \
-                     cargo test --workspace --test mount {}\n",
+                     cargo test --workspace --test mount -- --exact {}\n",
                     binaries.unwrap_or_default(),
                     test_name()
                 );

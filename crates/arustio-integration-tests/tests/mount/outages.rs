@@ -66,16 +66,19 @@ fn assert_calls_outlast(action: FaultAction) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_calls_outlast_a_store_that_responds_503() {
     isolated(|| assert_calls_outlast(FaultAction::SlowDown));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_calls_outlast_a_store_that_resets_every_connection() {
     isolated(|| assert_calls_outlast(FaultAction::Reset));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -95,6 +98,7 @@ fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -120,6 +124,7 @@ fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -135,6 +140,7 @@ fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -161,6 +167,7 @@ fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() 
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -197,6 +204,7 @@ fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_f
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
     isolated(|| {
         for exists in [true, false] {
@@ -235,6 +243,7 @@ fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn p4_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
     isolated(|| {
         let cluster = Cluster::start();

@@ -18,19 +18,16 @@ use crate::fixture::{
 use crate::isolation::isolated;
 use crate::syscalls::close;
 
-/// Mounts the whole namespace. Returns `None` if this machine does not support passthrough.
-fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Option<Mount> {
+/// Mounts the whole namespace. Panics if the mount cannot use passthrough.
+fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Mount {
     let options = MountOptions {
         options,
         root: Some("/"),
         ..MountOptions::default()
     };
     let mount = cluster.mount_with("mount", &options);
-    if mount.banner.contains("no passthrough") {
-        eprintln!("skipped: {}", mount.banner.trim_end());
-        return None;
-    }
-    Some(mount)
+    mount.assert_passthrough();
+    mount
 }
 
 /// Reads a file repeatedly until the kernel serves it with FUSE passthrough, and returns the open
@@ -57,13 +54,12 @@ fn open_with_passthrough(mount: &Mount, name: &str) -> File {
 }
 
 #[test]
+#[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
 fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("log", random_bytes(0, 2 * MIB));
-        let Some(mount) = mount_with_passthrough(&cluster, &["ro"]) else {
-            return;
-        };
+        let mount = mount_with_passthrough(&cluster, &["ro"]);
         let other = cluster.mount("other");
         let mut reader = open_with_passthrough(&mount, "data/log");
         reader.seek(SeekFrom::End(0)).unwrap();
@@ -82,27 +78,26 @@ fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
 }
 
 #[test]
+#[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
 fn m8_read_only_store_uses_passthrough_on_a_writable_mount() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", random_bytes(0, 2 * MIB));
         cluster.mount_bucket("/readonly", &["--readonly"]);
-        if let Some(mount) = mount_with_passthrough(&cluster, &[]) {
-            let _reader = open_with_passthrough(&mount, "readonly/f");
-            assert_errno(open(mount.path("readonly/f"), OFlags::RDWR), Errno::ROFS);
-        }
+        let mount = mount_with_passthrough(&cluster, &[]);
+        let _reader = open_with_passthrough(&mount, "readonly/f");
+        assert_errno(open(mount.path("readonly/f"), OFlags::RDWR), Errno::ROFS);
     });
 }
 
 #[test]
+#[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
 fn m8_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 2 * MIB);
         cluster.put("f", content.clone());
-        let Some(mount) = mount_with_passthrough(&cluster, &["passthrough=yes"]) else {
-            return;
-        };
+        let mount = mount_with_passthrough(&cluster, &["passthrough=yes"]);
         let reader = open_with_passthrough(&mount, "data/f");
         assert_errno(write(mount.path("data/f"), "new"), Errno::TXTBSY);
         mount.assert_logged("while a process reads it with passthrough");
@@ -114,6 +109,7 @@ fn m8_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_m10_reader_of_a_cached_file_shares_its_inode_with_a_later_writer() {
     isolated(|| {
         let cluster = Cluster::start();

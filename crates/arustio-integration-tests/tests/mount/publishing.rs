@@ -17,6 +17,7 @@ use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::{close, truncate};
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -44,6 +45,7 @@ fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -59,6 +61,7 @@ fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -75,6 +78,7 @@ fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -128,6 +132,7 @@ fn start_child(_: &Path) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_only_the_last_close_of_a_process_publishes() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -147,6 +152,7 @@ fn m3_only_the_last_close_of_a_process_publishes() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m3_child_in_another_pid_namespace_does_not_publish_its_parents_writes() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -173,11 +179,13 @@ fn assert_shutdown_keeps_both_versions(shut_down: impl FnOnce(&Mount)) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_m5_sigterm_neither_publishes_nor_deletes_an_unclosed_file() {
     isolated(|| assert_shutdown_keeps_both_versions(|mount| mount.signal(Signal::TERM)));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m3_m5_forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
     isolated_as_root(|| {
         assert_shutdown_keeps_both_versions(|mount| {
@@ -188,6 +196,7 @@ fn m3_m5_forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -204,6 +213,7 @@ fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_rename_publishes_unpublished_writes_first() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -220,6 +230,7 @@ fn m3_rename_publishes_unpublished_writes_first() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn r4_writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -237,6 +248,7 @@ fn r4_writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_failed_unlink_does_not_discard_writes() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -264,6 +276,7 @@ fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -280,6 +293,7 @@ fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -298,6 +312,7 @@ fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn u5_open_for_writing_fails_where_no_file_can_be_stored() {
     isolated(|| {
         let cluster = Cluster::start();

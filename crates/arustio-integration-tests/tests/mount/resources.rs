@@ -76,6 +76,7 @@ fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m15_sequential_file_can_be_larger_than_the_local_disk() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -90,6 +91,7 @@ fn m15_sequential_file_can_be_larger_than_the_local_disk() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -104,6 +106,7 @@ fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_open_for_writing_downloads_nothing() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -133,6 +136,7 @@ fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m15_full_staging_disk_fails_write_and_close() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -142,6 +146,7 @@ fn m15_full_staging_disk_fails_write_and_close() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_exceeding_cache_size_fails_write_and_close() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -150,6 +155,7 @@ fn m15_exceeding_cache_size_fails_write_and_close() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_mount_keeps_working_after_its_cache_directory_is_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -171,6 +177,7 @@ fn m15_mount_keeps_working_after_its_cache_directory_is_deleted() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_thousands_of_partly_read_files_use_bounded_memory_and_block_no_writer() {
     isolated(|| {
         let count = parameter("ARUSTIO_MOUNT_OPEN_FILES", 1000);
@@ -233,16 +240,19 @@ fn assert_walk_uses_bounded_memory(names_ttl: bool) {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_walking_a_large_tree_uses_bounded_memory() {
     isolated(|| assert_walk_uses_bounded_memory(false));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m9_m15_walking_a_large_tree_under_names_ttl_uses_bounded_memory() {
     isolated(|| assert_walk_uses_bounded_memory(true));
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_idle_files_that_are_being_written_use_bounded_memory() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -261,6 +271,7 @@ fn m15_idle_files_that_are_being_written_use_bounded_memory() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_published_bytes_are_dropped_when_space_runs_out() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -282,6 +293,7 @@ fn m15_published_bytes_are_dropped_when_space_runs_out() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -300,6 +312,7 @@ fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -322,6 +335,7 @@ fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -348,6 +362,7 @@ fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -372,6 +387,7 @@ fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -392,6 +408,7 @@ fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -419,6 +436,7 @@ fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -464,6 +482,7 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -547,6 +566,7 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
     isolated(|| {
         let cluster = Cluster::start();
@@ -569,6 +589,7 @@ fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -590,6 +611,7 @@ fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -618,6 +640,7 @@ fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
 }
 
 #[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t1_t2_mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_mount() {
     isolated_as_root(|| {
         let cluster = Cluster::start();

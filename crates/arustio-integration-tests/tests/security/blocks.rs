@@ -402,13 +402,13 @@ fn listen_as(uid: u32, path: &std::path::Path) -> std::io::Result<UnixListener> 
 }
 
 #[tokio::test]
+#[cfg_attr(lacks = "root", ignore = "needs root")]
 async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_registers() {
     const INSTANCE: u128 = 77;
     const OTHER_USER: u32 = 54_321;
     let dir = tempfile::tempdir().unwrap();
-    let Ok(foreign) = listen_as(OTHER_USER, &dir.path().join("foreign")) else {
-        return eprintln!("skipped: only root can listen as another user");
-    };
+    let foreign = listen_as(OTHER_USER, &dir.path().join("foreign"));
+    let foreign = foreign.expect("only root can listen as another user");
     let own = UnixListener::bind(dir.path().join("own")).unwrap();
     let fixture = Fixture::start(|config| config.server.role = vec![Role::Metadata]).await;
     let (cluster, address) = (&fixture.cluster, fixture.server().address());

@@ -1,6 +1,5 @@
 //! Simulated machines that run the real server and CLI, and network namespaces for them.
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -194,28 +193,21 @@ pub(crate) async fn finish(command: &mut Command) -> Result<String, String> {
 }
 
 /// Returns whether this process is the one in the network namespace, which has the addresses
-/// 192.0.2.0/24. Otherwise runs the test `name` there and returns `false`. The test is skipped if
-/// this machine cannot create a namespace.
+/// 192.0.2.0/24. Otherwise runs the test `name` there and returns `false`.
 pub(crate) async fn is_in_network_namespace(name: &str) -> bool {
     const CHILD_VARIABLE: &str = "IN_NETWORK_NAMESPACE";
     if std::env::var_os(CHILD_VARIABLE).is_some() {
         return true;
     }
-    let in_namespace = |program: &OsStr| {
-        let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--net", "sh", "-c", script, "sh"]);
-        command.arg(program).kill_on_drop(true);
-        command
-    };
-    let probe = in_namespace("true".as_ref()).output().await;
-    if !probe.is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: cannot create a network namespace");
-        return false;
-    }
+    let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
     let runtime_dir = tempfile::tempdir().unwrap();
-    let mut command = in_namespace(std::env::current_exe().unwrap().as_os_str());
-    command.args(["--exact", name]).env(CHILD_VARIABLE, "1");
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--net", "sh", "-c", script, "sh"]);
+    command
+        .arg(std::env::current_exe().unwrap())
+        .kill_on_drop(true);
+    command.args(["--exact", name, "--include-ignored"]);
+    command.env(CHILD_VARIABLE, "1");
     command.env("XDG_RUNTIME_DIR", runtime_dir.path());
     // Every wait in the child process has its own timeout.
     let output = command.output().await.unwrap();

@@ -155,6 +155,7 @@ async fn tls_to_a_port_without_tls_fails_with_the_reason() {
 
 /// Runs in its own network namespace, where it can use addresses other than loopback.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "netns", ignore = "needs user namespaces and `ip`")]
 async fn a1_plaintext_from_another_host_is_rejected() {
     if !is_in_network_namespace("security::tls::a1_plaintext_from_another_host_is_rejected").await {
         return;

@@ -231,12 +231,9 @@ async fn allowed_requests(bucket: &dyn UnderFileSystem, prefix: &str) -> [bool; 
     })
 }
 
-/// Installs MinIO in CI. Elsewhere, it runs only if MinIO is already installed.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
 async fn a12_minio_confines_readers_to_one_object_and_writers_to_their_prefix() {
-    if processes::installed_minio().is_none() && std::env::var_os("CI").is_none() {
-        return eprintln!("skipped: MinIO is not installed");
-    }
     let data = tempfile::tempdir().unwrap();
     let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
     let (_minio, endpoint) = minio.await.unwrap();

@@ -19,10 +19,10 @@ const FORMAT_VERSION: u32 = 1;
 const RECORD_FILE: &str = "cluster.json";
 /// Length of a cluster key in bytes.
 const KEY_BYTES: usize = 32;
-/// Number of ports per node: gRPC, HTTP and the frame protocol.
-const PORTS_PER_NODE: usize = 3;
-/// The gRPC, HTTP and frame ports of a node that runs in its own network namespace.
-const NAMESPACE_PORTS: [u16; PORTS_PER_NODE] = [7411, 7413, 7412];
+/// Number of ports per node: gRPC, HTTP, the frame protocol and S3.
+const PORTS_PER_NODE: usize = 4;
+/// The gRPC, HTTP, frame and S3 ports of a node that runs in its own network namespace.
+const NAMESPACE_PORTS: [u16; PORTS_PER_NODE] = [7411, 7413, 7412, 7414];
 /// The range from which loopback ports are chosen. It is below the kernel's ephemeral range, so an
 /// outgoing connection cannot take a node's port while the node is down.
 const LOOPBACK_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
@@ -32,13 +32,15 @@ const MAX_PORT_ATTEMPTS: usize = 1000;
 const MAX_NODES: usize = 64;
 
 /// The role of a node in a local cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeRole {
     /// A metadata server, which stores the namespace.
     Metadata,
     /// A block node, which caches blocks.
     Block,
+    /// An S3 endpoint.
+    S3,
 }
 
 /// One `arustio-server` process of a local cluster.
@@ -46,7 +48,7 @@ pub enum NodeRole {
 pub struct Node {
     /// The node's name, such as `meta-1`.
     pub name: String,
-    /// Whether the node is a metadata server or a block node.
+    /// The role in the node's configuration file.
     pub role: NodeRole,
     /// The member ID of a metadata server; `None` for a block node, and for a metadata server that
     /// has not yet joined with its token.
@@ -56,6 +58,9 @@ pub struct Node {
     /// The address of the listener for block data (the frame protocol), if there is one.
     #[serde(default)]
     pub frames: Option<SocketAddr>,
+    /// The address of the S3 endpoint, which listens only if the node has that role.
+    #[serde(default)]
+    pub s3: Option<SocketAddr>,
     /// The address of the HTTP listener for health checks and metrics.
     pub http: SocketAddr,
     /// The node's data directory.
@@ -189,7 +194,7 @@ impl Plan {
         member: Option<u64>,
         reserved: &ReservedAddresses,
     ) -> Node {
-        let [grpc, http, frames] = reserved.addresses;
+        let [grpc, http, frames, s3] = reserved.addresses;
         let file = |suffix: &str| self.dir.join(format!("{name}.{suffix}"));
         Node {
             data: self.dir.join(&name),
@@ -201,6 +206,7 @@ impl Plan {
             member,
             grpc,
             frames: Some(frames),
+            s3: Some(s3),
             http,
             namespace: reserved.namespace.clone(),
             process: None,
@@ -232,13 +238,13 @@ impl Plan {
         self.add(name, NodeRole::Metadata, Some(member))
     }
 
-    /// Adds the metadata server `name` to the plan. It joins with `token`, and the cluster assigns
-    /// its member ID.
+    /// Adds the node `name` to the plan. It joins with `token`. The cluster assigns the member ID of
+    /// a metadata server.
     ///
     /// # Errors
     /// Fails if the name is in use, or if no port is free.
-    pub fn join_with_token(&mut self, name: &str, token: &str) -> Result<()> {
-        self.add(name.to_owned(), NodeRole::Metadata, None)?;
+    pub fn join_with_token(&mut self, name: &str, role: NodeRole, token: &str) -> Result<()> {
+        self.add(name.to_owned(), role, None)?;
         self.find(name)?.write_join_token(token)
     }
 
@@ -341,6 +347,7 @@ impl Plan {
         let role = match node.role {
             NodeRole::Metadata => "metadata",
             NodeRole::Block => "block",
+            NodeRole::S3 => "s3",
         };
         let mut text = format!(
             "[server]\nrole = [{role:?}]\ndata_dir = {:?}\nlisten = \"{}\"\n\n[http]\nlisten = \
@@ -350,6 +357,9 @@ impl Plan {
         );
         if let Some(frames) = node.frames {
             text.push_str(&format!("[frames]\nlisten = \"{frames}\"\n\n"));
+        }
+        if let Some(s3) = node.s3 {
+            text.push_str(&format!("[s3]\nlisten = \"{s3}\"\n\n"));
         }
         text.push_str("[cluster]\n");
         let Some(member) = node.member else {
@@ -415,6 +425,8 @@ impl Plan {
                 "grpc": node.grpc.to_string(),
                 "frames": node.frames.map(|frames| frames.to_string()),
                 "http": node.http.to_string(),
+                "s3": node.s3.map(|s3| s3.to_string()),
+                "config": node.config,
                 "data": node.data,
                 "log": node.log,
                 "pid": node.process.map(|process| process.pid),
@@ -512,11 +524,11 @@ mod tests {
         let plan = plan(dir.path(), 3, 2);
         plan.save().unwrap();
         assert_eq!(Plan::read(dir.path()).unwrap(), Some(plan.clone()));
-        let ports = |n: &Node| [n.grpc, n.http, n.frames.unwrap()];
+        let ports = |n: &Node| [n.grpc, n.http, n.frames.unwrap(), n.s3.unwrap()];
         let mut ports: Vec<_> = plan.nodes.iter().flat_map(ports).collect();
         ports.sort();
         ports.dedup();
-        assert_eq!(ports.len(), 15);
+        assert_eq!(ports.len(), 20);
         let error = plan.find("meta-9").unwrap_err().to_string();
         assert!(error.contains("meta-1, meta-2, meta-3, block-1"), "{error}");
     }

@@ -421,14 +421,8 @@ fn rerun_unprivileged(test: &str) {
         .current_dir(dir.path())
         .uid(UNPRIVILEGED_ID)
         .gid(UNPRIVILEGED_ID)
-        .output();
-    match run {
-        Ok(run) => {
-            let stdout = String::from_utf8_lossy(&run.stdout);
-            assert!(stdout.contains("1 passed"), "{stdout}");
-        }
-        Err(error) => eprintln!(
-            "{test}: skipped, cannot run the test binary as an unprivileged user: {error}"
-        ),
-    }
+        .output()
+        .expect("cannot run the test binary as an unprivileged user");
+    let stdout = String::from_utf8_lossy(&run.stdout);
+    assert!(stdout.contains("1 passed"), "{stdout}");
 }
