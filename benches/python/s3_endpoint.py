@@ -27,6 +27,7 @@ from cluster import MIB, STORE_BUCKET, Cluster, Endpoint, open_url
 
 OBJECTS = 64
 UPLOADS = 64
+SETTINGS = {"ARUSTIO_BLOCK__MEMORY__CAPACITY": "512MiB"}
 # Cycles through the paths in a file. wrk counts error responses itself.
 WRK_SCRIPT = """
 local requests, n = {}, 0
@@ -54,7 +55,7 @@ def main():
         latency_ms = 30 if name == "query" else 0
         with (
             tempfile.TemporaryDirectory() as directory,
-            Cluster(args.bin_dir, directory, latency_ms, memory_cache="512MiB") as cluster,
+            Cluster(args.bin_dir, directory, latency_ms, settings=SETTINGS) as cluster,
         ):
             benchmarks[name](cluster, args)
 
@@ -126,7 +127,8 @@ def compare_query(cluster, args):
 
 def measure_memory(cluster, args):
     cluster.mount_store(f"/{STORE_BUCKET}")
-    process, endpoint = cluster.add_endpoint("s3")
+    endpoint = cluster.add_endpoint("s3")
+    pid = cluster.nodes()["s3"]["pid"]
     s3, barrier = endpoint.boto3(max_pool_connections=UPLOADS), threading.Barrier(UPLOADS)
 
     def put(key, body):
@@ -141,7 +143,7 @@ def measure_memory(cluster, args):
         return s3.complete_multipart_upload(MultipartUpload={"Parts": [part]}, **target)
 
     def peak_mib():
-        status = Path(f"/proc/{process.pid}/status").read_text()
+        status = Path(f"/proc/{pid}/status").read_text()
         return int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) / 1024
 
     print(f"\nPeak memory of the S3 role during {UPLOADS} concurrent uploads, in MiB")

@@ -7,13 +7,14 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from cluster import Cluster
+from support import mount
 
 # It only turns a hang into a failure.
 TIMEOUT_MILLIS = 120_000
 
 
 def pytest_addoption(parser):
-    parser.addoption("--bin-dir", help="the directory of arustio, arustio-server and fake-s3")
+    parser.addoption("--bin-dir", help="the directory of the binaries")
     parser.addoption("--chromium", help="the browser's executable")
     parser.addoption("--screenshots", help="the directory for screenshots")
 
@@ -27,13 +28,13 @@ def bin_dir(pytestconfig):
 def cluster(bin_dir, tmp_path_factory):
     """A cluster whose mount /data has a cached and pinned file, and one that is not cached."""
     with Cluster(bin_dir, tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.mount("/data", {"set/hot.bin": bytes(3 << 20), "set/cold.bin": bytes(1 << 20)})
-        cluster.run("fs", "free", "/data")
-        cluster.run("fs", "pin", "/data/set/hot.bin")
+        mount(cluster, "/data", {"set/hot.bin": bytes(3 << 20), "set/cold.bin": bytes(1 << 20)})
+        cluster.run("arustio", "fs", "free", "/data")
+        cluster.run("arustio", "fs", "pin", "/data/set/hot.bin")
         # The tests expect only cache hits, so a slow block node must not cause a store read.
         config = cluster.directory / "cache-only.toml"
         config.write_text('[read]\nnode_timeout = "60s"\nfill_wait = "60s"\nhedge = false\n')
-        cluster.run("--config", config, "fs", "cat", "/data/set/hot.bin")
+        cluster.run("arustio", "--config", config, "fs", "cat", "/data/set/hot.bin")
         yield cluster
 
 

@@ -7,6 +7,7 @@ import pytest
 from playwright.sync_api import Error, expect
 
 from cluster import Cluster
+from support import login_url, mount
 
 MAX_FIRST_PAGE_BYTES = 200 << 10
 # The history of a new cluster is short. After an hour, it has 360 samples of at most 80 bytes.
@@ -46,7 +47,7 @@ def tile(page, title):
 
 
 def test_the_first_page_is_small(cluster, page, capsys):
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     entries = "[...performance.getEntriesByType('navigation'), ...performance.getEntriesByType"
     size = sum(page.evaluate(entries + "('resource')].map(entry => entry.transferSize)"))
     millis = page.evaluate("performance.getEntriesByName('rendered')[0].startTime")
@@ -57,14 +58,14 @@ def test_the_first_page_is_small(cluster, page, capsys):
 
 def test_numbers_are_formatted_without_loading_locale_data(cluster, page):
     page.add_init_script("delete Intl.NumberFormat")
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     script = "async values => values.map((await import('/console/format.js')).count)"
     texts = page.evaluate(script, [0, 0.1234, 99.96, 999.5, 1234567])
     assert texts == ["0", "0.123", "100", "1,000", "1,234,567"]
 
 
 def test_a_login_url_works_once_and_logging_out_ends_the_session(cluster, page, screenshot):
-    url = cluster.login_url()
+    url = login_url(cluster)
     page.goto(url.split("/console/")[0])
     expect(page.get_by_text("arustio admin console")).to_be_visible()
     log_in(page, url)
@@ -80,7 +81,7 @@ def test_a_login_url_works_once_and_logging_out_ends_the_session(cluster, page, 
 
 
 def test_chromium_accepts_the_default_certificate_after_a_warning(cluster, browser, page):
-    url = cluster.login_url().replace("http://", "https://")
+    url = login_url(cluster).replace("http://", "https://")
     # A certificate from the cluster's CA causes ERR_CERT_INVALID, which no user can override.
     with browser.new_context() as strict, pytest.raises(Error, match="ERR_CERT_AUTHORITY_INVALID"):
         strict.new_page().goto(url)
@@ -92,7 +93,7 @@ def test_chromium_accepts_the_default_certificate_after_a_warning(cluster, brows
 def test_every_page_shows_its_data_and_fits_the_window(cluster, page, screenshot, theme, width):
     page.emulate_media(color_scheme=theme)
     page.set_viewport_size({"width": width, "height": 800})
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     for title, text in PAGES.items():
         open_page(page, title)
         expect(page.locator("#content")).to_contain_text(text)
@@ -102,7 +103,7 @@ def test_every_page_shows_its_data_and_fits_the_window(cluster, page, screenshot
 
 def test_the_theme_follows_the_system_until_the_user_selects_one(cluster, page):
     light, dark = "rgb(245, 246, 248)", "rgb(14, 17, 22)"
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     for scheme, color in ("dark", dark), ("light", light):
         page.emulate_media(color_scheme=scheme)
         expect(page.locator("body")).to_have_css("background-color", color)
@@ -121,7 +122,7 @@ def test_the_keyboard_reaches_the_explanation_of_a_file(cluster, page, screensho
                 return page.keyboard.press("Enter")
         pytest.fail(f"the Tab key does not reach {name}")
 
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     activate("Files")
     activate("data/")
     activate("set/")
@@ -137,14 +138,14 @@ def test_the_keyboard_reaches_the_explanation_of_a_file(cluster, page, screensho
 
 
 def test_pins_show_their_cached_share_and_a_path_without_data(cluster, page):
-    cluster.mount("/pinned", {"deleted.bin": b"x"})
-    cluster.run("fs", "pin", "--no-load", "/pinned/deleted.bin")
-    cluster.run("fs", "rm", "/pinned/deleted.bin")
-    log_in(page, cluster.login_url())
+    mount(cluster, "/pinned", {"deleted.bin": b"x"})
+    cluster.run("arustio", "fs", "pin", "--no-load", "/pinned/deleted.bin")
+    cluster.run("arustio", "fs", "rm", "/pinned/deleted.bin")
+    log_in(page, login_url(cluster))
     open_page(page, "Pins")
     expect(row(page, "hot.bin")).to_contain_text("Active100%")
     expect(row(page, "deleted.bin")).to_contain_text("No data at this path")
-    cluster.run("fs", "unpin", "/pinned/deleted.bin")
+    cluster.run("arustio", "fs", "unpin", "/pinned/deleted.bin")
 
 
 def test_v6_names_with_markup_or_control_characters_are_shown_as_text(cluster, page, screenshot):
@@ -155,8 +156,8 @@ def test_v6_names_with_markup_or_control_characters_are_shown_as_text(cluster, p
         "line\nbreak\x1b[31m": "line\\u{a}break\\u{1b}[31m",
         "photo\u202egnp.exe": "photo\\u{202e}gnp.exe",
     }
-    cluster.mount("/names", {f"<b>/{name}": b"x" for name in names})
-    log_in(page, cluster.login_url())
+    mount(cluster, "/names", {f"<b>/{name}": b"x" for name in names})
+    log_in(page, login_url(cluster))
     browse(page, "/names/<b>")
     expect(page.locator(".entry")).to_have_count(len(names))
     screenshot("names")
@@ -169,8 +170,8 @@ def test_v6_names_with_markup_or_control_characters_are_shown_as_text(cluster, p
 
 
 def test_a_large_directory_is_shown_in_pages(cluster, page):
-    cluster.mount("/large", {f"{number:03}": b"" for number in range(120)})
-    log_in(page, cluster.login_url())
+    mount(cluster, "/large", {f"{number:03}": b"" for number in range(120)})
+    log_in(page, login_url(cluster))
     browse(page, "/large")
     expect(page.locator(".entry")).to_have_count(100)
     page.get_by_role("link", name="Next page").click()
@@ -181,22 +182,22 @@ def test_a_large_directory_is_shown_in_pages(cluster, page):
 
 
 def test_a_user_sees_their_mounts_until_they_are_removed(cluster, page):
-    token = cluster.add_user("ann")
-    cluster.run("admin", "grant", "ann", "/data", "read")
-    log_in(page, cluster.login_url(token))
+    token = re.search(r"arustio_user_\w+", cluster.run("arustio", "admin", "user", "add", "ann"))[0]
+    cluster.run("arustio", "admin", "grant", "ann", "/data", "read")
+    log_in(page, login_url(cluster, token))
     expect(page.locator("#nav a")).to_have_text(["Files", "Mounts", "Pending operations"])
     expect(page.locator(".entry")).to_have_text(["data/"])
     page.evaluate("location.hash = '#/clients'")
     expect(page.get_by_role("alert")).to_contain_text("Access denied")
     open_page(page, "Mounts")
     expect(row(page, "/data")).to_be_visible()
-    cluster.run("admin", "user", "remove", "ann")
+    cluster.run("arustio", "admin", "user", "remove", "ann")
     page.reload()
     expect(page.get_by_text("its user was removed")).to_be_visible()
 
 
 def test_the_charts_show_reads_and_keep_the_focus_when_they_refresh(cluster, page):
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     expect(tile(page, "Bytes saved").locator("strong")).to_have_text("3 MiB")
     chart = page.get_by_role("slider", name="Hit ratio")
     expect(chart.locator(".line")).not_to_have_count(0)
@@ -209,7 +210,7 @@ def test_the_charts_show_reads_and_keep_the_focus_when_they_refresh(cluster, pag
 
 def test_the_bytes_of_a_load_are_shown_as_downloaded(cluster, page):
     # The only download of this size is the load of the pinned file.
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     expect(tile(page, "Bytes saved")).to_contain_text("MiB downloaded from stores")
     open_page(page, "Clients")
     expect(page.get_by_role("cell", name="3 MiB", exact=True).first).to_be_visible()
@@ -221,7 +222,7 @@ def test_local_cache_hits_are_labeled_as_an_estimate(cluster, page):
         view["summary"]["traffic"]["local_bytes"] = 1 << 20
         route.fulfill(json=view)
 
-    log_in(page, cluster.login_url())
+    log_in(page, login_url(cluster))
     expect(tile(page, "Bytes saved").locator("strong")).to_have_text("3 MiB")
     page.route("**/api/cluster*", add_local_bytes)
     page.reload()
@@ -233,15 +234,17 @@ def test_the_overview_reports_a_missing_leader_and_a_stopped_server(
     bin_dir, tmp_path, page, screenshot
 ):
     with Cluster(bin_dir, tmp_path) as cluster:
-        others = [cluster.add_server(name) for name in ("second", "third")]
-        while "learner" in cluster.run("admin", "raft", "list"):
+        others = "second", "third"
+        for name in others:
+            cluster.add_server(name, "metadata")
+        while "learner" in cluster.run("arustio", "admin", "raft", "list"):
             time.sleep(0.1)
-        for process in others:
-            process.kill()
-        log_in(page, cluster.login_url())
+        for name in others:
+            cluster.kill(name)
+        log_in(page, login_url(cluster))
         health = page.get_by_role("region", name="Health")
         expect(health).to_contain_text(re.compile("Unavailable.*no leader"))
         expect(page.locator("td .badge")).to_have_text(["Unknown"] * 3)
         screenshot("no-leader")
-        cluster.server.terminate()
+        cluster.kill("meta-1", "TERM")
         expect(page.get_by_role("alert")).to_contain_text(re.compile("No connection.*out of date"))

@@ -6,7 +6,7 @@ import pytest
 
 
 def pytest_addoption(parser):
-    parser.addoption("--bin-dir", help="the directory of arustio, arustio-server and fake-s3")
+    parser.addoption("--bin-dir", help="the directory of the binaries")
     parser.addoption("--prometheus", help="the path of prometheus")
     parser.addoption("--promtool", help="the path of promtool")
 

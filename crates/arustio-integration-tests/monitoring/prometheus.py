@@ -1,6 +1,8 @@
 """Runs Prometheus with the files in deploy/monitoring, and queries it."""
 
 import json
+import random
+import socket
 import time
 import urllib.error
 import urllib.parse
@@ -9,12 +11,23 @@ import yaml
 
 import deployed
 from cluster import open_url
-from replicated_cluster import free_address
 
 # The interval of scrapes, of rule evaluations and of polls.
 INTERVAL_SECONDS = 0.5
 # It only turns a hang into a failure.
 TIMEOUT_SECONDS = 180
+# Below the kernel's ephemeral range, so that no outgoing connection takes a port, and below the
+# range of `arustio-cluster`.
+PORT_RANGE = range(10_000, 20_000)
+
+
+def free_address():
+    """Returns a loopback address on which nothing listens."""
+    while True:
+        port = random.choice(PORT_RANGE)
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)) != 0:
+                return f"127.0.0.1:{port}"
 
 
 def wait_until(check):

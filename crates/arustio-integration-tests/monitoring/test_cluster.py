@@ -11,14 +11,14 @@ import random
 import re
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from botocore.exceptions import ClientError
 
 import deployed
-from cluster import MIB, STORE_BUCKET, open_url
-from prometheus import Prometheus, wait_until
-from replicated_cluster import MEMBERS, ReplicatedCluster, free_address
+from cluster import MIB, STORE_BUCKET, Cluster, open_url
+from prometheus import Prometheus, free_address, wait_until
 
 # These names must not appear in any metric.
 TEAM, SCANNER, FLAKY, USER = "falcon-team", "heron-scans", "ibis-flaky", "ada-lovelace"
@@ -28,11 +28,43 @@ FILES = 96
 FILE_BYTES = 64 << 10
 VARIABLES = {"$job": "arustio", "$mount": ".*", "$__rate_interval": "1m", "$__range": "1h"}
 HEALTHY, DEGRADED, UNAVAILABLE = 2, 1, 0
+MEMBERS = "meta-1", "meta-2", "meta-3"
+SETTINGS = {
+    "ARUSTIO_BLOCK__MEMORY__CAPACITY": "64MiB",
+    "ARUSTIO_BLOCK__DISK__MIN_FREE": "16MiB",
+    # These make the leader notice a dead block node sooner.
+    "ARUSTIO_METADATA__NODES__HEARTBEAT": "500ms",
+    "ARUSTIO_METADATA__NODES__EXPIRY": "4s",
+    # This avoids needless elections on a busy machine.
+    "ARUSTIO_METADATA__RAFT__ELECTION_TICKS": "24",
+}
+
+
+def disks(cluster, name):
+    """Returns the two cache directories of a server."""
+    return [cluster.directory / f"{name}-disk{number}" for number in (1, 2)]
+
+
+def add_disks(cluster):
+    """Replaces the default cache directory of each server with its `disks`."""
+    for name, node in cluster.nodes().items():
+        entries = []
+        for disk in disks(cluster, name):
+            disk.mkdir()
+            entries.append(f'{{ path = "{disk}", capacity = "128MiB" }}')
+        config, setting = Path(node["config"]), f"directories = [{', '.join(entries)}]"
+        config.write_text(config.read_text().replace('capacity = "1GiB"', setting))
+
+
+def http_addresses(cluster):
+    """Returns the HTTP address of each server, by its name."""
+    return {name: node["http"] for name, node in cluster.nodes().items()}
 
 
 @pytest.fixture(scope="module")
 def cluster(path_option, tmp_path_factory):
-    with ReplicatedCluster(path_option("bin_dir"), tmp_path_factory.mktemp("cluster")) as cluster:
+    options = {"servers": len(MEMBERS), "settings": SETTINGS, "configure": add_disks}
+    with Cluster(path_option("bin_dir"), tmp_path_factory.mktemp("cluster"), **options) as cluster:
         yield cluster
 
 
@@ -52,7 +84,7 @@ def stores(cluster):
 
 @pytest.fixture(scope="module")
 def prometheus(path_option, cluster, stores):
-    prometheus = Prometheus(path_option("prometheus"), cluster, cluster.http.values())
+    prometheus = Prometheus(path_option("prometheus"), cluster, http_addresses(cluster).values())
     # Prometheus can only see the increase of a counter that it has scraped before.
     series = len(MEMBERS) * len(stores)
     prometheus.wait_for(
@@ -128,7 +160,8 @@ def wait_until_quiet(prometheus):
 def find_leader(cluster, prometheus):
     """Returns the leader's name."""
     [(labels, _), *_] = prometheus.wait_for("arustio_meta_leading == 1")
-    return next(name for name, address in cluster.http.items() if address == labels["instance"])
+    addresses = http_addresses(cluster).items()
+    return next(name for name, address in addresses if address == labels["instance"])
 
 
 def find_follower(cluster, prometheus):
@@ -221,7 +254,8 @@ def test_a_dead_leader_fires_alerts_until_it_is_back(cluster, prometheus):
         "ArustioBlockNodeDown",
         "ArustioClusterDegraded",
     )
-    assert cluster.http[leader] in [labels["instance"] for labels in alerts["ArustioServerDown"]]
+    address = http_addresses(cluster)[leader]
+    assert address in [labels["instance"] for labels in alerts["ArustioServerDown"]]
     wait_for_health(prometheus, DEGRADED)
 
     cluster.restart(leader)
@@ -232,7 +266,7 @@ def test_a_dead_leader_fires_alerts_until_it_is_back(cluster, prometheus):
 
 def test_a_missing_disk_and_corrupt_blocks_fire_alerts(cluster, prometheus):
     name = find_follower(cluster, prometheus)
-    corrupt, missing = cluster.disks(name)
+    corrupt, missing = disks(cluster, name)
 
     def read_all():
         read(cluster, TEAM)
@@ -257,14 +291,14 @@ def test_a_missing_disk_and_corrupt_blocks_fire_alerts(cluster, prometheus):
     names = "ArustioCacheDirectoryOff", "ArustioCacheCorruption"
     alerts = wait_for_alerts(prometheus, *names, provoke=read_all)
     for alert in names:
-        assert [labels["instance"] for labels in alerts[alert]] == [cluster.http[name]]
+        assert [labels["instance"] for labels in alerts[alert]] == [http_addresses(cluster)[name]]
 
 
 def test_an_unreachable_block_port_fires_an_alert(cluster, prometheus):
     prometheus.wait_for('absent(ALERTS{alertname="ArustioCacheUnreachable"})')
     name = find_follower(cluster, prometheus)
     cluster.kill(name)
-    cluster.restart(name, f'frames.advertise = "{free_address()}"')
+    cluster.restart(name, {"ARUSTIO_FRAMES__ADVERTISE": free_address()})
     # A client on the node's host would use its UNIX socket.
     config = cluster.directory / "remote-client.toml"
     config.write_text("local.enabled = false")
@@ -303,7 +337,7 @@ def test_metrics_contain_no_paths_users_or_store_names(cluster, prometheus):
     output = cluster.run("arustio", "admin", "user", "add", USER, "--admin")
     token = re.search(r"arustio_\S+", output)[0]
     cluster.run("arustio", "fs", "ls", f"/{TEAM}/data", env={"ARUSTIO_TOKEN": token})
-    for address in cluster.http.values():
+    for address in http_addresses(cluster).values():
         with open_url(f"http://{address}/metrics") as response:
             text = response.read().decode()
         for name in TEAM, SCANNER, FLAKY, FILE_NAME, USER, token, "127.0.0.1", "s3://":

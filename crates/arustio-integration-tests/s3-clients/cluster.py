@@ -1,6 +1,6 @@
-"""Starts real Arustio servers and a store on free loopback ports.
+"""Starts real Arustio servers with `arustio-cluster`, and a store, on free loopback ports.
 
-The tests and benches/python/s3_endpoint.py share this module.
+All pytest suites of this package and benches/python/s3_endpoint.py share this module.
 """
 
 import contextlib
@@ -12,14 +12,15 @@ import subprocess
 import urllib.request
 from pathlib import Path
 
-import boto3
-from botocore.config import Config
-
 MIB = 1 << 20
 REGION = "us-east-1"
 STORE_BUCKET = "store"
 # The httpfs extension from conda-forge has no signature.
 DUCKDB = "duckdb", "-unsigned", "-bail", "-csv", "-noheader"
+DEFAULT_SETTINGS = {
+    "ARUSTIO_SERVER__ROLE": "metadata,block,s3",
+    "ARUSTIO_BLOCK__MEMORY__CAPACITY": "256MiB",
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,6 +45,10 @@ class Endpoint:
 
     def boto3(self, **config):
         """Returns a client without retries, which would hide server errors."""
+        # The environment of the console's tests has no boto3.
+        import boto3
+        from botocore.config import Config
+
         return boto3.client(
             "s3",
             endpoint_url=self.url,
@@ -56,16 +61,21 @@ class Endpoint:
 
 
 class Cluster(contextlib.ExitStack):
-    """A server with the default roles, and a `fake-s3` store. `close` stops all processes.
+    """Servers with all roles, and a `fake-s3` store. `close` stops all processes.
+
+    The servers are named meta-1, meta-2 and so on. Their `settings` are environment variables.
+    `configure` is called with the cluster before they start, and may edit their files.
 
     Attributes:
         env: The environment for the CLI and other clients. It hides the user's own settings.
-        endpoint: The server's S3 endpoint, in plaintext.
+        endpoint: The first server's S3 endpoint, in plaintext.
         store: The store's own endpoint. It has the bucket `STORE_BUCKET`.
     """
 
-    def __init__(self, bin_dir, directory, latency_ms=0, memory_cache="256MiB"):
+    def __init__(self, bin_dir, directory, latency_ms=0, servers=1, settings=None, configure=None):
         super().__init__()
+        self._bin_dir = Path(bin_dir).absolute()
+        self._settings = DEFAULT_SETTINGS | (settings or {})
         self.directory = Path(directory)
         self.env = {
             name: value
@@ -75,13 +85,13 @@ class Cluster(contextlib.ExitStack):
         (self.directory / "home").mkdir()
         self.env |= {
             "HOME": str(self.directory / "home"),
-            "PATH": f"{Path(bin_dir).absolute()}{os.pathsep}{os.environ['PATH']}",
+            "PATH": f"{self._bin_dir}{os.pathsep}{os.environ['PATH']}",
             "ARUSTIO_CONFIG": os.devnull,
             "AWS_EC2_METADATA_DISABLED": "true",
         }
         try:
-            self._start_store(latency_ms)
-            self._start_default_server(memory_cache)
+            _, self.store, self._stats_url = self._start_store("store", latency_ms)
+            self._start_servers(servers, configure)
         except BaseException:
             self.close()
             raise
@@ -109,15 +119,16 @@ class Cluster(contextlib.ExitStack):
         self.callback(process.terminate)
         return process
 
-    def mount_store(self, path, store=None):
-        """Mounts the bucket `STORE_BUCKET` of `store` on `path`."""
+    def mount_store(self, path, store=None, prefix=""):
+        """Mounts `prefix` of the bucket `STORE_BUCKET` of `store` on `path`."""
         store = store or self.store
         options = [
             f"-oendpoint={store.url}",
             "-oaccess_key_id=env:AWS_ACCESS_KEY_ID",
             "-osecret_access_key=env:AWS_SECRET_ACCESS_KEY",
         ]
-        self.run("arustio", "fs", "mount", *options, path, f"s3://{STORE_BUCKET}", env=store.env)
+        uri = f"s3://{STORE_BUCKET}{prefix}"
+        self.run("arustio", "fs", "mount", *options, path, uri, env=store.env)
 
     def credentials(self, *arguments):
         """Returns the endpoint that a shell has after evaluating `arustio s3 credentials`."""
@@ -127,13 +138,33 @@ class Cluster(contextlib.ExitStack):
         names = "ENDPOINT_URL", "ACCESS_KEY_ID", "SECRET_ACCESS_KEY"
         return Endpoint(*(env[f"AWS_{name}"] for name in names), env.get("AWS_CA_BUNDLE"))
 
+    def nodes(self):
+        """Returns the addresses, files and process ID of each server, by its name."""
+        return {node["name"]: node for node in json.loads(self._launcher("status"))["nodes"]}
+
+    def kill(self, name, signal="KILL"):
+        """Sends a signal to a server, and waits until it has exited."""
+        self._launcher("kill", f"--signal={signal}", name)
+
+    def restart(self, name, settings=None):
+        """Starts a killed server, with additional `settings`."""
+        self._launcher("start", name, env=self._settings | (settings or {}))
+
+    def add_server(self, name, role):
+        """Starts a server that has only `role`, and joins it with a token."""
+        output = self.run("arustio", "admin", "join-token", "--role", role)
+        token = re.search(r"arustio_join_\w+", output)[0]
+        self._launcher("add", f"--role={role}", f"--token={token}", name)
+
     def add_endpoint(self, name):
-        """Starts a server with only the S3 role, and returns its process and its endpoint."""
-        output = self.run("arustio", "admin", "join-token", "--role", "s3")
-        env = {"ARUSTIO_JOIN_TOKEN": re.search(r"arustio_join_\w+", output)[0]}
-        flags = "--role", "s3", "--join", self.env["ARUSTIO_SERVER"]
-        process, addresses = self._start_server(name, *flags, env=env)
-        return process, dataclasses.replace(self.endpoint, url=f"http://{addresses['s3']}")
+        """Starts a server with only the S3 role, and returns its endpoint."""
+        self.add_server(name, "s3")
+        return dataclasses.replace(self.endpoint, url=f"http://{self.nodes()[name]['s3']}")
+
+    def add_store(self, name):
+        """Starts another store, and returns its process and its endpoint."""
+        process, endpoint, _ = self._start_store(name, latency_ms=0)
+        return process, endpoint
 
     def duckdb(self, endpoint, sql):
         """Runs `sql` in a new DuckDB process that uses `endpoint`, and returns its output."""
@@ -154,29 +185,27 @@ class Cluster(contextlib.ExitStack):
         with open_url(f"{self._stats_url}/stats") as response:
             return json.load(response)["operations"].get(operation, {}).get("requests", 0)
 
-    def _start_store(self, latency_ms):
+    def _start_store(self, name, latency_ms):
+        """Returns the store's process, its endpoint and the URL of its statistics."""
         flags = f"--bucket={STORE_BUCKET}", "--stats-listen=127.0.0.1:0", f"--delay-ms={latency_ms}"
-        urls = json.loads(self.start("store", "fake-s3", *flags).stdout.readline())
-        self.store = Endpoint(urls["endpoint"], "test", "test-secret")
-        self._stats_url = urls["stats"]
+        process = self.start(name, "fake-s3", *flags)
+        urls = json.loads(process.stdout.readline())
+        return process, Endpoint(urls["endpoint"], "test", "test-secret"), urls["stats"]
 
-    def _start_default_server(self, memory_cache):
-        env = {
-            "ARUSTIO_BLOCK__MEMORY__CAPACITY": memory_cache,
-            "ARUSTIO_BLOCK__DISK__CAPACITY": "1GiB",
-        }
-        _, addresses = self._start_server("server", env=env)
-        self.env["ARUSTIO_SERVER"] = addresses["grpc"]
-        self.endpoint = self.credentials()
+    def _start_servers(self, count, configure):
+        shape = f"--meta={count}", "--block=0"
+        if configure:
+            self._launcher("up", *shape, "--no-start")
+            configure(self)
+        status = json.loads(self._launcher("up", *shape, "--detach", env=self._settings))
+        self.callback(self._launcher, "down")
+        self.env["ARUSTIO_SERVER"] = status["server"]
+        self.endpoint = self.credentials("--endpoint", f"http://{status['nodes'][0]['s3']}")
 
-    def _start_server(self, name, *flags, env):
-        """Returns the process and the addresses of its listeners, once it is ready."""
-        flags += "--listen", "127.0.0.1:0", "--data-dir", self.directory / name
-        process = self.start(name, "arustio-server", *flags, env=env)
-        for line in process.stdout:
-            if line.startswith("ready:"):
-                return process, dict(re.findall(r"(\w+) ([\d.]+:\d+)", line))
-        raise RuntimeError((self.directory / f"{name}.log").read_text())
+    def _launcher(self, verb, *arguments, env=None):
+        """Runs `arustio-cluster`. The servers that it starts inherit `env`."""
+        launcher = "arustio-cluster", f"--bin-dir={self._bin_dir}"
+        return self.run(*launcher, verb, f"--dir={self.directory / 'servers'}", *arguments, env=env)
 
 
 def open_url(request, context=None):

@@ -11,7 +11,7 @@ _bucket_numbers = itertools.count()
 
 
 def pytest_addoption(parser):
-    parser.addoption("--bin-dir", help="the directory of arustio, arustio-server and fake-s3")
+    parser.addoption("--bin-dir", help="the directory of the binaries")
     parser.addoption("--spark-dir", help="the virtual environment with Spark and its S3A jars")
 
 
@@ -42,7 +42,7 @@ def cluster(bin_dir, tmp_path_factory):
 @pytest.fixture(scope="session")
 def second_endpoint(cluster):
     """The endpoint of a server that has only the S3 role."""
-    return cluster.add_endpoint("second")[1]
+    return cluster.add_endpoint("second")
 
 
 @pytest.fixture(scope="session", params=["http", "https"])

@@ -20,7 +20,7 @@ def mount(cluster, bucket, tmp_path):
     """A FUSE mount of `bucket`."""
     may_mount = os.geteuid() == 0 or shutil.which("fusermount3")
     if not (may_mount and os.access("/dev/fuse", os.R_OK | os.W_OK)):
-        pytest.skip("FUSE is not available")
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("needs FUSE")
     cluster.run("arustio", "fuse", "mount", tmp_path, f"/{bucket}")
     yield tmp_path
     cluster.run("arustio", "fuse", "unmount", tmp_path)
