@@ -2,7 +2,9 @@
 //! the baseline for small reads.
 //!
 //! Each end runs in its own process, like the servers and clients it is compared with. Both ends
-//! are implemented in [`crate::loopback_tcp`].
+//! are implemented in [`tcp`].
+
+pub(crate) mod tcp;
 
 use std::io::Write as _;
 
@@ -13,7 +15,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::process::Command;
 
-use crate::{load_generator, loopback_tcp};
+use crate::load_generator;
 
 const TRANSFER_BYTES: usize = 4 << 30;
 /// The number of round trips in a ping-pong measurement.
@@ -49,15 +51,15 @@ pub(crate) enum Loopback {
 pub(crate) async fn run(role: Loopback) -> Result<()> {
     match role {
         Loopback::Send { streams } => {
-            Ok(loopback_tcp::send(listen().await?, streams, TRANSFER_BYTES).await?)
+            Ok(tcp::send(listen().await?, streams, TRANSFER_BYTES).await?)
         }
         Loopback::Receive { address, streams } => {
-            let rate = loopback_tcp::receive(&address, streams).await?;
+            let rate = tcp::receive(&address, streams).await?;
             print_json(&json!({ "rate": rate }))
         }
-        Loopback::Pong => Ok(loopback_tcp::pong(listen().await?).await?),
+        Loopback::Pong => Ok(tcp::pong(listen().await?).await?),
         Loopback::Ping { address } => {
-            let micros = loopback_tcp::ping(&address, ROUND_TRIPS).await?;
+            let micros = tcp::ping(&address, ROUND_TRIPS).await?;
             let median = micros
                 .get(micros.len() / 2)
                 .context("no round trip completed")?;
@@ -100,7 +102,7 @@ async fn spawn_listener(arguments: &[&str]) -> Result<(Process, String)> {
 
 /// Binds a listener and prints its address for the parent process.
 async fn listen() -> Result<TcpListener> {
-    let listener = loopback_tcp::listen().await?;
+    let listener = tcp::listen().await?;
     let mut out = std::io::stdout();
     writeln!(out, "{}", listener.local_addr()?)?;
     out.flush()?;

@@ -13,7 +13,6 @@ mod catalog;
 mod copier;
 mod echo;
 mod engine;
-mod epoch_reader;
 mod etcd;
 mod file_jobs;
 mod fixture;
@@ -21,7 +20,6 @@ mod idle;
 mod labels;
 mod load_generator;
 mod loopback;
-mod loopback_tcp;
 mod metadata_group;
 mod mounter;
 mod namespace_loader;
@@ -93,7 +91,7 @@ enum Helper {
     /// Measure reads of small files in a local directory
     Tree(tree::Tree),
     /// Measure reads of small files in an Arustio directory
-    EpochReader(epoch_reader::EpochReader),
+    EpochReader(tree::epoch_reader::EpochReader),
     /// Measure appends that are each followed by fdatasync
     Append(append::Append),
     /// Scan or compact the state engine of a stopped server
@@ -114,7 +112,7 @@ async fn main() -> ExitCode {
         Some(Helper::Pread(pread)) => pread::run(&pread),
         Some(Helper::Through(job)) => file_jobs::run(&job),
         Some(Helper::Tree(tree)) => tree::run(&tree),
-        Some(Helper::EpochReader(reader)) => epoch_reader::run(&reader).await,
+        Some(Helper::EpochReader(reader)) => tree::epoch_reader::run(&reader).await,
         Some(Helper::Append(append)) => append::run(&append),
         Some(Helper::Engine(engine)) => engine::run(&engine),
         None if args.list => {

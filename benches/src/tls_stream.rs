@@ -20,7 +20,7 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::{load_generator, loopback_tcp};
+use crate::{load_generator, loopback};
 
 const TRANSFER_BYTES: usize = 2 << 30;
 /// The size of each write and of the receive buffer, in bytes.
@@ -95,7 +95,7 @@ async fn send(certificate: &Path, streams: usize) -> Result<()> {
         .with_single_cert(vec![issued.cert.der().clone()], key)?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let payload = Arc::new(vec![7; PAYLOAD_BYTES]);
-    let listener = loopback_tcp::listen().await?;
+    let listener = loopback::tcp::listen().await?;
     println!("{}", listener.local_addr()?);
     let mut sockets = Vec::new();
     for _ in 0..streams {

@@ -1,5 +1,7 @@
 //! The baseline for the epoch benchmark: reads a local directory with a warm page cache. As in
-//! [`crate::epoch_reader`], several readers read each file once, in full and in random order.
+//! [`epoch_reader`], several readers read each file once, in full and in random order.
+
+pub(crate) mod epoch_reader;
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
