@@ -13,7 +13,6 @@
 //! should use [`LocalCluster::stop_on_drop`]. A test that needs only one server, with its default
 //! settings or a command line of its own, uses a [`ServerProcess`].
 
-pub mod network;
 pub mod plan;
 pub mod process;
 mod server;
@@ -34,6 +33,7 @@ pub use plan::{ClusterShape, Node, NodeRole, Plan};
 pub use process::ProcessId;
 pub use server::ServerProcess;
 
+use crate::network;
 use crate::wait::retry_for;
 
 /// Timeout for a node to become ready. Allows for a first start on a busy machine.

@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 use self::requests::CounterSource;
 pub use self::requests::{S3RequestCounts, stats};
-use crate::cluster::network;
 use crate::direct_s3;
+use crate::network;
 use crate::wait::retry_for;
 
 /// The access key ID of every S3 server that this module starts. It grants access to nothing else.

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_admin::{GroupChange, GroupRole};
-use arustio_testkit::cluster::{NodeRole, ProcessId, network};
+use arustio_testkit::cluster::{NodeRole, ProcessId};
+use arustio_testkit::network;
 use arustio_testkit::wait::retry_for;
 use arustio_types::NodeId;
 use rand::rngs::SmallRng;

@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::network::Network;
 use super::process::ProcessId;
+use crate::network::Network;
 
 /// Format version of `cluster.json`.
 const FORMAT_VERSION: u32 = 1;
