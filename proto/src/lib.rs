@@ -15,7 +15,7 @@
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "grpc")]
-mod codec;
+pub mod codec;
 pub mod convert;
 #[cfg(feature = "grpc")]
 pub mod failure;

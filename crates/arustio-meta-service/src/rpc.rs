@@ -49,6 +49,7 @@ use arustio_service::metrics::Metrics;
 use arustio_service::net::connection_limit::ConnectionLimiter;
 use arustio_transport::net;
 use arustio_types::{Classify, ErrorKind, NodeId};
+use axum::middleware::from_fn_with_state;
 use futures::{Stream, TryStreamExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
@@ -61,6 +62,7 @@ use tonic::{Response, Status};
 use tower::util::MapRequestLayer;
 
 use self::admission::{Admission, AdmissionLayer};
+use self::forward::{Forwarder, forward_or_execute};
 use self::receive_limits::ReceiveLimitLayer;
 use crate::config::GrpcConfig;
 use crate::rpc::incoming::{ConnectionInfo, complete_handshakes};
@@ -70,6 +72,8 @@ use crate::rpc::incoming::{ConnectionInfo, complete_handshakes};
 const MAX_HTTP2_FRAME_SIZE: u32 = 1 << 20;
 /// Allowance for the bytes of a gRPC message in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64 * 1024;
+/// The size limit that tonic applies to the requests of a service that sets none, in bytes.
+const TONIC_MAX_MESSAGE_SIZE: usize = 4 << 20;
 
 /// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
 /// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
@@ -81,6 +85,7 @@ const MAX_RAFT_MESSAGE_SIZE: usize =
 #[derive(Debug)]
 pub struct Services {
     pub(crate) admission: Arc<Admission>,
+    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) users: users::UserHandler,
     pub(crate) s3_keys: s3_keys::S3KeyHandler,
     pub(crate) metadata: metadata::MetadataHandler,
@@ -95,26 +100,41 @@ pub struct Services {
 impl Services {
     fn routes(self) -> Routes {
         let metadata = MetadataServiceServer::new(self.metadata)
-            .max_decoding_message_size(MAX_COMMAND_BYTES + MESSAGE_OVERHEAD)
+            .max_decoding_message_size(max_request_bytes("meta.v1.MetadataService"))
             .max_encoding_message_size(MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD);
+        let s3_keys = S3KeyServiceServer::new(self.s3_keys)
+            .max_decoding_message_size(max_request_bytes("users.v1.S3KeyService"));
+        let block_tokens = BlockTokenServiceServer::new(self.block_tokens)
+            .max_decoding_message_size(max_request_bytes("node.v1.BlockTokenService"));
         let raft = RaftServiceServer::new(self.raft)
-            .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
+            .max_decoding_message_size(max_request_bytes("raft.v1.RaftService"));
+        let cluster = ClusterServer::new(self.cluster)
+            .max_decoding_message_size(max_request_bytes("cluster.v1.Cluster"));
         Routes::new(metadata)
             .add_service(UserServiceServer::new(self.users))
-            .add_service(
-                S3KeyServiceServer::new(self.s3_keys).max_decoding_message_size(MESSAGE_OVERHEAD),
-            )
+            .add_service(s3_keys)
             .add_service(StoreAccessServiceServer::new(self.store_access))
             .add_service(NodeServiceServer::new(self.node))
             .add_service(AdminServer::new(self.admin))
-            .add_service(
-                BlockTokenServiceServer::new(self.block_tokens)
-                    .max_decoding_message_size(MESSAGE_OVERHEAD),
-            )
+            .add_service(block_tokens)
             .add_service(raft)
-            .add_service(
-                ClusterServer::new(self.cluster).max_decoding_message_size(MESSAGE_OVERHEAD),
-            )
+            .add_service(cluster)
+            .into_axum_router()
+            .layer(from_fn_with_state(self.forwarder, forward_or_execute))
+            .into()
+    }
+}
+
+/// Returns the maximum size of a request message for a service, or for an RPC as the RPC table
+/// names it.
+fn max_request_bytes(name: &str) -> usize {
+    match name.split_once('/').map_or(name, |(service, _)| service) {
+        "meta.v1.MetadataService" => MAX_COMMAND_BYTES + MESSAGE_OVERHEAD,
+        "raft.v1.RaftService" => MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD,
+        "users.v1.S3KeyService" | "node.v1.BlockTokenService" | "cluster.v1.Cluster" => {
+            MESSAGE_OVERHEAD
+        }
+        _ => TONIC_MAX_MESSAGE_SIZE,
     }
 }
 
@@ -183,15 +203,21 @@ fn incoming(
 }
 
 /// Runs a request handler, records its result and latency, and converts an error to a gRPC status.
-async fn handle_request<T>(
+///
+/// Like the other wrappers of handlers, it boxes `work` first. An `async fn` would store that future
+/// twice, and repeat the code that drops it.
+fn handle_request<T>(
     metrics: &Metrics,
     method: &'static str,
     work: impl Future<Output = Result<T, Failure>>,
-) -> Result<Response<T>, Status> {
-    let started = Instant::now();
-    let result = work.await;
-    metrics.record_request(method, kind_of(&result), started.elapsed());
-    respond(method, result)
+) -> impl Future<Output = Result<Response<T>, Status>> {
+    let work = Box::pin(work);
+    async move {
+        let started = Instant::now();
+        let result = work.await;
+        metrics.record_request(method, kind_of(&result), started.elapsed());
+        respond(method, result)
+    }
 }
 
 /// Runs the handler of a client-streaming RPC, counts its result, and converts an error to a gRPC
@@ -256,21 +282,24 @@ fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
 /// A stopping server closes its Raft streams, so the request could never complete. Failing it lets
 /// the client retry elsewhere immediately instead of at its deadline. In a single-voter group the
 /// request needs no other member, so it is allowed to finish.
-async fn unless_stopped<T>(
+fn unless_stopped<T>(
     stop: &CancellationToken,
     store: &Consensus<Namespace>,
     work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
+) -> impl Future<Output = Result<T, Failure>> {
+    let work = Box::pin(work);
     let stopped = async {
         stop.cancelled().await;
         if store.membership().voters.len() < 2 {
             std::future::pending::<()>().await;
         }
     };
-    tokio::select! {
-        biased;
-        done = work => done,
-        () = stopped => Err(store_failure(store, &StoreError::Stopped)),
+    async move {
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = stopped => Err(store_failure(store, &StoreError::Stopped)),
+        }
     }
 }
 

@@ -21,7 +21,6 @@ use arustio_meta::Consensus;
 use arustio_meta::consensus::{GroupStatus, Membership, MembershipChange};
 use arustio_meta::namespace::Namespace;
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::admin_server::Admin as AdminService;
 use arustio_proto::admin::v1::change_group_request::Change as WireChange;
 use arustio_proto::failure::Failure;
@@ -32,7 +31,6 @@ use tonic::{Request, Response, Status};
 pub(crate) use monitor::monitor;
 pub(crate) use state_scan::StateScanner;
 
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, required};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -54,7 +52,6 @@ const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
 #[derive(Debug)]
 pub(crate) struct AdminHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) status: Arc<StatusSource>,
     pub(crate) reports: Arc<ReceivedReports>,
     pub(crate) audit: Audit,
@@ -66,17 +63,8 @@ pub(crate) struct AdminHandler {
 impl AdminService for AdminHandler {
     async fn get_group(
         &self,
-        request: Request<wire::GetGroupRequest>,
+        _: Request<wire::GetGroupRequest>,
     ) -> Result<Response<wire::GetGroupResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).get_group(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let store = self.store()?;
             Ok(encode_group(&map_store_result(
@@ -92,13 +80,6 @@ impl AdminService for AdminHandler {
         request: Request<wire::InspectServerRequest>,
     ) -> Result<Response<wire::InspectServerResponse>, Status> {
         let member = request.get_ref().member;
-        let send = |channel, request| async move {
-            AdminClient::new(channel).inspect_server(request).await
-        };
-        let destination = Destination::member(member);
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let work = async {
             let own = self.store()?.identity().member;
             if member != 0 && member != own.get() {
@@ -116,12 +97,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::ChangeGroupRequest>,
     ) -> Result<Response<wire::ChangeGroupResponse>, Status> {
-        let destination = Destination::LeaderWithoutRetry;
-        let send =
-            |channel, request| async move { AdminClient::new(channel).change_group(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let (caller, request) = Caller::take(request)?;
         let (action, target) = describe_change(request.change.as_ref());
         let work = async {
@@ -149,13 +124,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
-        let destination = Destination::LeaderWithoutRetry;
-        let send = |channel, request| async move {
-            AdminClient::new(channel).transfer_leadership(request).await
-        };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let (caller, request) = Caller::take(request)?;
         let work = async {
             let deadline = request_timeout(request.deadline_millis);
@@ -196,13 +164,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::BackUpStateRequest>,
     ) -> Result<Response<Self::BackUpStateStream>, Status> {
-        let destination = Destination::member(request.get_ref().member);
-        let send = |channel, request| async move {
-            AdminClient::new(channel).back_up_state(request).await
-        };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result.map(|response| self.forwarder.relay_stream(response));
-        }
         let (caller, request) = Caller::take(request)?;
         let (target, work) = (member_target(request.member), self.back_up(request));
         let work = self.audit.run(&caller, "metadata.backup", target, work);
@@ -215,12 +176,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::DumpStateRequest>,
     ) -> Result<Response<Self::DumpStateStream>, Status> {
-        let destination = Destination::member(request.get_ref().member);
-        let send =
-            |channel, request| async move { AdminClient::new(channel).dump_state(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result.map(|response| self.forwarder.relay_stream(response));
-        }
         let (caller, request) = Caller::take(request)?;
         let (target, work) = (request.path.clone(), self.dump(request));
         let work = self.audit.run(&caller, "metadata.dump", target, work);
@@ -233,12 +188,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::VerifyStateRequest>,
     ) -> Result<Response<Self::VerifyStateStream>, Status> {
-        let destination = Destination::member(request.get_ref().member);
-        let send =
-            |channel, request| async move { AdminClient::new(channel).verify_state(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result.map(|response| self.forwarder.relay_stream(response));
-        }
         let (caller, request) = Caller::take(request)?;
         let target = member_target(request.member);
         let work = async { self.verify(request) };
@@ -250,15 +199,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::TakeMarkRequest>,
     ) -> Result<Response<wire::TakeMarkResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).take_mark(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let (caller, request) = Caller::take(request)?;
         let work = self.take_checkpoint(request);
         let work = (self.audit).run(&caller, "metadata.checkpoint", String::new(), work);
@@ -269,29 +209,14 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::GetMarkRequest>,
     ) -> Result<Response<wire::GetMarkResponse>, Status> {
-        let destination = Destination::member(request.get_ref().member);
-        let send =
-            |channel, request| async move { AdminClient::new(channel).get_mark(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let request = request.into_inner();
         handle_request(&self.metrics, "get_mark", self.get_checkpoint(request)).await
     }
 
     async fn list_nodes(
         &self,
-        request: Request<wire::ListNodesRequest>,
+        _: Request<wire::ListNodesRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).list_nodes(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         handle_request(&self.metrics, "list_nodes", self.node_list()).await
     }
 
@@ -299,15 +224,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::ChangeNodeRequest>,
     ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).change_node(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let (caller, request) = Caller::take(request)?;
         let work = self.apply_node_change(&caller, request);
         handle_request(&self.metrics, "change_node", work).await
@@ -315,49 +231,22 @@ impl AdminService for AdminHandler {
 
     async fn get_summary(
         &self,
-        request: Request<wire::GetSummaryRequest>,
+        _: Request<wire::GetSummaryRequest>,
     ) -> Result<Response<wire::GetSummaryResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).get_summary(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         handle_request(&self.metrics, "get_summary", self.summary()).await
     }
 
     async fn list_clients(
         &self,
-        request: Request<wire::ListClientsRequest>,
+        _: Request<wire::ListClientsRequest>,
     ) -> Result<Response<wire::ListClientsResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).list_clients(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         handle_request(&self.metrics, "list_clients", self.clients()).await
     }
 
     async fn get_history(
         &self,
-        request: Request<wire::GetHistoryRequest>,
+        _: Request<wire::GetHistoryRequest>,
     ) -> Result<Response<wire::GetHistoryResponse>, Status> {
-        let send =
-            |channel, request| async move { AdminClient::new(channel).get_history(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         handle_request(&self.metrics, "get_history", self.history()).await
     }
 
@@ -365,16 +254,6 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::ResetTrafficRequest>,
     ) -> Result<Response<wire::ResetTrafficResponse>, Status> {
-        let send = |channel, request| async move {
-            AdminClient::new(channel).reset_traffic(request).await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let caller = Caller::of(&request)?;
         let work = self.reset_totals();
         let work = self.audit.run(caller, "traffic.reset", String::new(), work);

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use arustio_auth::block_token::BlockClaims;
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1 as wire;
-use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
 use arustio_proto::node::v1::block_token_service_server::BlockTokenService;
 use arustio_service::auth::audit::{Audit, Outcome, Privilege};
 use arustio_service::auth::block_token::{TokenIssuer, millis};
@@ -18,7 +17,6 @@ use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -28,7 +26,6 @@ use crate::node::MetadataNode;
 pub(crate) struct BlockTokenHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) issuer: Arc<TokenIssuer>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
@@ -41,14 +38,6 @@ impl BlockTokenService for BlockTokenHandler {
         &self,
         request: Request<wire::IssueBlockTokenRequest>,
     ) -> Result<Response<wire::IssueBlockTokenResponse>, Status> {
-        let send = |channel, request| async move {
-            let mut service = BlockTokenServiceClient::new(channel);
-            service.issue_block_token(request).await
-        };
-        let forwarded = self.forwarder.forward(Destination::Leader, &request, send);
-        if let Some(result) = forwarded.await {
-            return result;
-        }
         handle_request(
             &self.metrics,
             "issue_block_token",

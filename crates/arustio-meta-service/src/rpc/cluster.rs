@@ -16,7 +16,6 @@ use arustio_auth::join_token::{self, JoinRole};
 use arustio_meta::consensus::Membership;
 use arustio_meta::store::ReadOptions;
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::cluster::v1::cluster_server::Cluster as ClusterService;
 use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
@@ -36,7 +35,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader, required, stopping_error};
 use crate::deferred::Deferred;
 use crate::handshake::PeerHandshake;
@@ -49,7 +47,6 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug)]
 pub(crate) struct ClusterHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) handshake: Arc<PeerHandshake>,
     pub(crate) tls: Arc<ServerTls>,
     /// Whether the server runs with `--insecure`, and so cannot tell administrators from others.
@@ -143,12 +140,6 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::RotateKeyRequest>,
     ) -> Result<Response<wire::RotateKeyResponse>, Status> {
-        let destination = Destination::LeaderWithoutRetry;
-        let send =
-            |channel, request| async move { ClusterClient::new(channel).rotate_key(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let (caller, work) = (Caller::of(&request)?, self.unless_stopped(self.rotate()));
         let work = self
             .audit
@@ -258,12 +249,12 @@ impl ClusterHandler {
     }
 
     /// Runs `work`, and fails it if this server stops first. All requests are safe to retry.
-    async fn unless_stopped<T>(
+    fn unless_stopped<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let result = self.stop.run_until_cancelled(Box::pin(work)).await;
-        result.unwrap_or_else(|| Err(stopping_error()))
+    ) -> impl Future<Output = Result<T, Failure>> {
+        let work = self.stop.run_until_cancelled(Box::pin(work));
+        async move { work.await.unwrap_or_else(|| Err(stopping_error())) }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Forwards requests to the metadata server that can execute them (ADR 0044).
 //!
-//! A handler calls [`Forwarder::forward`] first, and executes the request itself if that returns
-//! `None`. The message is sent unchanged and at most once, so the leader's request IDs and read
-//! index give it the same guarantees as a direct request. Retries are left to the client.
+//! [`forward_or_execute`] runs between admission and the handlers, and takes the destination of
+//! each RPC from the RPC table. The message is sent at most once, so the leader's request IDs and
+//! read index give it the same guarantees as a direct request. Retries are left to the client.
 //!
 //! Invariants:
 //! - A forwarded request is never forwarded again.
@@ -15,23 +15,38 @@ use std::sync::Arc;
 
 use arustio_auth::keys::KeyRing;
 use arustio_meta::MetadataStore as _;
+use arustio_proto::codec::{BytesCodec, RpcMessage};
+use arustio_proto::convert::MAX_OUTCOME_BYTES;
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::{FORWARDED_CALLER, FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};
+use arustio_service::auth::audit::Audit;
 use arustio_service::auth::caller::Caller;
 use arustio_service::metrics::Metrics;
 use arustio_service::net::dial::endpoint;
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net::{self, Channel};
 use arustio_types::{ErrorKind, NodeId};
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
+use axum::body::Body;
+use axum::extract::State;
+use axum::middleware::Next;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _};
+use http::header::CONTENT_TYPE;
+use http::uri::PathAndQuery;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::{Code, Extensions, Request, Response, Status, Streaming};
+use tonic::client::Grpc;
+use tonic::codec::EncodeBody;
+use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Code, Extensions, Request, Status, Streaming};
 
-use super::kind_of;
+use super::metadata::is_local_query;
+use super::node::{check_heartbeat, check_registration};
+use super::rpc_table::{self, Destination, Inspection, Rpc};
+use super::s3_keys::limit_to_token_expiry;
+use super::{MESSAGE_OVERHEAD, kind_of, max_request_bytes};
 use crate::auth::assertion;
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -39,31 +54,39 @@ use crate::node::MetadataNode;
 /// The gRPC header that carries the caller's timeout.
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 
-/// The server that has to execute a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Destination {
-    /// This server executes the request itself.
-    Local,
-    /// The leader executes the request. If another server becomes the leader first, the forwarded
-    /// request fails immediately, so that the client retries instead of waiting for a hung former
-    /// leader.
-    Leader,
-    /// The leader executes the request, and the forwarding server keeps waiting even if the leader
-    /// changes. Used for requests that the client cannot retry and that can themselves change the
-    /// leader.
-    LeaderWithoutRetry,
-    /// The member with this ID executes the request.
-    Member(NodeId),
-}
+/// The encoded messages of a response.
+type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
-impl Destination {
-    /// Returns the destination for the `member` field of a request, in which 0 means any member.
-    pub(super) fn member(id: u64) -> Self {
-        match id {
-            0 => Self::Local,
-            id => Self::Member(NodeId::new(id)),
+/// Returns the response of the server that has to execute `request`.
+///
+/// The local handler gets the request if:
+/// - this server is the destination;
+/// - another server has already forwarded the request; or
+/// - the leader is unknown, is unreachable or rejects this server. The client might still be able
+///   to reach the leader directly.
+pub(super) async fn forward_or_execute(
+    State(forwarder): State<Arc<Forwarder>>,
+    request: http::Request<Body>,
+    handler: Next,
+) -> http::Response<Body> {
+    let rpc = rpc_table::find(request.uri().path());
+    let rpc = rpc.filter(|rpc| !matches!(rpc.destination, Destination::Local));
+    let (Some(rpc), Some(node)) = (rpc, forwarder.node.get()) else {
+        return handler.run(request).await;
+    };
+    if let Some(cluster) = request.headers().get(FORWARDED_IN_CLUSTER) {
+        if cluster.as_bytes() != cluster_and_incarnation(node).as_bytes() {
+            return Status::from(foreign_cluster()).into_http();
         }
+        return handler.run(request).await;
     }
+    // The leader passes the body on unread, so that direct requests are decoded only once.
+    let is_leader = node.store.status().leader == Some(node.store.identity().member);
+    if is_leader && !matches!(rpc.destination, Destination::Member(_)) {
+        return handler.run(request).await;
+    }
+    let response = forwarder.route(node, rpc, request, handler).boxed().await;
+    response.unwrap_or_else(Status::into_http)
 }
 
 /// Sends requests to other metadata servers on behalf of clients.
@@ -74,6 +97,7 @@ pub(crate) struct Forwarder {
     checks_token: bool,
     /// This server's credentials as a member.
     credentials: Credentials,
+    audit: Audit,
     metrics: Metrics,
     stop: CancellationToken,
     /// Connections to other metadata servers, by address. Whenever a connection is added, the
@@ -89,6 +113,7 @@ impl Forwarder {
         node: Arc<Deferred<MetadataNode>>,
         checks_token: bool,
         credentials: Credentials,
+        audit: Audit,
         metrics: Metrics,
         stop: CancellationToken,
     ) -> Self {
@@ -96,83 +121,128 @@ impl Forwarder {
             node,
             checks_token,
             credentials,
+            audit,
             metrics,
             stop,
             channels: Mutex::default(),
         }
     }
 
-    /// Sends `request` to `destination` with `send` and returns the response.
-    ///
-    /// Returns `None` if no other server executed the request, in which case the caller must handle
-    /// it locally. That happens if:
-    /// - this server is the destination;
-    /// - another server has already forwarded the request; or
-    /// - the leader is unknown, is unreachable or rejects this server. The client might
-    ///   still be able to reach the leader directly.
-    pub(super) async fn forward<Q: Clone, R, F>(
+    /// Reads the message of `request` and forwards it. Passes it to `handler` if no other server
+    /// has executed it.
+    async fn route(
         &self,
-        destination: Destination,
-        request: &Request<Q>,
-        send: impl FnOnce(Channel, Request<Q>) -> F,
-    ) -> Option<Result<Response<R>, Status>>
-    where
-        F: Future<Output = Result<Response<R>, Status>>,
-    {
-        let node = self.node.get()?;
-        if let Some(cluster) = request.metadata().get(FORWARDED_IN_CLUSTER) {
-            let is_foreign = *cluster != cluster_and_incarnation(node);
-            return is_foreign.then(|| Err(foreign_cluster().into()));
+        node: &MetadataNode,
+        rpc: &Rpc,
+        request: http::Request<Body>,
+        handler: Next,
+    ) -> Result<http::Response<Body>, Status> {
+        let (head, body) = request.into_parts();
+        let message = read_message(rpc, body).await?;
+        let metadata = MetadataMap::from_headers(head.headers.clone());
+        let mut request = Request::from_parts(metadata, head.extensions.clone(), message);
+        if let Some(target) = self.target(node, rpc, &mut request)?
+            && let Some(messages) = self.forward(node, rpc, target, &request).await?
+        {
+            return Ok(relayed_response(target, messages));
         }
-        let target = match destination {
-            Destination::Local => return None,
-            Destination::Leader | Destination::LeaderWithoutRetry => node.store.status().leader?,
-            Destination::Member(member) => member,
+        let message = stream::iter([Ok(request.into_inner())]);
+        let body = Body::new(EncodeBody::new_client(BytesCodec, message, None, None));
+        Ok(handler.run(http::Request::from_parts(head, body)).await)
+    }
+
+    /// Applies the RPC's [`Inspection`] to `request`, and returns the other server that has to
+    /// execute it, if there is one.
+    fn target(
+        &self,
+        node: &MetadataNode,
+        rpc: &Rpc,
+        request: &mut Request<Bytes>,
+    ) -> Result<Option<NodeId>, Status> {
+        match rpc.inspection {
+            Some(Inspection::StaleRead) if is_local_query(decode(request)?.get_ref()) => {
+                return Ok(None);
+            }
+            Some(Inspection::StaleRead) | None => {}
+            Some(Inspection::Registration) => check_registration(&self.audit, &decode(request)?)?,
+            Some(Inspection::Heartbeat) => check_heartbeat(&self.audit, &decode(request)?)?,
+            Some(Inspection::KeyExpiry) => {
+                let mut decoded = decode(request)?;
+                limit_to_token_expiry(&mut decoded);
+                *request.get_mut() = decoded.get_ref().to_wire();
+            }
+        }
+        let target = match rpc.destination {
+            Destination::Local => None,
+            Destination::Leader | Destination::LeaderWithoutRetry => node.store.status().leader,
+            Destination::Member(read_id) => match read_id(request.get_ref().clone())? {
+                0 => None,
+                id => Some(NodeId::new(id)),
+            },
         };
-        if target == node.store.identity().member || self.stop.is_cancelled() {
-            return None;
+        Ok(target.filter(|target| *target != node.store.identity().member))
+    }
+
+    /// Sends `request` to `target` and returns the response, or `None` if this server has to handle
+    /// the request instead.
+    async fn forward(
+        &self,
+        node: &MetadataNode,
+        rpc: &Rpc,
+        target: NodeId,
+        request: &Request<Bytes>,
+    ) -> Result<Option<Messages>, Failure> {
+        if self.stop.is_cancelled() {
+            return Ok(None);
         }
-        let channel = self.channel(node, target)?;
+        let Some(channel) = self.channel(node, target) else {
+            return Ok(None);
+        };
         let mut forwarded = forwarded_request(node, request);
-        match Caller::of(request).and_then(|caller| assertion::encode(caller, self.checks_token)) {
-            Ok(caller) => forwarded.metadata_mut().insert(FORWARDED_CALLER, caller),
-            Err(failure) => return Some(Err(failure.into())),
-        };
+        let caller = assertion::encode(Caller::of(request)?, self.checks_token)?;
+        forwarded.metadata_mut().insert(FORWARDED_CALLER, caller);
         let started = Instant::now();
-        // Boxed to keep the future small for requests that are not forwarded.
-        let call = Box::pin(send(channel, forwarded));
         let result = tokio::select! {
             biased;
-            result = call => match result {
-                Ok(response) => Ok(response.into_inner()),
+            result = self.send(channel, rpc, forwarded) => match result {
+                Ok(messages) => Ok(messages),
                 Err(status) if !was_not_admitted(&status) => Err(relayed_failure(target, &status)),
-                Err(status) if matches!(destination, Destination::Member(_)) => {
+                Err(status) if matches!(rpc.destination, Destination::Member(_)) => {
                     Err(unreachable_member(target, &status))
                 }
-                Err(_) => return None,
+                Err(_) => return Ok(None),
             },
-            () = leader_replaced(node, target), if destination == Destination::Leader => {
+            () = leader_replaced(node, target), if matches!(rpc.destination, Destination::Leader) => {
                 Err(no_response(target, "it is no longer the leader"))
             }
             () = self.stop.cancelled() => Err(no_response(target, "this server is stopping")),
         };
         self.metrics
             .record_request("forward", kind_of(&result), started.elapsed());
-        Some(result.map_err(Status::from).map(|message| {
-            let mut response = Response::new(message);
-            let metadata = response.metadata_mut();
-            metadata.insert(FORWARDED_TO_MEMBER, target.get().into());
-            response
-        }))
+        result.map(Some)
     }
 
-    /// Relays a forwarded response stream until it ends or this server stops.
-    pub(super) fn relay_stream<T: Send + 'static>(
+    /// Calls `rpc`. A unary response is complete on return. A response stream is relayed until it
+    /// ends or this server stops.
+    async fn send(
         &self,
-        response: Response<Streaming<T>>,
-    ) -> Response<BoxStream<'static, Result<T, Status>>> {
-        let stopped = self.stop.clone().cancelled_owned();
-        response.map(|stream| stream.take_until(stopped).boxed())
+        channel: Channel,
+        rpc: &Rpc,
+        request: Request<Bytes>,
+    ) -> Result<Messages, Status> {
+        let path = PathAndQuery::try_from(format!("/arustio.{}", rpc.name))
+            .expect("the names in the RPC table are valid paths");
+        let mut client =
+            Grpc::new(channel).max_decoding_message_size(MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD);
+        let ready = client.ready().await;
+        ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
+        if rpc.streams {
+            let response = client.server_streaming(request, path, BytesCodec).await?;
+            let stopped = self.stop.clone().cancelled_owned();
+            return Ok(response.into_inner().take_until(stopped).boxed());
+        }
+        let response = client.unary(request, path, BytesCodec).await?;
+        Ok(stream::iter([Ok(response.into_inner())]).boxed())
     }
 
     /// Returns the connection to a member, or `None` if the group has no valid address for it.
@@ -198,9 +268,36 @@ impl Forwarder {
     }
 }
 
+/// Reads the only message of a request, with the same size limit as the RPC's handler.
+async fn read_message(rpc: &Rpc, body: Body) -> Result<Bytes, Status> {
+    let limit = max_request_bytes(rpc.name);
+    let mut messages = Streaming::new_request(BytesCodec, body, None, Some(limit));
+    let message = messages.message().await?;
+    // Admission authenticates the caller again at the end of the body, so wait for it.
+    messages.trailers().await?;
+    message.ok_or_else(|| Status::internal("the request has no message"))
+}
+
+/// Returns `request` with its message decoded, and with its extensions but no metadata.
+fn decode<M: RpcMessage>(request: &Request<Bytes>) -> Result<Request<M>, Status> {
+    let message = M::from_wire(request.get_ref().clone())?;
+    let extensions = request.extensions().clone();
+    Ok(Request::from_parts(MetadataMap::new(), extensions, message))
+}
+
+/// Returns the gRPC response that relays the `messages` of `target` to the client.
+fn relayed_response(target: NodeId, messages: Messages) -> http::Response<Body> {
+    let body = EncodeBody::new_server(BytesCodec, messages, None, Default::default(), None);
+    let mut response = http::Response::new(Body::new(body));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    headers.insert(FORWARDED_TO_MEMBER, target.get().into());
+    response
+}
+
 /// Returns a copy of `request` for another server. It keeps the timeout and drops all other
 /// metadata, in particular the caller's token.
-fn forwarded_request<Q: Clone>(node: &MetadataNode, request: &Request<Q>) -> Request<Q> {
+fn forwarded_request(node: &MetadataNode, request: &Request<Bytes>) -> Request<Bytes> {
     let mut metadata = MetadataMap::new();
     metadata.insert(FORWARDED_IN_CLUSTER, cluster_and_incarnation(node));
     if let Some(timeout) = request.metadata().get(GRPC_TIMEOUT) {

@@ -19,14 +19,12 @@ use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
-use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
 use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::metrics::Metrics;
-use arustio_transport::net::Channel;
 use arustio_types::access::Authority;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::Principal;
@@ -46,12 +44,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::audit_entries::{CommandRecord, audit_query};
-use super::forward::{Destination, Forwarder};
 use super::node::{check_no_conflict, check_registration};
-use super::{
-    MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
-    unless_stopped,
-};
+use super::{decode_required, handle_request, map_store_result, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 
@@ -62,7 +56,6 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub(crate) struct MetadataHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
@@ -88,14 +81,6 @@ impl MetadataService for MetadataHandler {
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
         check_registration(&self.audit, &request)?;
-        let send = |channel, request| async move { client(channel).propose(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -109,11 +94,6 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
-        let destination = query_destination(request.get_ref());
-        let send = |channel, request| async move { client(channel).query(request).await };
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -127,14 +107,6 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::BeginSyncRequest>,
     ) -> Result<Response<wire::BeginSyncResponse>, Status> {
-        let send = |channel, request| async move { client(channel).begin_sync(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -147,14 +119,6 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::EndSyncRequest>,
     ) -> Result<Response<wire::EndSyncResponse>, Status> {
-        let send = |channel, request| async move { client(channel).end_sync(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -175,14 +139,6 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::TellUsedRequest>,
     ) -> Result<Response<wire::TellUsedResponse>, Status> {
-        let send = |channel, request| async move { client(channel).tell_used(request).await };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (caller, report) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -523,21 +479,13 @@ impl MetadataNode {
     }
 }
 
-/// Returns a client that accepts the largest response of this service.
-fn client(channel: Channel) -> MetadataServiceClient<Channel> {
-    MetadataServiceClient::new(channel)
-        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD)
-}
-
-/// Returns the server that executes a query. Any server can serve a stale read, but only the leader
-/// knows which block nodes are alive and when the metadata was last synced.
-fn query_destination(request: &wire::QueryRequest) -> Destination {
+/// Returns whether a follower executes a query itself. Any server can serve a stale read, but only
+/// the leader knows which block nodes are alive and when the metadata was last synced.
+pub(super) fn is_local_query(request: &wire::QueryRequest) -> bool {
     let kind = request.query.as_ref().and_then(|query| query.kind.as_ref());
     let is_view = matches!(kind, Some(wire::query::Kind::ClusterView(_)));
-    match request.consistency.map(Consistency::try_from) {
-        Some(Ok(Consistency::Stale)) if !is_view => Destination::Local,
-        _ => Destination::Leader,
-    }
+    let consistency = request.consistency.map(Consistency::try_from);
+    matches!(consistency, Some(Ok(Consistency::Stale))) && !is_view
 }
 
 /// Checks that a mount's URI, options and credential are valid and safe for clients to open.

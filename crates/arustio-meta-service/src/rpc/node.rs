@@ -10,7 +10,6 @@ use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::ProposeRequest;
 use arustio_proto::node::v1 as wire;
-use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_service::auth::audit::Audit;
 use arustio_service::auth::block_token::TokenIssuer;
@@ -26,7 +25,6 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader, required};
 use crate::deferred::Deferred;
 use crate::liveness::{LastHeartbeat, Liveness, NodeConflict};
@@ -41,7 +39,6 @@ const MAX_TIER_NAME_LEN: usize = 32;
 #[derive(Debug)]
 pub(crate) struct NodeHandler {
     pub(crate) metadata_node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) heartbeat_interval: Duration,
     pub(crate) reports: Arc<ReceivedReports>,
     pub(crate) token_issuer: Arc<TokenIssuer>,
@@ -67,18 +64,7 @@ impl NodeService for NodeHandler {
         &self,
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
-        let instance = request.get_ref().instance.map(u128::from);
-        check_instance(&self.audit, &request, "node.heartbeat", instance)?;
-        let send = |channel, request| async move {
-            NodeServiceClient::new(channel).heartbeat(request).await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
+        check_heartbeat(&self.audit, &request)?;
         let request = request.into_inner();
         handle_request(&self.metrics, "heartbeat", self.handle_heartbeat(request)).await
     }
@@ -151,6 +137,15 @@ pub(super) fn check_registration(
         _ => None,
     };
     check_instance(audit, request, "node.register", instance)
+}
+
+/// Fails if a block node sends the heartbeat of another data directory than its certificate names.
+pub(super) fn check_heartbeat(
+    audit: &Audit,
+    request: &Request<wire::HeartbeatRequest>,
+) -> Result<(), Failure> {
+    let instance = request.get_ref().instance.map(u128::from);
+    check_instance(audit, request, "node.heartbeat", instance)
 }
 
 /// Fails with `PermissionDenied` if the sender's certificate was issued to another data directory

@@ -1,8 +1,14 @@
-//! The table of RPCs: who may call each one (guarantee A7).
+//! The table of RPCs: who may call each one (guarantee A7), and which server executes it (ADR 0044).
 //!
 //! An RPC without a row is denied, and fails the test below. A row only admits a kind of caller.
 //! Access to a mount is checked by the state machine, on the resolved target.
 
+use arustio_proto::admin::v1 as admin;
+use arustio_proto::codec::RpcMessage as _;
+use bytes::Bytes;
+use tonic::Status;
+
+use self::Destination::{Leader, LeaderWithoutRetry, Local, Member};
 use crate::auth::authenticator::StateAge;
 
 /// The callers that an RPC admits. Servers and the holder of the local token are administrators.
@@ -27,12 +33,42 @@ pub(super) enum Callers {
     Admins,
 }
 
+/// The server that executes an RPC.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Destination {
+    /// The server that receives the request.
+    Local,
+    /// The leader. If another server becomes the leader first, the forwarded request fails
+    /// immediately, so that the client retries instead of waiting for a hung former leader.
+    Leader,
+    /// The leader, and the forwarding server keeps waiting even if the leader changes. Used for
+    /// requests that the client cannot retry, or that can themselves change the leader.
+    LeaderWithoutRetry,
+    /// The member whose ID this function reads from the request, or the receiving server for 0.
+    Member(fn(Bytes) -> Result<u64, Status>),
+}
+
+/// The reason why a follower decodes a request before it forwards it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Inspection {
+    /// The follower serves stale reads itself.
+    StaleRead,
+    /// A block node may only register the data directory that its certificate names.
+    Registration,
+    /// A block node may only send heartbeats for the data directory that its certificate names.
+    Heartbeat,
+    /// An S3 key expires no later than the caller's token.
+    KeyExpiry,
+}
+
 /// One row of the table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rpc {
     /// The request path, without the leading `/arustio.`.
     pub(super) name: &'static str,
     pub(super) callers: Callers,
+    pub(super) destination: Destination,
+    pub(super) inspection: Option<Inspection>,
     pub(super) state_age: StateAge,
     /// Whether the response is a stream, which ends when the caller loses its access.
     pub(super) streams: bool,
@@ -40,10 +76,12 @@ pub(super) struct Rpc {
     pub(super) admits_s3_servers: bool,
 }
 
-const fn rpc(name: &'static str, callers: Callers) -> Rpc {
+const fn rpc(name: &'static str, callers: Callers, destination: Destination) -> Rpc {
     Rpc {
         name,
         callers,
+        destination,
+        inspection: None,
         state_age: StateAge::Current,
         streams: false,
         admits_s3_servers: matches!(callers, Callers::S3Endpoints),
@@ -53,6 +91,11 @@ const fn rpc(name: &'static str, callers: Callers) -> Rpc {
 impl Rpc {
     const fn streaming(mut self) -> Self {
         self.streams = true;
+        self
+    }
+
+    const fn inspected(mut self, inspection: Inspection) -> Self {
+        self.inspection = Some(inspection);
         self
     }
 
@@ -70,64 +113,75 @@ impl Rpc {
 
 #[rustfmt::skip]
 const RPCS: &[Rpc] = &[
-    rpc("meta.v1.MetadataService/Query", Callers::Users),
-    rpc("meta.v1.MetadataService/Propose", Callers::Authenticated),
-    rpc("meta.v1.MetadataService/Hello", Callers::Authenticated).and_s3_servers().without_leader(),
-    rpc("meta.v1.MetadataService/BeginSync", Callers::Users),
-    rpc("meta.v1.MetadataService/EndSync", Callers::Users),
-    rpc("meta.v1.MetadataService/TellUsed", Callers::Users),
+    rpc("meta.v1.MetadataService/Query", Callers::Users, Leader)
+        .inspected(Inspection::StaleRead),
+    rpc("meta.v1.MetadataService/Propose", Callers::Authenticated, Leader)
+        .inspected(Inspection::Registration),
+    rpc("meta.v1.MetadataService/Hello", Callers::Authenticated, Local)
+        .and_s3_servers().without_leader(),
+    rpc("meta.v1.MetadataService/BeginSync", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/EndSync", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/TellUsed", Callers::Users, Leader),
 
-    rpc("meta.v1.StoreAccessService/SignReads", Callers::Users),
-    rpc("meta.v1.StoreAccessService/Refresh", Callers::Users),
-    rpc("meta.v1.StoreAccessService/IssueCredential", Callers::Users),
-    rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins),
+    rpc("meta.v1.StoreAccessService/SignReads", Callers::Users, Leader),
+    rpc("meta.v1.StoreAccessService/Refresh", Callers::Users, Leader),
+    rpc("meta.v1.StoreAccessService/IssueCredential", Callers::Users, Leader),
+    rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins, Leader),
 
-    rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes),
-    rpc("node.v1.NodeService/ReportStatus", Callers::BlockNodes).and_s3_servers(),
-    rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users),
+    rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes, Leader)
+        .inspected(Inspection::Heartbeat),
+    rpc("node.v1.NodeService/ReportStatus", Callers::BlockNodes, Local).and_s3_servers(),
+    rpc("node.v1.BlockTokenService/IssueBlockToken", Callers::Users, Leader),
 
-    rpc("users.v1.UserService/WhoAmI", Callers::Users),
-    rpc("users.v1.UserService/AddUser", Callers::Admins),
-    rpc("users.v1.UserService/RotateToken", Callers::Admins),
-    rpc("users.v1.UserService/ListUsers", Callers::Admins),
-    rpc("users.v1.UserService/ListGrants", Callers::Admins),
-    rpc("users.v1.UserService/CreateConsoleLogin", Callers::DirectUsers).without_leader(),
+    rpc("users.v1.UserService/WhoAmI", Callers::Users, Local),
+    rpc("users.v1.UserService/AddUser", Callers::Admins, LeaderWithoutRetry),
+    rpc("users.v1.UserService/RotateToken", Callers::Admins, LeaderWithoutRetry),
+    rpc("users.v1.UserService/ListUsers", Callers::Admins, Local),
+    rpc("users.v1.UserService/ListGrants", Callers::Admins, Local),
+    rpc("users.v1.UserService/CreateConsoleLogin", Callers::DirectUsers, Local).without_leader(),
 
-    rpc("users.v1.S3KeyService/CreateS3Key", Callers::DirectUsers),
-    rpc("users.v1.S3KeyService/ListS3Keys", Callers::DirectUsers),
-    rpc("users.v1.S3KeyService/RevokeS3Key", Callers::DirectUsers),
-    rpc("users.v1.S3KeyService/ResolveS3Key", Callers::S3Endpoints),
-    rpc("users.v1.S3KeyService/DescribeS3Endpoint", Callers::Users),
+    rpc("users.v1.S3KeyService/CreateS3Key", Callers::DirectUsers, LeaderWithoutRetry)
+        .inspected(Inspection::KeyExpiry),
+    rpc("users.v1.S3KeyService/ListS3Keys", Callers::DirectUsers, Local),
+    rpc("users.v1.S3KeyService/RevokeS3Key", Callers::DirectUsers, LeaderWithoutRetry),
+    rpc("users.v1.S3KeyService/ResolveS3Key", Callers::S3Endpoints, Local),
+    rpc("users.v1.S3KeyService/DescribeS3Endpoint", Callers::Users, Local),
 
-    rpc("admin.v1.Admin/GetGroup", Callers::Admins).without_leader(),
-    rpc("admin.v1.Admin/InspectServer", Callers::Admins).without_leader(),
-    rpc("admin.v1.Admin/ChangeGroup", Callers::Admins),
-    rpc("admin.v1.Admin/TransferLeadership", Callers::Admins),
-    rpc("admin.v1.Admin/TakeSnapshot", Callers::Admins),
-    rpc("admin.v1.Admin/BackUpState", Callers::Admins).streaming(),
-    rpc("admin.v1.Admin/DumpState", Callers::Admins).streaming(),
-    rpc("admin.v1.Admin/VerifyState", Callers::Admins).streaming(),
-    rpc("admin.v1.Admin/TakeMark", Callers::Admins),
-    rpc("admin.v1.Admin/GetMark", Callers::Admins),
-    rpc("admin.v1.Admin/ListNodes", Callers::Admins),
-    rpc("admin.v1.Admin/ChangeNode", Callers::Admins),
-    rpc("admin.v1.Admin/GetSummary", Callers::Admins),
-    rpc("admin.v1.Admin/ListClients", Callers::Admins),
-    rpc("admin.v1.Admin/GetHistory", Callers::Admins),
-    rpc("admin.v1.Admin/ResetTraffic", Callers::Admins),
+    rpc("admin.v1.Admin/GetGroup", Callers::Admins, Leader).without_leader(),
+    rpc("admin.v1.Admin/InspectServer", Callers::Admins,
+        Member(|request| Ok(admin::InspectServerRequest::from_wire(request)?.member)))
+        .without_leader(),
+    rpc("admin.v1.Admin/ChangeGroup", Callers::Admins, LeaderWithoutRetry),
+    rpc("admin.v1.Admin/TransferLeadership", Callers::Admins, LeaderWithoutRetry),
+    rpc("admin.v1.Admin/TakeSnapshot", Callers::Admins, Local),
+    rpc("admin.v1.Admin/BackUpState", Callers::Admins,
+        Member(|request| Ok(admin::BackUpStateRequest::from_wire(request)?.member))).streaming(),
+    rpc("admin.v1.Admin/DumpState", Callers::Admins,
+        Member(|request| Ok(admin::DumpStateRequest::from_wire(request)?.member))).streaming(),
+    rpc("admin.v1.Admin/VerifyState", Callers::Admins,
+        Member(|request| Ok(admin::VerifyStateRequest::from_wire(request)?.member))).streaming(),
+    rpc("admin.v1.Admin/TakeMark", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/GetMark", Callers::Admins,
+        Member(|request| Ok(admin::GetMarkRequest::from_wire(request)?.member))),
+    rpc("admin.v1.Admin/ListNodes", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/ChangeNode", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/GetSummary", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/ListClients", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/GetHistory", Callers::Admins, Leader),
+    rpc("admin.v1.Admin/ResetTraffic", Callers::Admins, Leader),
 
-    rpc("cluster.v1.Cluster/Join", Callers::Anyone),
-    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes).and_s3_servers(),
-    rpc("cluster.v1.Cluster/IssueS3Certificate", Callers::S3Endpoints),
-    rpc("cluster.v1.Cluster/CreateJoinToken", Callers::Admins),
-    rpc("cluster.v1.Cluster/RotateKey", Callers::Admins),
-    rpc("cluster.v1.Cluster/RequestPromotion", Callers::Members),
-    rpc("cluster.v1.Cluster/UpdateKeys", Callers::Members),
+    rpc("cluster.v1.Cluster/Join", Callers::Anyone, Local),
+    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes, Local).and_s3_servers(),
+    rpc("cluster.v1.Cluster/IssueS3Certificate", Callers::S3Endpoints, Local),
+    rpc("cluster.v1.Cluster/CreateJoinToken", Callers::Admins, Local),
+    rpc("cluster.v1.Cluster/RotateKey", Callers::Admins, LeaderWithoutRetry),
+    rpc("cluster.v1.Cluster/RequestPromotion", Callers::Members, Local),
+    rpc("cluster.v1.Cluster/UpdateKeys", Callers::Members, Local),
 
-    rpc("raft.v1.RaftService/Hello", Callers::Members),
-    rpc("raft.v1.RaftService/Bind", Callers::Members),
-    rpc("raft.v1.RaftService/Messages", Callers::Members),
-    rpc("raft.v1.RaftService/Snapshot", Callers::Members).streaming(),
+    rpc("raft.v1.RaftService/Hello", Callers::Members, Local),
+    rpc("raft.v1.RaftService/Bind", Callers::Members, Local),
+    rpc("raft.v1.RaftService/Messages", Callers::Members, Local),
+    rpc("raft.v1.RaftService/Snapshot", Callers::Members, Local).streaming(),
 ];
 
 /// Returns the row for a request path, such as `/arustio.admin.v1.Admin/GetGroup`.

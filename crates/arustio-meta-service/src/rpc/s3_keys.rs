@@ -10,7 +10,6 @@ use arustio_auth::s3_key::{self, S3KeySecrets};
 use arustio_meta::{MetadataStore as _, ReadOptions};
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
-use arustio_proto::users::v1::s3_key_service_client::S3KeyServiceClient;
 use arustio_proto::users::v1::s3_key_service_server::S3KeyService;
 use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, Privilege};
@@ -30,7 +29,6 @@ use futures::future::try_join_all;
 use tonic::{Request, Response, Status};
 
 use super::admission::TokenExpiry;
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result, require_leader};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -47,7 +45,6 @@ const REVOKE: &str = "s3_key.revoke";
 #[derive(Debug)]
 pub(crate) struct S3KeyHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) clock: Arc<dyn WallClock>,
     /// The URL under which clients reach the S3 endpoint, if the settings have one.
@@ -76,19 +73,7 @@ impl S3KeyService for S3KeyHandler {
         &self,
         mut request: Request<wire::CreateS3KeyRequest>,
     ) -> Result<Response<wire::CreateS3KeyResponse>, Status> {
-        if let Some(&TokenExpiry(expires)) = request.extensions().get() {
-            let not_after = &mut request.get_mut().not_after;
-            *not_after = Some(not_after.unwrap_or(i64::MAX).min(expires.millis()));
-        }
-        let send = |channel, request| async move {
-            S3KeyServiceClient::new(channel)
-                .create_s3_key(request)
-                .await
-        };
-        let destination = Destination::LeaderWithoutRetry;
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
+        limit_to_token_expiry(&mut request);
         let work = async {
             require_leader(&self.node.get_or_unavailable()?.store)?;
             let manager = self.manager(Caller::of(&request)?).await?;
@@ -124,15 +109,6 @@ impl S3KeyService for S3KeyHandler {
         &self,
         request: Request<wire::RevokeS3KeyRequest>,
     ) -> Result<Response<wire::RevokeS3KeyResponse>, Status> {
-        let send = |channel, request| async move {
-            S3KeyServiceClient::new(channel)
-                .revoke_s3_key(request)
-                .await
-        };
-        let destination = Destination::LeaderWithoutRetry;
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let work = async {
             require_leader(&self.node.get_or_unavailable()?.store)?;
             let manager = self.manager(Caller::of(&request)?).await?;
@@ -439,6 +415,15 @@ fn encode_with_secret(key: S3KeyRecord, secrets: &S3KeySecrets) -> wire::CreateS
     wire::CreateS3KeyResponse {
         key: Some(encode_key(key)),
         secret: secrets.secret(),
+    }
+}
+
+/// Makes the requested key expire no later than the caller's token. The first server does this,
+/// because only it sees the token.
+pub(super) fn limit_to_token_expiry(request: &mut Request<wire::CreateS3KeyRequest>) {
+    if let Some(&TokenExpiry(expires)) = request.extensions().get() {
+        let not_after = &mut request.get_mut().not_after;
+        *not_after = Some(not_after.unwrap_or(i64::MAX).min(expires.millis()));
     }
 }
 

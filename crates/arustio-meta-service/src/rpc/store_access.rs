@@ -12,7 +12,6 @@ use arustio_meta::state_machine::StateMachine as _;
 use arustio_proto::convert::store_access::decode_objects;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
-use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
 use arustio_proto::meta::v1::store_access_service_server::StoreAccessService;
 use arustio_service::auth::audit::{Audit, Outcome, Privilege};
 use arustio_service::auth::caller::Caller;
@@ -32,7 +31,6 @@ use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -48,7 +46,6 @@ const ISSUE_CREDENTIAL: &str = "credential.temporary";
 #[derive(Debug, Clone)]
 pub(crate) struct StoreAccessHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) issuers: Arc<StoreIssuers>,
     pub(crate) refresher: Arc<ReaderRefresher>,
     pub(crate) audit: Audit,
@@ -62,18 +59,6 @@ impl StoreAccessService for StoreAccessHandler {
         &self,
         request: Request<wire::SignReadsRequest>,
     ) -> Result<Response<wire::SignReadsResponse>, Status> {
-        let send = |channel, request| async move {
-            StoreAccessServiceClient::new(channel)
-                .sign_reads(request)
-                .await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (node, caller, permissions) = self.identify(&request).await?;
             let objects = decode_objects(request.into_inner()).map_err(failure)?;
@@ -96,18 +81,6 @@ impl StoreAccessService for StoreAccessHandler {
         &self,
         request: Request<wire::RefreshRequest>,
     ) -> Result<Response<wire::RefreshResponse>, Status> {
-        let send = |channel, request| async move {
-            StoreAccessServiceClient::new(channel)
-                .refresh(request)
-                .await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (node, caller, permissions) = self.identify(&request).await?;
             let request = RefreshRequest::try_from(request.into_inner()).map_err(failure)?;
@@ -128,18 +101,6 @@ impl StoreAccessService for StoreAccessHandler {
         &self,
         request: Request<wire::IssueCredentialRequest>,
     ) -> Result<Response<wire::IssueCredentialResponse>, Status> {
-        let send = |channel, request| async move {
-            StoreAccessServiceClient::new(channel)
-                .issue_credential(request)
-                .await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             let (node, caller, permissions) = self.identify(&request).await?;
             let wire::IssueCredentialRequest {
@@ -169,18 +130,6 @@ impl StoreAccessService for StoreAccessHandler {
         &self,
         request: Request<wire::DescribeWriteAccessRequest>,
     ) -> Result<Response<wire::DescribeWriteAccessResponse>, Status> {
-        let send = |channel, request| async move {
-            StoreAccessServiceClient::new(channel)
-                .describe_write_access(request)
-                .await
-        };
-        if let Some(result) = self
-            .forwarder
-            .forward(Destination::Leader, &request, send)
-            .await
-        {
-            return result;
-        }
         let work = async {
             // The table of RPCs admits only administrators.
             let (node, _, _) = self.identify(&request).await?;

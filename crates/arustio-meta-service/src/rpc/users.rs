@@ -12,7 +12,6 @@ use arustio_meta::{Consensus, MetadataStore as _, ReadOptions};
 use arustio_proto::convert::encode_access;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
-use arustio_proto::users::v1::user_service_client::UserServiceClient;
 use arustio_proto::users::v1::user_service_server::UserService;
 use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, Privilege};
@@ -30,7 +29,6 @@ use tonic::{Request, Response, Status};
 
 use super::admission::TokenExpiry;
 use super::audit_entries::CommandRecord;
-use super::forward::{Destination, Forwarder};
 use super::{handle_request, map_store_result};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -39,7 +37,6 @@ use crate::node::MetadataNode;
 #[derive(Debug)]
 pub(crate) struct UserHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) clock: Arc<dyn WallClock>,
     /// The web console, or `None` if it is disabled.
@@ -71,13 +68,6 @@ impl UserService for UserHandler {
         &self,
         request: Request<wire::AddUserRequest>,
     ) -> Result<Response<wire::AddUserResponse>, Status> {
-        let send = |channel, request| async move {
-            UserServiceClient::new(channel).add_user(request).await
-        };
-        let destination = Destination::LeaderWithoutRetry;
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let work = async {
             let message = request.get_ref();
             let mut user = User {
@@ -106,13 +96,6 @@ impl UserService for UserHandler {
         &self,
         request: Request<wire::RotateTokenRequest>,
     ) -> Result<Response<wire::RotateTokenResponse>, Status> {
-        let send = |channel, request| async move {
-            UserServiceClient::new(channel).rotate_token(request).await
-        };
-        let destination = Destination::LeaderWithoutRetry;
-        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
-            return result;
-        }
         let work = async {
             let message = request.get_ref();
             let expires = match message.lifetime_millis {

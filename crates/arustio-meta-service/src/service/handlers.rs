@@ -72,6 +72,7 @@ impl MetadataService {
             Arc::clone(deferred),
             dependencies.token.is_some(),
             tls.member_credentials(),
+            audit.clone(),
             metrics.clone(),
             serving.stop_token(),
         ));
@@ -92,10 +93,10 @@ impl MetadataService {
                 audit: audit.clone(),
                 metrics: metrics.clone(),
             }),
+            forwarder,
             users: users::UserHandler {
                 console: dependencies.console,
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 tls: Arc::clone(tls),
                 clock: Arc::new(SystemClock),
                 audit: audit.clone(),
@@ -103,7 +104,6 @@ impl MetadataService {
             },
             s3_keys: s3_keys::S3KeyHandler {
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 tls: Arc::clone(tls),
                 clock: Arc::new(SystemClock),
                 public_url: dependencies.s3.public_url,
@@ -115,7 +115,6 @@ impl MetadataService {
             block_tokens: block_token::BlockTokenHandler {
                 node: Arc::clone(deferred),
                 issuer: Arc::clone(&issuer),
-                forwarder: Arc::clone(&forwarder),
                 audit: audit.clone(),
                 metrics: metrics.clone(),
                 stop: serving.stop_token(),
@@ -123,13 +122,11 @@ impl MetadataService {
             metadata: metadata::MetadataHandler {
                 audit: audit.clone(),
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 stop: serving.stop_token(),
             },
             store_access: store_access::StoreAccessHandler {
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 issuers: Arc::new(StoreIssuers::new(
                     allowed_stores.clone(),
                     dependencies.environment,
@@ -147,7 +144,6 @@ impl MetadataService {
             },
             node: node::NodeHandler {
                 metadata_node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 heartbeat_interval: settings.nodes.heartbeat,
                 reports: Arc::clone(&reports),
                 token_issuer: issuer,
@@ -159,13 +155,11 @@ impl MetadataService {
                 reports,
                 audit: audit.clone(),
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 scanner: admin::StateScanner::new(settings.raft.snapshot_rate, serving.clone()),
             },
             cluster: cluster::ClusterHandler {
                 node: Arc::clone(deferred),
-                forwarder: Arc::clone(&forwarder),
                 handshake: Arc::clone(&self.handshake),
                 tls: Arc::clone(tls),
                 insecure: self.settings.tls.insecure,

@@ -239,18 +239,22 @@ impl Audit {
     }
 
     /// Runs `work` like [`run`](Self::run), for an action that needs only `privilege`.
-    pub async fn run_as<T>(
+    pub fn run_as<T>(
         &self,
         privilege: Privilege,
         caller: &Caller,
         action: &str,
         target: String,
         work: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let record = self.start(privilege, caller, action, target);
-        let result = work.await;
-        record.finish(Some(Outcome::of(&result)));
-        result
+    ) -> impl Future<Output = Result<T, Failure>> {
+        // Boxed, because the returned future would otherwise store `work` twice.
+        let work = Box::pin(work);
+        async move {
+            let record = self.start(privilege, caller, action, target);
+            let result = work.await;
+            record.finish(Some(Outcome::of(&result)));
+            result
+        }
     }
 
     fn push(
