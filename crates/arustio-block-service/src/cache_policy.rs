@@ -16,12 +16,12 @@ use arustio_block::{BlockStore as _, NodePlacement, PinnedContents, QuotaStore};
 use arustio_proto::node::v1::{CachePolicy, PinProgress};
 use arustio_service::data_dir::{ignore_not_found, write_atomically};
 use arustio_service::error::ServerError;
-use arustio_service::tasks::blocking;
+use arustio_service::tasks::{Tick, Ticker, blocking};
 use arustio_types::meta::pin::MAX_PINNED_FILES;
 use arustio_types::{BlockSelector, ContentId, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The name of the file in the data directory.
@@ -230,6 +230,7 @@ impl PolicyReceiver {
         let mut saved_version = self.applied_version.load(Ordering::Acquire);
         let mut placements = self.placement.subscribe();
         let mut applied_placement = NodePlacement::default();
+        let mut ticker = Ticker::every(SAVE_RETRY_INTERVAL).until(stop);
         loop {
             let placement = placements.borrow_and_update().clone();
             if placement != applied_placement {
@@ -256,21 +257,23 @@ impl PolicyReceiver {
                 self.enforcement_needed.notify_one();
                 self.heartbeat_needed.notify_one();
             }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = received.changed() => {}
-                _ = placements.changed() => {}
-                () = sleep(SAVE_RETRY_INTERVAL), if version != saved_version => {}
+            let changed = async {
+                tokio::select! {
+                    _ = received.changed() => {}
+                    _ = placements.changed() => {}
+                }
+            };
+            if ticker.tick_or(changed).await.is_none() {
+                return;
             }
         }
     }
 
     async fn enforce_quotas(&self) {
-        let (mut interval, mut last_changes) = (MIN_RECOUNT_INTERVAL, 0);
-        loop {
-            let is_requested = timeout(interval, self.enforcement_needed.notified())
-                .await
-                .is_ok();
+        let mut interval = MIN_RECOUNT_INTERVAL;
+        let mut last_changes = 0;
+        let mut ticker = Ticker::every(interval);
+        while let Some(tick) = ticker.tick_or(self.enforcement_needed.notified()).await {
             let tiers = self.store.metrics().into_iter();
             let changes: u64 = tiers
                 .map(|tier| {
@@ -281,13 +284,14 @@ impl PolicyReceiver {
                         + tier.io_errors
                 })
                 .sum();
-            if is_requested || changes != last_changes {
+            if tick == Tick::Event || changes != last_changes {
                 last_changes = changes;
                 let started = Instant::now();
                 self.store.enforce().await;
                 interval = (started.elapsed() * RECOUNT_INTERVAL_FACTOR)
                     .clamp(MIN_RECOUNT_INTERVAL, MAX_RECOUNT_INTERVAL);
             }
+            ticker.set_delay(interval);
         }
     }
 }

@@ -19,6 +19,7 @@ use arustio_service::error::{ServerError, failure};
 use arustio_service::net::dial::connect;
 use arustio_service::net::dial::context;
 use arustio_service::net::dial::is_address;
+use arustio_service::tasks::Ticker;
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net::Channel;
 use arustio_types::cluster::DataEndpoints;
@@ -101,10 +102,19 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
     let mut next_server = 0;
     let mut leader: Option<(String, Channel)> = None;
     let started = Instant::now();
-    let startup_interval = registrar.target.interval.min(STARTUP_RETRY_INTERVAL);
     let mut starting = true;
     let mut last_logged = String::new();
-    loop {
+    let token_verifier = &registrar.identity.token_verifier;
+    let heartbeat_needed = || async {
+        tokio::select! {
+            () = token_verifier.heartbeat_needed() => {}
+            () = registrar.policy.heartbeat_needed.notified() => {}
+        }
+    };
+    let mut ticker = Ticker::every(registrar.target.interval)
+        .starting_now()
+        .until(&stop);
+    while ticker.tick_or(heartbeat_needed()).await.is_some() {
         let mut new_leader = None;
         let attempt_started = Instant::now();
         // Give an in-flight request time to finish. It may register the node, and the node needs
@@ -117,7 +127,6 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
             failed = registrar.heartbeat_leader(&mut leader, &mut new_leader, &mut next_server) => failed,
             () = shutdown_deadline => break,
         };
-        let token_verifier = &registrar.identity.token_verifier;
         token_verifier.record_attempt(attempt_started);
         starting = starting && new_leader.is_none() && started.elapsed() < STARTUP_PERIOD;
         match failed {
@@ -144,11 +153,8 @@ pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken
             tracing::error!("{error}");
             return;
         }
-        tokio::select! {
-            () = tokio::time::sleep(if starting { startup_interval } else { registrar.target.interval }) => {}
-            () = token_verifier.heartbeat_needed() => {}
-            () = registrar.policy.heartbeat_needed.notified() => {}
-            () = stop.cancelled() => break,
+        if starting {
+            ticker.set_delay(registrar.target.interval.min(STARTUP_RETRY_INTERVAL));
         }
     }
     registrar.leave(leader.map(|(_, channel)| channel)).await;

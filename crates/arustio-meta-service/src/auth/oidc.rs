@@ -13,12 +13,12 @@ use std::time::Duration;
 use arustio_auth::oidc::{ClaimRules, IssuerKeys, JwtError, OidcIdentity, UnverifiedJwt};
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
-use arustio_service::tasks::Tasks;
+use arustio_service::tasks::{Tasks, Ticker};
 use arustio_types::{ErrorKind, Timestamp};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::config::{IssuerConfig, OidcConfig};
 
@@ -157,10 +157,12 @@ impl Issuer {
     }
 
     async fn refresh_keys(self: Arc<Self>, config: IssuerConfig) {
-        loop {
+        let mut ticker = Ticker::every(REFRESH_INTERVAL).starting_now();
+        let mut requested = self.refresh.notified();
+        while ticker.tick_or(requested).await.is_some() {
             let fetched = fetch::fetch_keys(&config).await;
             let mut state = self.state.borrow().clone();
-            let interval = match fetched {
+            match fetched {
                 Ok(keys) => {
                     let previous = state.cache.as_ref();
                     if keys.is_empty() && previous.is_none_or(|cache| !cache.keys.is_empty()) {
@@ -172,26 +174,21 @@ impl Issuer {
                     let verified = Mutex::default();
                     state.cache = Some(Arc::new(KeyCache { keys, verified }));
                     state.error = None;
-                    REFRESH_INTERVAL
                 }
                 Err(error) => {
-                    if state.error.as_ref() != Some(&error) {
-                        let issuer = &config.issuer;
-                        tracing::warn!(issuer, "cannot fetch an OIDC issuer's keys: {error}");
-                    }
+                    let issuer = &config.issuer;
+                    ticker.fail_and_warn(format!(
+                        "cannot fetch the keys of the OIDC issuer {issuer}: {error}"
+                    ));
+                    ticker.set_delay(RETRY_INTERVAL);
                     state.error = Some(error);
-                    RETRY_INTERVAL
                 }
-            };
+            }
             // Create the future before publishing the state, so that it receives the notification
             // of any request that has seen this fetch.
-            let requested = self.refresh.notified();
+            requested = self.refresh.notified();
             state.fetched_at = Some(Instant::now());
             self.state.send_replace(state);
-            tokio::select! {
-                () = requested => {}
-                () = sleep(interval) => {}
-            }
         }
     }
 }

@@ -13,6 +13,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::namespace::limits::Limits;
 use arustio_service::net::dial::context;
 use arustio_service::random::random;
+use arustio_service::tasks::Ticker;
 use arustio_types::meta::{Command, Outcome};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -33,17 +34,15 @@ pub(crate) async fn collect(
     interval: Duration,
     stop: CancellationToken,
 ) {
-    let rounds = async {
-        loop {
-            sleep(interval.saturating_mul(RECOVERY_INTERVALS_PER_CHECK)).await;
-            if let Some(node) = deferred.get().filter(|node| is_leader(node))
-                && let Err(error) = free_all(node).await
-            {
-                tracing::debug!(%error, "failed to free the records of deleted trees; will retry later");
-            }
+    let interval = interval.saturating_mul(RECOVERY_INTERVALS_PER_CHECK);
+    let mut ticker = Ticker::every(interval).until(&stop);
+    while ticker.tick().await {
+        if let Some(node) = deferred.get().filter(|node| is_leader(node))
+            && let Some(Err(error)) = stop.run_until_cancelled(free_all(node)).await
+        {
+            tracing::debug!(%error, "failed to free the records of deleted trees; will retry later");
         }
-    };
-    stop.run_until_cancelled(rounds).await;
+    }
 }
 
 async fn free_all(node: &MetadataNode) -> Result<(), Box<dyn Error + Send + Sync>> {

@@ -12,12 +12,13 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::RaftRole;
 use arustio_meta::{Consensus, MetadataStore as _};
+use arustio_service::tasks::{Tick, Ticker};
 use arustio_types::meta::pin::{MAX_PINNED_FILES, Pin};
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::pinned::PinnedContents;
 use arustio_types::{ContentId, LogIndex, SystemClock, Timestamp, WallClock as _};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::cache_policy::{PolicyPublisher, ResolvedPolicy};
@@ -31,37 +32,36 @@ const WALK_INTERVAL_FACTOR: u32 = 20;
 
 /// Keeps the leader's cache policy up to date until `stop` is canceled.
 pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
-    let rounds = async {
-        let node = deferred.wait().await;
-        let (mut resolved_at, mut next_expiry) = (None, None::<Timestamp>);
-        loop {
-            let status = node.store.status();
-            let position = Some((status.term, status.applied));
-            let has_expired = next_expiry.is_some_and(|expiry| expiry <= SystemClock.now());
-            let mut interval = MIN_WALK_INTERVAL;
-            if status.role != RaftRole::Leader {
-                node.cache_policy.clear();
-                resolved_at = None;
-            } else if resolved_at != position || has_expired {
-                match resolve(&node.store, &node.cache_policy, &stop).await {
-                    Ok((policy, elapsed)) => {
-                        resolved_at = position;
-                        next_expiry = policy.pins.iter().filter_map(|(pin, _)| pin.expires).min();
-                        interval = interval.max(elapsed * WALK_INTERVAL_FACTOR);
-                        node.cache_policy.publish(status.term, policy);
-                    }
-                    Err(error) => tracing::debug!(%error, "failed to resolve the pins; will retry"),
+    let Some(node) = stop.run_until_cancelled(deferred.wait()).await else {
+        return;
+    };
+    let mut resolved_at = None;
+    let mut next_expiry = None::<Timestamp>;
+    let mut ticker = Ticker::every(MIN_WALK_INTERVAL).starting_now().until(&stop);
+    while let Some(tick) = ticker.tick_or(node.cache_policy.changed.notified()).await {
+        let status = node.store.status();
+        let position = Some((status.term, status.applied));
+        let has_expired = next_expiry.is_some_and(|expiry| expiry <= SystemClock.now());
+        if status.role != RaftRole::Leader {
+            node.cache_policy.clear();
+            resolved_at = None;
+        } else if resolved_at != position || has_expired || tick == Tick::Event {
+            resolved_at = None;
+            let resolved = resolve(&node.store, &node.cache_policy, &stop);
+            match stop.run_until_cancelled(resolved).await {
+                Some(Ok((policy, elapsed))) => {
+                    resolved_at = position;
+                    next_expiry = policy.pins.iter().filter_map(|(pin, _)| pin.expires).min();
+                    ticker.set_delay(MIN_WALK_INTERVAL.max(elapsed * WALK_INTERVAL_FACTOR));
+                    node.cache_policy.publish(status.term, policy);
                 }
-            }
-            if timeout(interval, node.cache_policy.changed.notified())
-                .await
-                .is_ok()
-            {
-                resolved_at = None;
+                Some(Err(error)) => {
+                    tracing::debug!(%error, "failed to resolve the pins; will retry")
+                }
+                None => {}
             }
         }
-    };
-    stop.run_until_cancelled(rounds).await;
+    }
 }
 
 /// Updates the quotas of `publisher`. Returns the current pins, and how long the walk of their trees

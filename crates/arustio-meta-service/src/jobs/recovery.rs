@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use arustio_client::{Builder, Client, ClientKind, FsError, PendingReport, RecoveryScanState};
+use arustio_service::tasks::Ticker;
 use arustio_transport::credentials::Credentials;
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
@@ -35,21 +36,15 @@ pub(crate) async fn recover(
         client: None,
         rounds: RecoveryScanState::default(),
     };
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => break,
-            () = tokio::time::sleep(interval) => {}
-        }
+    let mut ticker = Ticker::every(interval).until(&stop);
+    while ticker.tick().await {
         if !is_leader() {
             recovery.release().await;
             continue;
         }
         // A round can be canceled at any point, because every step can be resumed.
         let rounds = async { while recovery.round().await == MAX_OPS_PER_ROUND && is_leader() {} };
-        tokio::select! {
-            () = stop.cancelled() => break,
-            () = rounds => {}
-        }
+        stop.run_until_cancelled(rounds).await;
     }
     recovery.release().await;
 }

@@ -13,7 +13,8 @@ use arustio_meta::consensus::{Membership, MembershipChange};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
-use arustio_types::NodeId;
+use arustio_service::tasks::{Tick, Ticker};
+use arustio_types::{Backoff, NodeId};
 use tokio::time::timeout;
 
 use super::MetadataNode;
@@ -22,10 +23,11 @@ use crate::handshake::PeerHandshake;
 /// The number of voters up to which learners are promoted. Three tolerate one failure, and more
 /// slow down every write, so that is the operator's decision.
 const TARGET_VOTERS: usize = 3;
-/// The first delay between two requests of a learner. It doubles after each request.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The longest delay between two requests of a learner.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The delays between the requests of a learner. They start again when the membership changes.
+const BACKOFF: Backoff = Backoff {
+    initial: Duration::from_millis(50),
+    max: Duration::from_secs(2),
+};
 /// Timeout for one request, including the membership change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -56,24 +58,19 @@ pub(crate) fn plan(
 pub(crate) async fn request_when_wanted(node: &MetadataNode, handshake: &PeerHandshake) {
     let own_id = handshake.me.member;
     let mut members = node.store.watch_membership();
-    let mut delay = MIN_RETRY_DELAY;
-    loop {
-        if members
-            .wait_for(|now| is_wanted(now, own_id))
-            .await
-            .is_err()
-        {
-            return pending().await;
-        }
+    let mut ticker = Ticker::every(BACKOFF.initial).with_backoff(BACKOFF);
+    while members.wait_for(|now| is_wanted(now, own_id)).await.is_ok() {
         if let Ok(Err(failure)) = timeout(REQUEST_TIMEOUT, request(node, handshake)).await {
             tracing::debug!("this learner was not promoted yet: {failure}");
         }
-        delay = match timeout(delay, members.changed()).await {
-            Ok(Ok(())) => MIN_RETRY_DELAY,
-            Ok(Err(_)) => return pending().await,
-            Err(_) => (delay * 2).min(MAX_RETRY_DELAY),
-        };
+        match ticker.tick_or(members.changed()).await {
+            Some(Tick::Timer) => _ = ticker.fail(),
+            // The channel is closed. `wait_for` would not report that while this member is wanted.
+            _ if members.has_changed().is_err() => break,
+            _ => {}
+        }
     }
+    pending().await
 }
 
 fn is_wanted(members: &Membership, learner: NodeId) -> bool {

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use arustio_auth::ca::self_signed_for_browsers;
 use arustio_service::error::ServerError;
-use arustio_service::tasks::blocking;
+use arustio_service::tasks::{Ticker, blocking};
 use arustio_transport::tls::provider;
 use arustio_types::Timestamp;
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use tokio::time::sleep;
 
 use crate::config::ConsoleConfig;
 use crate::s3::certificate::load;
@@ -75,16 +74,14 @@ impl ConsoleCertificate {
     /// Reads the files periodically, and returns only if there are none. After an error, the
     /// previous certificate stays in use.
     pub(super) async fn keep_current(&self) {
-        let mut was_failing = false;
-        while let Some((chain, key)) = self.files.clone() {
-            sleep(RELOAD_INTERVAL).await;
-            let result = read(chain, key).await;
-            if let (Err(error), false) = (&result, was_failing) {
-                tracing::warn!("cannot update the console's certificate: {error}");
-            }
-            was_failing = result.is_err();
-            if let Ok(certificate) = result {
-                *self.current.write() = certificate;
+        let mut ticker = Ticker::every(RELOAD_INTERVAL);
+        while let Some((chain, key)) = self.files.clone()
+            && ticker.tick().await
+        {
+            match read(chain, key).await {
+                Ok(certificate) => *self.current.write() = certificate,
+                Err(error) => ticker
+                    .fail_and_warn(format!("cannot update the console's certificate: {error}")),
             }
         }
     }

@@ -14,7 +14,7 @@ use arustio_proto::failure::Failure;
 use arustio_service::auth::tls::{ServerTls, certified_key};
 use arustio_service::error::{ServerError, failure};
 use arustio_service::status::CertificateWatch;
-use arustio_service::tasks::blocking;
+use arustio_service::tasks::{Ticker, blocking};
 use arustio_transport::tls::provider;
 use arustio_types::{ErrorKind, SystemClock, Timestamp, WallClock as _};
 use parking_lot::RwLock;
@@ -22,7 +22,6 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::ClusterLink;
@@ -145,18 +144,14 @@ impl ServingCertificate {
     /// Refreshes the certificate until `stop` is canceled. After an error, the previous certificate
     /// stays in use.
     pub(super) async fn keep_current(self: Arc<Self>, stop: CancellationToken) {
-        let mut was_failing = false;
-        let refresh = async {
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                let failure = self.refresh().await.err();
-                if let Some(failure) = failure.as_ref().filter(|_| !was_failing) {
-                    tracing::warn!("cannot update the S3 endpoint's certificate: {failure}");
-                }
-                was_failing = failure.is_some();
+        let mut ticker = Ticker::every(CHECK_INTERVAL).until(&stop);
+        while ticker.tick().await {
+            if let Some(Err(error)) = stop.run_until_cancelled(self.refresh()).await {
+                ticker.fail_and_warn(format!(
+                    "cannot update the S3 endpoint's certificate: {error}"
+                ));
             }
-        };
-        stop.run_until_cancelled(refresh).await;
+        }
     }
 }
 

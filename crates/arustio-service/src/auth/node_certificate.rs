@@ -12,26 +12,32 @@ use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
 use arustio_transport::tls::{TlsSide, Trust};
-use arustio_types::ErrorKind;
 use arustio_types::token::{BLOCK_NAME, S3_NAME};
+use arustio_types::{Backoff, ErrorKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::tls::ServerTls;
 use crate::data_dir::DataDir;
 use crate::error::{ServerError, failure};
 use crate::net::dial::connect;
+use crate::tasks::Ticker;
 
 /// Interval between renewals. It is a small part of the lifetime, so that a node that is stopped has
 /// nearly the whole lifetime to come back.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The delay before the first renewal after a start. It doubles after each failure.
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The longest delay after a failed renewal.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The delay before the first renewal after a start.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_secs(1);
+/// The delays after failed renewals.
+const BACKOFF: Backoff = Backoff {
+    initial: Duration::from_secs(2),
+    max: Duration::from_secs(60),
+};
+/// The number of consecutive failures that are not logged. They cover about two minutes.
+const SILENT_FAILURES: u32 = 6;
 /// Timeout for one renewal request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -169,30 +175,27 @@ impl Renewer {
         let mut learned_servers = self.learned_servers.subscribe();
         // A heartbeat response may have arrived before this task started.
         learned_servers.mark_changed();
-        let mut delay = MIN_RETRY_DELAY;
-        let mut next_renewal = Instant::now() + delay;
+        let mut ticker = Ticker::every(RENEWAL_INTERVAL)
+            .with_backoff(BACKOFF)
+            .until(&stop);
+        ticker.set_delay(FIRST_RENEWAL_DELAY);
         loop {
             tokio::select! {
                 biased;
                 Ok(()) = learned_servers.changed() => {
                     self.certificate.servers = learned_servers.borrow_and_update().clone();
                 }
-                () = stop.cancelled() => return,
-                () = sleep_until(next_renewal) => {
-                    let Some(result) = stop.run_until_cancelled(self.renew()).await else {
-                        return;
-                    };
-                    if let Err(failure) = result {
-                        if delay == MAX_RETRY_DELAY {
+                // After shutdown, the tick and the renewal both end immediately.
+                _ = ticker.tick() => match stop.run_until_cancelled(self.renew()).await {
+                    None => return,
+                    Some(Ok(())) => {}
+                    Some(Err(failure)) => {
+                        if ticker.fail() >= SILENT_FAILURES {
                             tracing::warn!("cannot renew this {noun}'s certificate: {failure}");
                         }
-                        delay = (delay * 2).min(MAX_RETRY_DELAY);
-                        next_renewal = Instant::now() + delay;
                         continue;
                     }
-                    delay = MIN_RETRY_DELAY;
-                    next_renewal = Instant::now() + RENEWAL_INTERVAL;
-                }
+                },
             }
             if let Err(error) = self.certificate.store(&self.data).await {
                 tracing::warn!("cannot store this {noun}'s certificate: {error}");

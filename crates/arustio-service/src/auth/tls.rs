@@ -36,7 +36,7 @@ use crate::auth::peer::{Peer, PeerRole};
 use crate::config::TlsSettings;
 use crate::error::ServerError;
 use crate::status::CertificateWatch;
-use crate::tasks::blocking;
+use crate::tasks::{Ticker, blocking};
 
 /// The age at which a server renews the certificates that it issued itself. Renewal is cheap,
 /// and renewing early leaves most of their lifetime to clients whose clock is ahead.
@@ -300,19 +300,12 @@ impl ServerTls {
     /// Loads the `tls.*` files whenever they change, until `stop` is canceled. While they are
     /// unusable, the previous certificate stays in use.
     pub async fn watch_files(self: Arc<Self>, stop: CancellationToken) {
-        let mut last_error = None;
-        let interval = || tokio::time::sleep(FILE_CHECK_INTERVAL);
-        while self.files.is_some() && stop.run_until_cancelled(interval()).await.is_some() {
+        let mut ticker = Ticker::every(FILE_CHECK_INTERVAL).until(&stop);
+        while self.files.is_some() && ticker.tick().await {
             let tls = Arc::clone(&self);
-            let error = blocking(move || tls.reload_files()).await.err();
-            let error = error.map(|error| error.to_string());
-            if let Some(error) = error
-                .as_ref()
-                .filter(|new| Some(*new) != last_error.as_ref())
-            {
-                tracing::warn!("still using the previous TLS certificate: {error}");
+            if let Err(error) = blocking(move || tls.reload_files()).await {
+                ticker.fail_and_warn(format!("still using the previous TLS certificate: {error}"));
             }
-            last_error = error;
         }
     }
 

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::data_dir::write_atomically;
 use crate::error::ServerError;
 use crate::random::random;
-use crate::tasks::blocking;
+use crate::tasks::{Ticker, blocking};
 
 /// How often the server checks that its token files exist.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -192,17 +192,13 @@ impl Token {
 
     /// Restores missing token files periodically until `stop` is cancelled.
     pub async fn maintain_files(self: Arc<Self>, stop: CancellationToken) {
-        let mut was_failing = false;
-        let interval = || tokio::time::sleep(FILE_CHECK_INTERVAL);
-        while stop.run_until_cancelled(interval()).await.is_some() {
+        let mut ticker = Ticker::every(FILE_CHECK_INTERVAL).until(&stop);
+        while ticker.tick().await {
             let token = Arc::clone(&self);
-            let result = blocking(move || token.ensure_files()).await;
-            if let Err(error) = &result
-                && !was_failing
-            {
-                tracing::warn!("the token file was deleted and cannot be restored: {error}");
+            if let Err(error) = blocking(move || token.ensure_files()).await {
+                let warning = format!("the token file was deleted and cannot be restored: {error}");
+                ticker.fail_and_warn(warning);
             }
-            was_failing = result.is_err();
         }
     }
 

@@ -11,18 +11,21 @@ use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::{ReportStatusRequest, ServerStatus};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net;
-use arustio_types::{ErrorKind, Timestamp};
+use arustio_types::{Backoff, ErrorKind, Timestamp};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 
 use super::StatusSource;
+use crate::tasks::Ticker;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-/// The delay after the first failed report. It doubles up to [`REPORT_INTERVAL`].
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff {
+    initial: Duration::from_secs(1),
+    max: REPORT_INTERVAL,
+};
 /// The timeout of one report, which also bounds the error of the measured clock offset.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a metadata server retains a report.
@@ -50,19 +53,13 @@ pub struct StatusReporter {
 impl StatusReporter {
     /// Sends a report every [`REPORT_INTERVAL`] until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
-        let reports = async {
-            let mut retry_delay = MIN_RETRY_DELAY;
-            loop {
-                if self.report_to_any().await {
-                    retry_delay = MIN_RETRY_DELAY;
-                    sleep(REPORT_INTERVAL).await;
-                } else {
-                    sleep(retry_delay).await;
-                    retry_delay = (retry_delay * 2).min(REPORT_INTERVAL);
-                }
+        let ticker = Ticker::every(REPORT_INTERVAL).with_backoff(BACKOFF);
+        let mut ticker = ticker.starting_now().until(&stop);
+        while ticker.tick().await {
+            if stop.run_until_cancelled(self.report_to_any()).await == Some(false) {
+                ticker.fail();
             }
-        };
-        stop.run_until_cancelled(reports).await;
+        }
     }
 
     /// Tries the metadata servers in order. Returns whether one has accepted the report.
@@ -160,7 +157,7 @@ mod tests {
         assert!((0..MAX_REPORTS).all(|number| record(number.to_string())));
         assert!(!record("new".to_owned()) && record("0".to_owned()));
         assert_eq!(reports.recent()[0].clock_offset_millis, 5_000);
-        sleep(REPORT_TTL).await;
+        tokio::time::sleep(REPORT_TTL).await;
         assert!(reports.recent().is_empty() && record("new".to_owned()));
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use arustio_admin::ClusterHealth;
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
-use tokio::time::{Instant, sleep};
+use arustio_service::tasks::Ticker;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::summary::{live_nodes, mounts, summary_of, with_ledger};
@@ -27,8 +28,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs the job on a metadata server until `stop` is canceled.
 pub(crate) async fn monitor(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
     let rounds = async {
-        let (metadata, mut saved_at) = (deferred.wait().await, Instant::now());
-        loop {
+        let metadata = deferred.wait().await;
+        let mut saved_at = Instant::now();
+        let mut ticker = Ticker::every(UPDATE_INTERVAL).starting_now();
+        while ticker.tick().await {
             if let Err(error) = Box::pin(update(metadata)).await {
                 tracing::debug!(%error, "failed to update the cluster's metrics");
                 metadata.metrics.set_cluster(None);
@@ -37,7 +40,6 @@ pub(crate) async fn monitor(deferred: Arc<Deferred<MetadataNode>>, stop: Cancell
                 metadata.usage.save(&metadata.store).await;
                 saved_at = Instant::now();
             }
-            sleep(UPDATE_INTERVAL).await;
         }
     };
     stop.run_until_cancelled(rounds).await;
