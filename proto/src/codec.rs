@@ -13,6 +13,11 @@ use crate::convert::list_limits;
 use crate::failure::Failure;
 
 /// A request or response of an RPC. The build script implements this trait.
+///
+/// # Contract
+///
+/// The codec and a forwarding server call these methods. They do no I/O, and `from_wire` returns an
+/// equal message for the result of `to_wire` unless it exceeds a list limit.
 pub trait RpcMessage: Message + Default + 'static {
     /// The index of the message in the schema of `list_limits`. It is `None` for a response and
     /// for a Raft request, which only metadata servers can send.
