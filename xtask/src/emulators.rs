@@ -68,7 +68,8 @@ impl Emulator {
         if !self.is_available() {
             return Err(Exit::unsupported(self.unavailable).into());
         }
-        let (prefix, path) = (self.prefix()?, self.path()?);
+        let prefix = self.prefix()?;
+        let path = self.path()?;
         let _lock = files::lock_dir(&prefix)?;
         if !path.exists() {
             (self.install_command)(self.version, &prefix).print_and_run()?;
@@ -115,7 +116,9 @@ mod tests {
     fn the_fixtures_start_the_versions_that_are_installed() {
         let fixtures = include_str!("../../crates/arustio-testkit/src/emulators.rs");
         for emulator in &EMULATORS {
-            let (name, version, program) = (emulator.name, emulator.version, emulator.program);
+            let name = emulator.name;
+            let version = emulator.version;
+            let program = emulator.program;
             let path = format!("\"{name}-{version}/bin/{program}\"");
             assert!(fixtures.contains(&path), "{path}");
         }

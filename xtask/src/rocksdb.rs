@@ -261,7 +261,8 @@ fn link(settings: &Path, library: &Library) -> Result<()> {
 
 fn combine(staging_dir: &Path, library: &Library) -> Result<()> {
     let compiler = find_program("cc").context("no C compiler was found")?;
-    let (source, object) = (staging_dir.join("missing.c"), staging_dir.join("missing.o"));
+    let source = staging_dir.join("missing.c");
+    let object = staging_dir.join("missing.o");
     fs::write(&source, include_str!("rocksdb/missing.c")).context("cannot write missing.c")?;
     let compile = Cmd::new(&compiler)
         .words("-O2 -fPIC -c -o")

@@ -146,7 +146,8 @@ impl ClusterHealth {
         summary: wire::GetSummaryResponse,
     ) -> Result<Self> {
         let group = group_from_wire(String::new(), group);
-        let (nodes, summary) = (nodes_from_wire(nodes)?, summary_from_wire(summary));
+        let nodes = nodes_from_wire(nodes)?;
+        let summary = summary_from_wire(summary);
         Ok(Self::assess(&group, &nodes, &summary))
     }
 
@@ -206,7 +207,8 @@ fn group_reasons(group: &MetadataGroup) -> Vec<HealthReason> {
     let members = group.members.iter();
     let down = members.filter(|member| member.progress.is_some_and(|progress| !progress.active));
     down.map(|member| {
-        let (id, address) = (member.id, &member.address);
+        let id = member.id;
+        let address = &member.address;
         let message = format!("member {id} at {address} is not responding");
         let fix = "check that it is running and that the leader can reach it";
         degraded("member_down", message, fix)

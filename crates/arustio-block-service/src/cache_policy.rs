@@ -242,7 +242,8 @@ impl PolicyReceiver {
             let list = received.borrow_and_update().clone();
             let version = list.version;
             if version != saved_version || version != self.applied_version.load(Ordering::Acquire) {
-                let (store, path) = (Arc::clone(&self.store), self.path.clone());
+                let store = Arc::clone(&self.store);
+                let path = self.path.clone();
                 let apply = move || {
                     store.protect(&list.contents);
                     list.save(&path)

@@ -156,7 +156,8 @@ async fn accept_connection(
         send_busy(&stream);
         return;
     };
-    let (endpoint, stop) = (Arc::clone(endpoint), stop.clone());
+    let endpoint = Arc::clone(endpoint);
+    let stop = stop.clone();
     let authentication = Arc::clone(&slot.authentication);
     let serve = async move {
         match stream {

@@ -29,7 +29,8 @@ pub(crate) fn watch_shared_blocks(metrics: &Metrics, lending: SharedBytes) {
 /// Exports the counters and usage of each tier of a block store.
 pub(crate) fn watch_blocks(metrics: &Metrics, store: Arc<dyn BlockStore>) {
     metrics.register_collector(move || {
-        let (tier_metrics, usage) = (store.metrics(), store.usage());
+        let tier_metrics = store.metrics();
+        let usage = store.usage();
         let names = tier_metrics
             .first()
             .into_iter()

@@ -256,7 +256,8 @@ impl FileSystem for Client {
         } else {
             SyncPolicy::IfExpired
         };
-        let (namespace, guards) = (&self.services.namespace, &options.guards);
+        let namespace = &self.services.namespace;
+        let guards = &options.guards;
         let status = async {
             if options.resolve_headers {
                 namespace.stat_with_headers(path, freshness, guards).await
@@ -291,7 +292,8 @@ impl FileSystem for Client {
 
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         self.check_open()?;
-        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let namespace = Arc::clone(&self.services.namespace);
+        let dir = path.clone();
         let mut retry = self.services.effects.store_retry();
         let task = async move {
             let mkdir = || namespace.mkdir(&dir, options.clone());
@@ -309,11 +311,9 @@ impl FileSystem for Client {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         self.check_open()?;
-        let (namespace, old, new) = (
-            Arc::clone(&self.services.namespace),
-            from.clone(),
-            to.clone(),
-        );
+        let namespace = Arc::clone(&self.services.namespace);
+        let old = from.clone();
+        let new = to.clone();
         let mut retry = self.services.effects.store_retry();
         let task = async move {
             let rename = || namespace.rename(&old, &new, options.clone());
@@ -334,7 +334,8 @@ impl FileSystem for Client {
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         self.check_open()?;
-        let (namespace, name) = (Arc::clone(&self.services.namespace), path.clone());
+        let namespace = Arc::clone(&self.services.namespace);
+        let name = path.clone();
         let mut retry = self.services.effects.store_retry();
         let task = async move {
             let delete = || namespace.delete(&name, options.clone());
@@ -367,7 +368,8 @@ impl FileSystem for Client {
 impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         self.check_open()?;
-        let (uri, path) = (redact_store_uri(&request.uri), request.path.clone());
+        let uri = redact_store_uri(&request.uri);
+        let path = request.path.clone();
         let mounted = self.services.namespace.mount(request).await;
         mounted.map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
     }

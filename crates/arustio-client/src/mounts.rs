@@ -512,7 +512,8 @@ fn refreshable_secrets(
     current: &SecretOptions,
     metadata: &Arc<dyn MetadataClient>,
 ) -> Secrets {
-    let (mount, metadata) = (entry.id, Arc::clone(metadata));
+    let mount = entry.id;
+    let metadata = Arc::clone(metadata);
     let refresh = move || {
         let metadata = Arc::clone(&metadata);
         let request = async move {

@@ -312,7 +312,8 @@ impl ObjectStore for ArustioStore {
         to: &Path,
         options: CopyOptions,
     ) -> object_store::Result<()> {
-        let (source, target) = (self.path_of(from)?, self.target_of(to)?);
+        let source = self.path_of(from)?;
+        let target = self.target_of(to)?;
         let reader = self.client.open_with(&source, OpenOptions::new()).await;
         let reader = reader.map_err(|error| read_error(from, error))?;
         let options = CreateOptions::new()
@@ -337,7 +338,8 @@ impl ObjectStore for ArustioStore {
         to: &Path,
         options: object_store::RenameOptions,
     ) -> object_store::Result<()> {
-        let (source, target) = (self.path_of(from)?, self.target_of(to)?);
+        let source = self.path_of(from)?;
+        let target = self.target_of(to)?;
         let renamed = self
             .rename_file(&source, &target, options.target_mode)
             .await;

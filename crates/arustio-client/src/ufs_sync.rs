@@ -666,7 +666,8 @@ impl UfsSync {
             loop {
                 let recorded = self.recorded_headers(known, check);
                 let (found, recorded) = tokio::join!(self.probe(mounted, &path), recorded);
-                let (found, recorded) = (found?, recorded?);
+                let found = found?;
+                let recorded = recorded?;
                 let has_new_headers = match (found.headers(), recorded) {
                     (Some(stored), Some(recorded)) => !recorded.matches_stored(stored),
                     (Some(_), None) => check == HeaderCheck::Record,

@@ -105,7 +105,8 @@ impl PendingWrite {
     /// Records that the request `sent` got no response, and waits until the store can no longer
     /// execute it.
     pub(crate) async fn wait_until_expired(&self, sent: SentRequest) -> Result<()> {
-        let (effects, location) = (&self.write_path.effects, self.location());
+        let effects = &self.write_path.effects;
+        let location = self.location();
         effects
             .wait_for_request_expiry(self.session, self.pending_op(), sent, &location)
             .await
@@ -242,7 +243,8 @@ impl WritePath {
         options: CreateOptions,
         target: Option<String>,
     ) -> Result<Writer> {
-        let (write_path, path) = (Arc::clone(self), path.clone());
+        let write_path = Arc::clone(self);
+        let path = path.clone();
         let result = self.tasks.run_to_completion(async move {
             let attempt = || write_path.record_intent(&path, options.clone(), target.clone(), None);
             write_path.effects.store_retry().run(attempt).await

@@ -142,7 +142,8 @@ impl CacheDir {
     /// mount can end its sessions if this process dies.
     pub(crate) fn record_client(&self, holder: LeaseHolder) -> io::Result<()> {
         let lock = &self.journal.lock().lock;
-        let (client, millis) = (holder.client, holder.late_request.as_millis());
+        let client = holder.client;
+        let millis = holder.late_request.as_millis();
         let line = format!("{}{client} {millis}\n", lock_identity(lock)?);
         lock.write_all_at(line.as_bytes(), 0)
     }

@@ -110,7 +110,8 @@ impl Contents {
             && let Some(parent) = inode.entry().map(|entry| entry.parent)
             && let Some(credits) = prefetcher.record_read(parent.number, version.id, store_latency)
         {
-            let (prefetcher, fs) = (Arc::clone(prefetcher), Arc::clone(&self.namespace.fs));
+            let prefetcher = Arc::clone(prefetcher);
+            let fs = Arc::clone(&self.namespace.fs);
             self.tasks.spawn_cancellable(async move {
                 prefetcher.run(&*fs, &parent.location().0, &credits).await;
             });
@@ -265,7 +266,8 @@ impl Contents {
             self.namespace.fs.open_with(&version.path, options)
         };
         let source = self.namespace.retry().run(open).await?;
-        let (memory, cache) = (Arc::clone(&self.memory), Arc::clone(&self.cache));
+        let memory = Arc::clone(&self.memory);
+        let cache = Arc::clone(&self.cache);
         Ok(Arc::new(Reader::new(
             source,
             memory,

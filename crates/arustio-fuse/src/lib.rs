@@ -313,8 +313,10 @@ fn compose(
     config: &MountConfig,
 ) -> Session {
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
-    let (tasks, memory) = (Tasks::default(), Budget::new(MEMORY_BYTES));
-    let (kernel, locks) = (Arc::new(Kernel::new()), Arc::new(NameLocks::new()));
+    let tasks = Tasks::default();
+    let memory = Budget::new(MEMORY_BYTES);
+    let kernel = Arc::new(Kernel::new());
+    let locks = Arc::new(NameLocks::new());
     let namespace = Arc::new(Namespace::new(fs, config.path.clone(), config.timeout));
     let owners = Owners::new(config.uid, config.gid);
     let inodes = InodeTable::new(Arc::new(root), owners, Arc::clone(&kernel), &memory);
@@ -392,7 +394,8 @@ fn compose(
 
 /// Returns the task that frees the memory of idle handles and keeps the inode table within its limit.
 fn start_cleanup(session: &Session) -> impl Future<Output = ()> + Send + use<> {
-    let (files, directories) = (Arc::clone(&session.files), Arc::clone(&session.directories));
+    let files = Arc::clone(&session.files);
+    let directories = Arc::clone(&session.directories);
     async move {
         let mut eviction: Option<tokio::task::JoinHandle<()>> = None;
         loop {

@@ -216,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_closed_path_admits_no_upload_under_it() {
-        let (gate, owner) = (UploadGate::new(), Arc::new(()));
+        let gate = UploadGate::new();
+        let owner = Arc::new(());
         let path = |text| FsPath::new(text).unwrap();
         let upload = gate.try_enter(&path("/d/f"), &owner).unwrap();
         let closed = gate.close(&path("/d"));

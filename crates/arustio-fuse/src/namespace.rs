@@ -191,7 +191,8 @@ impl Namespace {
     where
         F: Future<Output = Result<T, FsError>>,
     {
-        let (retry, mut unexplained) = (self.retry(), 0);
+        let retry = self.retry();
+        let mut unexplained = 0;
         loop {
             let before = directories.map(Inode::location);
             let request = send(before.clone().map(|(path, id)| Guard { path, id }))?;

@@ -174,7 +174,8 @@ impl Prefetcher {
         file: FileStatus,
         bytes: OwnedSemaphorePermit,
     ) -> Result<(), FsError> {
-        let (id, path) = (file.id, file.path.clone());
+        let id = file.id;
+        let path = file.path.clone();
         // Record the file first, because the application may read it while it is in flight.
         let unread = Unread {
             fetched: false,

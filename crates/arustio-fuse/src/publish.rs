@@ -96,7 +96,8 @@ impl Publisher {
     /// Drops the kernel's outdated pages of `inode` in the background, with
     /// [`Self::invalidate_stale_pages`].
     pub(crate) fn spawn_invalidation(self: &Arc<Self>, inode: &Arc<Inode>) {
-        let (this, inode) = (Arc::clone(self), Arc::clone(inode));
+        let this = Arc::clone(self);
+        let inode = Arc::clone(inode);
         self.tasks
             .spawn(async move { this.invalidate_stale_pages(&inode).await });
     }
@@ -155,7 +156,8 @@ impl Publisher {
         let Some(offset) = inode.io().stale_pages.take() else {
             return;
         };
-        let (kernel, number) = (Arc::clone(&self.kernel), inode.number);
+        let kernel = Arc::clone(&self.kernel);
+        let number = inode.number;
         let invalidate = move || kernel.invalidate_pages(number, offset);
         let _only_fails_at_shutdown = tokio::task::spawn_blocking(invalidate).await;
     }
@@ -409,7 +411,9 @@ impl Publisher {
         }
         record.timer_running = true;
         drop(record);
-        let (this, inode, staging) = (Arc::clone(self), Arc::clone(inode), Arc::clone(staging));
+        let this = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        let staging = Arc::clone(staging);
         let finished = finished();
         self.tasks.spawn(async move {
             while let Some((due, scope)) = next_timer_event(&staging) {
@@ -441,7 +445,8 @@ impl Publisher {
         &self,
         path: &FsPath,
     ) -> Result<GateTicket<Staging>, FsError> {
-        let (ticket, retry) = (self.gate.close(path), self.namespace.retry());
+        let ticket = self.gate.close(path);
+        let retry = self.namespace.retry();
         loop {
             let changed = self.gate.changed();
             let uploads = self.gate.uploads_under(path);

@@ -164,7 +164,8 @@ impl Reader {
     /// bytes.
     fn schedule(&self, range: &Range<u64>) -> (Vec<Part>, bool) {
         let mut state = self.state.lock();
-        let (now, size) = (Instant::now(), self.version.size);
+        let now = Instant::now();
+        let size = self.version.size;
         state.last_used = now;
         if range.start == 0 && size > SMALL_FILE_BYTES && state.copy.is_none() {
             state.copy = Some(CacheCopy::new(
@@ -224,7 +225,8 @@ impl Reader {
 
     fn start_chunk(&self, range: Range<u64>, memory: Reservation) -> Chunk {
         let (sender, received) = watch::channel(Vec::new());
-        let (mut stream, mut offset) = (self.source.stream(range.clone()), range.start);
+        let mut stream = self.source.stream(range.clone());
+        let mut offset = range.start;
         let memory = Arc::new(memory);
         let in_flight = Arc::clone(&memory);
         self.tasks.spawn_cancellable(async move {

@@ -94,7 +94,8 @@ impl Session {
         reply: ReplyEntry,
         work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
-        let (inodes, umask) = (Arc::clone(&self.entries.inodes), self.umask);
+        let inodes = Arc::clone(&self.entries.inodes);
+        let umask = self.umask;
         let source = Source::Lookup(Instant::now());
         self.run(async move {
             match work.await {
@@ -177,7 +178,8 @@ impl Filesystem for Session {
     }
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
+        let files = Arc::clone(&self.files);
+        let entry = self.entry(parent, name);
         self.reply_entry(parent, reply, async move { files.lookup(&entry?).await });
     }
 
@@ -192,7 +194,8 @@ impl Filesystem for Session {
         _handle: Option<HandleNo>,
         reply: ReplyAttr,
     ) {
-        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        let files = Arc::clone(&self.files);
+        let inode = self.inode(inode);
         self.reply_attr(reply, async move {
             let inode = inode?;
             files.refresh(&inode).await.map(|()| inode)
@@ -218,9 +221,11 @@ impl Filesystem for Session {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        let files = Arc::clone(&self.files);
+        let inode = self.inode(inode);
         let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
-        let (thread, user) = (request.pid(), convert::user(request));
+        let thread = request.pid();
+        let user = convert::user(request);
         let set = SetAttributes {
             mode: mode.map(|mode| mode & 0o7777),
             uid,
@@ -273,7 +278,8 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let entries = Arc::clone(&self.entries);
+        let entry = self.entry(parent, name);
         let target = text(target.as_os_str()).map(str::to_owned);
         let permissions = permissions(owner, 0o777, 0);
         self.reply_entry(parent, reply, async move {
@@ -291,7 +297,8 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let entries = Arc::clone(&self.entries);
+        let entry = self.entry(parent, name);
         let permissions = permissions(owner, mode, umask);
         self.reply_entry(parent, reply, async move {
             entries.mkdir(&entry?, permissions).await
@@ -313,7 +320,8 @@ impl Filesystem for Session {
         if FileType::from_raw_mode(mode) != FileType::RegularFile {
             return reply.error(code(Errno::PERM));
         }
-        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
+        let files = Arc::clone(&self.files);
+        let entry = self.entry(parent, name);
         let permissions = permissions(owner, mode, umask);
         let request = OpenRequest {
             flags: OFlags::WRONLY | OFlags::EXCL,
@@ -330,12 +338,14 @@ impl Filesystem for Session {
     }
 
     fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let entries = Arc::clone(&self.entries);
+        let entry = self.entry(parent, name);
         self.reply_empty(reply, async move { entries.unlink(&entry?).await });
     }
 
     fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let entries = Arc::clone(&self.entries);
+        let entry = self.entry(parent, name);
         self.reply_empty(reply, async move { entries.rmdir(&entry?).await });
     }
 
@@ -353,8 +363,10 @@ impl Filesystem for Session {
         if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
             return reply.error(code(Errno::INVAL));
         }
-        let (from, to) = (self.entry(parent, name), self.entry(new_parent, new_name));
-        let (entries, replace) = (Arc::clone(&self.entries), flags.is_empty());
+        let from = self.entry(parent, name);
+        let to = self.entry(new_parent, new_name);
+        let entries = Arc::clone(&self.entries);
+        let replace = flags.is_empty();
         self.reply_empty(
             reply,
             async move { entries.rename(&from?, &to?, replace).await },
@@ -396,7 +408,8 @@ impl Filesystem for Session {
         kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
-        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        let files = Arc::clone(&self.files);
+        let inode = self.inode(inode);
         let request = open_request(request, flags.0);
         self.run(async move {
             let opened = async {
@@ -410,7 +423,8 @@ impl Filesystem for Session {
                 Ok(handle) => handle,
                 Err(errno) => return reply.error(code(errno)),
             };
-            let (flags, backing) = (open_flags(&handle), handle.inode.io().backing.clone());
+            let flags = open_flags(&handle);
+            let backing = handle.inode.io().backing.clone();
             let number = HandleNo(files.handles.insert(Arc::new(handle)));
             match backing.as_ref().and_then(|b| b.id(&reply, &files.kernel)) {
                 Some(id) => reply.opened_passthrough(number, FopenFlags::FOPEN_NOFLUSH, id),
@@ -431,11 +445,10 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
-        let (request, permissions) = (
-            open_request(request, flags),
-            permissions(owner, mode, umask),
-        );
+        let files = Arc::clone(&self.files);
+        let entry = self.entry(parent, name);
+        let request = open_request(request, flags);
+        let permissions = permissions(owner, mode, umask);
         let umask = self.umask;
         self.run(async move {
             match async { files.create(&entry?, permissions, request).await }.await {
@@ -473,7 +486,8 @@ impl Filesystem for Session {
     ) {
         // Only a read that bypasses the page cache has a lock owner.
         let for_page_cache = owner.is_none();
-        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let files = Arc::clone(&self.files);
+        let handle = self.files.handles.get(handle.0);
         self.run(async move {
             match async {
                 let handle = handle?;
@@ -533,7 +547,8 @@ impl Filesystem for Session {
         if let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode) {
             return send(result);
         }
-        let (files, data) = (Arc::clone(&self.files), data.to_vec());
+        let files = Arc::clone(&self.files);
+        let data = data.to_vec();
         self.run(async move {
             let change = Change::Write(offset, &data);
             send(files.writes.apply(&handle.inode, change, mode).await);
@@ -548,7 +563,8 @@ impl Filesystem for Session {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let files = Arc::clone(&self.files);
+        let handle = self.files.handles.get(handle.0);
         let thread = request.pid();
         self.reply_empty(reply, async move {
             files.flush(&*handle?, thread, owner.0).await
@@ -563,7 +579,8 @@ impl Filesystem for Session {
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let files = Arc::clone(&self.files);
+        let handle = self.files.handles.get(handle.0);
         self.reply_empty(reply, async move { files.fsync(&handle?.inode).await });
     }
 
@@ -577,7 +594,8 @@ impl Filesystem for Session {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let (files, handle) = (Arc::clone(&self.files), self.files.handles.remove(handle.0));
+        let files = Arc::clone(&self.files);
+        let handle = self.files.handles.remove(handle.0);
         self.reply_empty(reply, async move {
             files.release(&*handle?).await;
             Ok(())
@@ -594,7 +612,8 @@ impl Filesystem for Session {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let files = Arc::clone(&self.files);
+        let handle = self.files.handles.get(handle.0);
         let flags = FallocateFlags::from_bits_retain(mode as u32);
         let is_root = convert::user(request).uid == 0;
         self.reply_empty(reply, async move {
@@ -629,7 +648,8 @@ impl Filesystem for Session {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let (entries, handle) = (Arc::clone(&self.entries), self.directories.get(handle.0));
+        let entries = Arc::clone(&self.entries);
+        let handle = self.directories.get(handle.0);
         self.run(async move {
             let mut listing = PlainListing(reply);
             match async { handle?.read(&entries, offset, &mut listing).await }.await {
@@ -647,7 +667,8 @@ impl Filesystem for Session {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let (entries, handle) = (Arc::clone(&self.entries), self.directories.get(handle.0));
+        let entries = Arc::clone(&self.entries);
+        let handle = self.directories.get(handle.0);
         let umask = self.umask;
         self.run(async move {
             let mut listing = PlusListing {
@@ -696,7 +717,8 @@ impl Filesystem for Session {
 
     fn statfs(&self, _request: &Request, _inode: INodeNo, reply: ReplyStatfs) {
         let blocks = REPORTED_CAPACITY_BYTES / u64::from(BLOCK_BYTES);
-        let (files, max_name) = (u64::from(u32::MAX), MAX_NAME as u32);
+        let files = u64::from(u32::MAX);
+        let max_name = MAX_NAME as u32;
         reply.statfs(
             blocks,
             blocks,
@@ -717,7 +739,8 @@ impl Filesystem for Session {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let (publisher, inode) = (Arc::clone(&self.publisher), self.inode(inode));
+        let publisher = Arc::clone(&self.publisher);
+        let inode = self.inode(inode);
         let name = name.to_string_lossy().into_owned();
         self.run(async move {
             let value = async {

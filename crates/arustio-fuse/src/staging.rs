@@ -193,7 +193,8 @@ impl Record {
     /// Returns when the file's changes should be uploaded in the background, or `None` if nothing
     /// is scheduled.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let (size, base_size) = (self.state.size(), self.state.base_size());
+        let size = self.state.size();
+        let base_size = self.state.base_size();
         let deadline = self.timer.deadline(size.saturating_sub(base_size), size);
         deadline.filter(|_| self.state.is_unpublished())
     }
@@ -309,7 +310,8 @@ impl Staging {
         version: Arc<FileStatus>,
         own: &mut Option<CachedFile>,
     ) -> io::Result<Self> {
-        let (label, size) = (version.path.as_str(), version.size);
+        let label = version.path.as_str();
+        let size = version.size;
         let cached = cache
             .take(FileKey::of(&version), size, own.as_ref())
             .and_then(|(mut disk, file)| {
@@ -362,7 +364,8 @@ impl Staging {
         if record.retired {
             return Err(Rejected::Retired);
         }
-        let (size, local_from) = (record.state.size(), record.state.local_from());
+        let size = record.state.size();
+        let local_from = record.state.local_from();
         let edit = match change {
             Change::Write(offset, data) => {
                 let start = if mode == WriteMode::Append {
@@ -440,7 +443,8 @@ impl Staging {
     /// Reads local bytes without blocking writers. The caller holds the `upload` lock.
     pub(crate) fn read_for_upload(&self, offset: u64, length: u64) -> io::Result<Bytes> {
         let local = self.file.lock();
-        let (file, position) = (Arc::clone(&local.file), local.position(offset));
+        let file = Arc::clone(&local.file);
+        let position = local.position(offset);
         drop(local);
         read_exact(&file, position, length)
     }
@@ -457,7 +461,8 @@ impl Staging {
         const COPY_BYTES: u64 = 1 << 20;
         let mut local = self.file.lock();
         let record = self.record();
-        let (local_from, size) = (record.state.local_from(), record.state.size());
+        let local_from = record.state.local_from();
+        let size = record.state.size();
         drop(record);
         // The file may have been truncated during the download.
         download.file.set_len(local_from)?;
@@ -525,7 +530,8 @@ impl Staging {
         let mut local = self.file.lock();
         let record = self.record();
         let is_partial = record.state.local_from() > 0 || local.shift != 0;
-        let (size, is_clean) = (record.state.size(), record.state.phase() == Phase::Clean);
+        let size = record.state.size();
+        let is_clean = record.state.phase() == Phase::Clean;
         drop(record);
         if is_clean
             && is_partial
@@ -578,10 +584,8 @@ impl Staging {
         }
         let local_from = record.state.local_from();
         drop(record);
-        let (first, position) = (
-            local.shift.wrapping_neg().min(local_from),
-            local.position(local_from),
-        );
+        let first = local.shift.wrapping_neg().min(local_from);
+        let position = local.position(local_from);
         let path = self.restored_path(&mut local);
         match first {
             _ if local_from > 0 && position > 0 => format!(

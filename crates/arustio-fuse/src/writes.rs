@@ -267,10 +267,8 @@ impl Writes {
         inode: &Arc<Inode>,
         staging: &Staging,
     ) -> Result<(), FsError> {
-        let (retry, length) = (
-            self.contents.namespace.retry(),
-            staging.record().state.local_from(),
-        );
+        let retry = self.contents.namespace.retry();
+        let length = staging.record().state.local_from();
         if length > self.dir.space.limit() {
             return Err(disk_full());
         }
@@ -346,7 +344,8 @@ impl Writes {
 
     pub(crate) fn start_timer(self: &Arc<Self>, inode: &Arc<Inode>, staging: &Arc<Staging>) {
         self.publisher.start_timer(inode, staging, || {
-            let (this, inode) = (Arc::clone(self), Arc::clone(inode));
+            let this = Arc::clone(self);
+            let inode = Arc::clone(inode);
             async move {
                 let _open = inode.open_lock.lock().await;
                 this.finish(&inode).await;
@@ -390,7 +389,8 @@ impl Writes {
             return false;
         }
         // Start early enough for the publish to finish within the delay.
-        let (now, wait) = (Instant::now(), delay / 4 * 3);
+        let now = Instant::now();
+        let wait = delay / 4 * 3;
         record
             .timer
             .delay_until(now.checked_add(wait).unwrap_or(now));

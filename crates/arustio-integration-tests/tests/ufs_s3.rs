@@ -390,10 +390,8 @@ async fn u7_probe_leaves_nothing_behind_whichever_request_is_denied() {
             let error = probed.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
             assert!(error.to_string().contains("lack s3:"), "{error}");
-            let (objects, uploads) = (
-                server.backdoor().list("bucket", ""),
-                server.backdoor().uploads("bucket"),
-            );
+            let objects = server.backdoor().list("bucket", "");
+            let uploads = server.backdoor().uploads("bucket");
             assert!(
                 objects.is_empty() && uploads.is_empty(),
                 "{operation} {skipped}: {objects:?}"
@@ -480,7 +478,8 @@ async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     server.faults().add(slow.on(S3Operation::HeadObject));
     server.stats().reset();
     let short_deadline = Duration::from_millis(500);
-    let (key, new) = (UfsKey::new("k"), UfsKey::new("new"));
+    let key = UfsKey::new("k");
+    let new = UfsKey::new("new");
     let write = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), short_deadline);
     let copy = UfsCopyOptions {
         source_version: version.clone(),

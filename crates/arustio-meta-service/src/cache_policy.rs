@@ -253,7 +253,8 @@ mod tests {
 
     #[test]
     fn q5_a_quota_is_current_only_after_the_node_has_acknowledged_it_in_this_term() {
-        let (publisher, node) = (PolicyPublisher::default(), NodeId::new(1));
+        let publisher = PolicyPublisher::default();
+        let node = NodeId::new(1);
         let set_quota = |bytes| {
             let quotas = vec![(MountId::new(1), ByteSize(bytes))];
             publisher.update_quotas(|| Ok::<_, ()>(quotas)).unwrap();

@@ -98,7 +98,8 @@ impl ReaderRefresher {
             listings: FairLimiter::new(MAX_LISTINGS),
             jobs: Mutex::default(),
         });
-        let (owner, stop) = (Arc::clone(&refresher), tasks.stop_token());
+        let owner = Arc::clone(&refresher);
+        let stop = tasks.stop_token();
         tasks.spawn("reader refresh", async move {
             stop.cancelled().await;
             if let Some(client) = owner.client.get() {

@@ -242,7 +242,8 @@ mod tests {
 
     #[test]
     fn an_s3_key_can_only_be_unsealed_with_its_own_id_and_user() {
-        let (sealer, secrets) = (sealer_with(7), S3KeySecrets([9; 52]));
+        let sealer = sealer_with(7);
+        let secrets = S3KeySecrets([9; 52]);
         let mut key = S3KeyRecord {
             id: "A".to_owned(),
             user: "ann".to_owned(),

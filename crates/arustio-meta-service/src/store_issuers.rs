@@ -107,7 +107,8 @@ impl UnsealedMount {
         let request = OpenRequest::from_mount(spec, &self.secrets, environment, |_| None);
         let mut request = request.map_err(rejection)?;
         let is_allowed = |store: &UfsUri| store.covers(&request.uri);
-        let (needs_identity, uri) = (request.needs_process_credentials(), &spec.uri);
+        let needs_identity = request.needs_process_credentials();
+        let uri = &spec.uri;
         let message = if request.uri.scheme() == Scheme::Mem {
             format!("{uri} exists only in one process, so a server cannot list it for readers")
         } else if needs_identity && !allowed_stores.iter().any(is_allowed) {
@@ -203,7 +204,8 @@ impl MountIssuer {
         let mut cache = Arc::clone(&self.credential).lock_owned().await;
         if cache.needs_renewal(rejected_serial, Instant::now()) {
             // A separate task, because a slow STS outlasts the timeout of the client's first attempt.
-            let (issuer, stop) = (Arc::clone(self), self.tasks.stop_token());
+            let issuer = Arc::clone(self);
+            let stop = self.tasks.stop_token();
             let (renewed_tx, renewed_rx) = oneshot::channel();
             self.tasks.spawn("assume role", async move {
                 if stop
@@ -224,7 +226,8 @@ impl MountIssuer {
         if let Some(current) = &cache.current {
             sleep_until(current.requested_at + MIN_STS_INTERVAL).await;
         }
-        let (requested_at, spec) = (Instant::now(), &self.mount.entry.spec);
+        let requested_at = Instant::now();
+        let spec = &self.mount.entry.spec;
         let assume_role = || async {
             match &self.sts {
                 Some(sts) => sts.assume_role(spec.readonly).await,
@@ -268,7 +271,8 @@ impl MountIssuer {
                 cache.failure = None;
             }
             Err(failure) => {
-                let (path, message) = (&spec.path, &failure.message);
+                let path = &spec.path;
+                let message = &failure.message;
                 tracing::warn!(%path, "failed to get a credential for writers: {message}");
                 cache.failure = Some((Instant::now(), failure));
             }

@@ -199,7 +199,8 @@ impl Chunk {
         flags: c_int,
     ) -> PyResult<()> {
         let bytes = &this.get().bytes;
-        let (start, length) = (bytes.as_ptr().cast_mut().cast(), bytes.len().cast_signed());
+        let start = bytes.as_ptr().cast_mut().cast();
+        let length = bytes.len().cast_signed();
         // SAFETY: CPython passes a valid `view`. The view holds a reference to this object, whose
         // bytes never change or move. A request for a writable view fails.
         match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, length, 1, flags) } {

@@ -234,7 +234,8 @@ impl Connection {
     ) -> PyResult<usize> {
         let mut to = Destination::of(&buffer)?;
         let mut body = self.start_read(py, path, offset, length)?;
-        let (needed, capacity) = (body.len(), to.remaining());
+        let needed = body.len();
+        let capacity = to.remaining();
         if needed > capacity {
             return Err(value_error(format!(
                 "the buffer is too small: it has {capacity} bytes, but reading {path} needs \
@@ -251,7 +252,9 @@ impl Connection {
         paths: Vec<String>,
         return_exceptions: bool,
     ) -> PyResult<Vec<Option<Bound<'py, PyAny>>>> {
-        let (mut valid, mut positions, mut invalid) = (Vec::new(), Vec::new(), Vec::new());
+        let mut valid = Vec::new();
+        let mut positions = Vec::new();
+        let mut invalid = Vec::new();
         for (position, path) in paths.iter().enumerate() {
             match FsPath::new(path) {
                 Ok(path) => {
@@ -289,7 +292,8 @@ impl Connection {
                 .enumerate()
                 .map(move |(position, (path, offset, length))| {
                     let file = files.entry(path).or_insert_with_key(|path: &String| {
-                        let (client, path) = (client.clone(), path.clone());
+                        let client = client.clone();
+                        let path = path.clone();
                         async move { client.open(path).await.map(Arc::new) }
                             .boxed()
                             .shared()
@@ -312,7 +316,8 @@ impl Connection {
         mode: char,
         length: Option<u64>,
     ) -> PyResult<(Writer, u64)> {
-        let (runtime, writers) = (self.runtime, self.writers.clone());
+        let runtime = self.runtime;
+        let writers = self.writers.clone();
         let options = CreateOptions::new()
             .parents(true)
             .precondition(Precondition::overwrite_if(mode == 'w'))
@@ -335,7 +340,9 @@ impl Connection {
     ) -> PyResult<()> {
         let mut writes = Vec::new();
         for (path, data) in &files {
-            let (client, path, data) = (self.client()?, parse(path)?, Bytes::copy_from_slice(data));
+            let client = self.client()?;
+            let path = parse(path)?;
+            let data = Bytes::copy_from_slice(data);
             writes.push(
                 async move {
                     let written = write_file(&client, &path, data, overwrite).await;
@@ -364,7 +371,8 @@ impl Connection {
     }
 
     fn entries(&self, path: &str, recursive: bool) -> PyResult<Rows> {
-        let (path, options) = (parse(path)?, ListOptions::new().recursive(recursive));
+        let path = parse(path)?;
+        let options = ListOptions::new().recursive(recursive);
         self.rows(ROWS_PER_BATCH, move |fs| {
             fs.list(&path, options)
                 .map_ok(|status| Row::Entry(info(&status)))
@@ -379,7 +387,9 @@ impl Connection {
     }
 
     fn rename(&self, py: Python<'_>, source: &str, target: &str, overwrite: bool) -> PyResult<()> {
-        let (fs, source, target) = (self.client()?, parse(source)?, parse(target)?);
+        let fs = self.client()?;
+        let source = parse(source)?;
+        let target = parse(target)?;
         let options = RenameOptions::new().replace(overwrite).keep_parent(true);
         self.runtime.run(py, None, async move {
             fs.rename_with(&source, &target, options).await.map(drop)
@@ -387,7 +397,9 @@ impl Connection {
     }
 
     fn copy(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
-        let (fs, source, target) = (self.client()?, parse(source)?, parse(target)?);
+        let fs = self.client()?;
+        let source = parse(source)?;
+        let target = parse(target)?;
         self.runtime.run(
             py,
             None,

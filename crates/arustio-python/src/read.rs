@@ -187,7 +187,8 @@ pub(crate) fn collect<'py>(
         if batch.is_empty() {
             return Ok(output);
         }
-        let (mut objects, mut contents) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut contents = Vec::new();
         for (position, result) in batch {
             match result.map_err(|error| os_error(&error, Some(&paths[position]))) {
                 Ok(chunks) => {
@@ -287,7 +288,8 @@ impl Reader {
         let length = length
             .filter(|_| run < SEQUENTIAL_BYTES)
             .map(|length| length.max(run));
-        let (runtime, file) = (self.runtime, self.file.clone().expect("not dropped"));
+        let runtime = self.runtime;
+        let file = self.file.clone().expect("not dropped");
         let (body, status) = runtime.run(py, Some(&self.path), async move {
             let body = match length.filter(|length| *length <= SEQUENTIAL_BYTES) {
                 // Unlike a stream, this retains what a cache miss fetched beyond the range.

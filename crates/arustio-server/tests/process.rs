@@ -212,7 +212,8 @@ fn code_and_output(output: &Output) -> (Option<i32>, String) {
 
 #[test]
 fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
-    let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let old = tempfile::tempdir().unwrap();
+    let new = tempfile::tempdir().unwrap();
     Daemon::start(old.path()).stop(Signal::TERM);
     let file = new.path().join("metadata.backup");
     let file = file.to_str().unwrap();
@@ -290,7 +291,8 @@ fn join_token_replaces_its_output_with_a_private_file_and_prints_nothing() {
 /// Creates a cluster key in `dir`, and writes a join token for it to `file`.
 fn write_block_token(dir: &Path, file: &Path) -> Output {
     let key = dir.join("shared.key");
-    let (key, file) = (key.to_str().unwrap(), file.to_str().unwrap());
+    let key = key.to_str().unwrap();
+    let file = file.to_str().unwrap();
     assert!(output(dir, &["--make-key", key]).status.success());
     let written = output(dir, &["join-token", "--key-file", key, "--output", file]);
     assert!(written.status.success(), "{written:?}");

@@ -266,7 +266,8 @@ async fn the_cluster_view_includes_the_block_node_of_this_process() {
 
 #[tokio::test]
 async fn a_standalone_block_node_joins_and_leaves_the_cluster_view() {
-    let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let one = tempfile::tempdir().unwrap();
+    let two = tempfile::tempdir().unwrap();
     let mut config = small_config(&one);
     config.server.role = vec![Role::Metadata];
     let metadata = start(config, Engine::Memory).await.unwrap();

@@ -420,7 +420,8 @@ impl RestoreDir {
         incarnation: Incarnation,
         member: NodeId,
     ) -> Result<(), ServerError> {
-        let (from, to) = (self.path.join(RESTORE_DIR_NAME), self.path.join("meta"));
+        let from = self.path.join(RESTORE_DIR_NAME);
+        let to = self.path.join("meta");
         fs::rename(&from, &to).map_err(ServerError::io("rename", &from))?;
         let node = NodeFile {
             format: FORMAT_VERSION,

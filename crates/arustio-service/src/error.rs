@@ -210,7 +210,8 @@ impl ServerError {
     /// Creates an error for an unusable file in the data directory. `reason` should explain what is
     /// wrong and how to fix it.
     pub fn data_file(path: &Path, reason: impl Into<String>) -> Self {
-        let (path, reason) = (path.to_owned(), reason.into());
+        let path = path.to_owned();
+        let reason = reason.into();
         Self::DataFile { path, reason }
     }
 }

@@ -42,7 +42,8 @@ impl DataLake {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let (stop, account) = (Arc::clone(&is_stopped), Arc::default());
+        let stop = Arc::clone(&is_stopped);
+        let account = Arc::default();
         std::thread::spawn(move || {
             let connections = listener.incoming().flatten();
             for stream in connections.take_while(|_| !stop.load(Ordering::SeqCst)) {
@@ -101,7 +102,8 @@ fn serve(mut stream: &TcpStream, account: &Mutex<Account>) -> io::Result<()> {
         let response = response.unwrap_or_else(|(status, code)| {
             Response::new(status, "").header("x-ms-error-code", code)
         });
-        let (status, length) = (response.status, response.body.len());
+        let status = response.status;
+        let length = response.body.len();
         let mut head = format!("HTTP/1.1 {status} Status\r\ncontent-length: {length}\r\n");
         for (name, value) in response.headers {
             write!(head, "{name}: {value}\r\n").unwrap();
@@ -132,7 +134,8 @@ fn read_request(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request
     reader.read_exact(&mut body)?;
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let mut words = first.split(' ');
-    let (method, target) = (words.next().unwrap(), words.next().unwrap());
+    let method = words.next().unwrap();
+    let target = words.next().unwrap();
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let query = query.split('&').filter_map(|pair| pair.split_once('='));
     Ok(Some(Request {
@@ -218,7 +221,8 @@ impl Account {
         let entry = entry.ok_or((404, "BlobNotFound"))?;
         self.check_conditions(request)?;
         let data = entry.data.clone().unwrap_or_default();
-        let (size, headers) = (data.len(), entry.headers.clone());
+        let size = data.len();
+        let headers = entry.headers.clone();
         let mut response = Response {
             headers,
             ..Response::new(200, data)
@@ -241,7 +245,8 @@ impl Account {
     }
 
     fn put(&mut self, request: &Request, component: Option<&str>) -> Result<Response, Rejection> {
-        let (name, existing) = (&request.name, self.entries.get(&request.name));
+        let name = &request.name;
+        let existing = self.entries.get(&request.name);
         if component.is_none() && self.is_under_file(name) {
             return Err((404, "BlobNotFound"));
         }
@@ -283,7 +288,8 @@ impl Account {
     }
 
     fn delete(&mut self, request: &Request) -> Result<Response, Rejection> {
-        let (name, prefix) = (&request.name, format!("{}/", request.name));
+        let name = &request.name;
+        let prefix = format!("{}/", request.name);
         self.entries.get(name).ok_or((404, "BlobNotFound"))?;
         self.check_conditions(request)?;
         let headers = &mut self.entries.get_mut(name).unwrap().headers;
@@ -302,7 +308,8 @@ impl Account {
 
     fn list(&mut self, query: &Fields) -> Result<Response, Rejection> {
         let field = |name: &str| query.get(name).map_or("", String::as_str);
-        let (prefix, is_level) = (field("prefix"), query.contains_key("delimiter"));
+        let prefix = field("prefix");
+        let is_level = query.contains_key("delimiter");
         if self.is_under_file(prefix) {
             return Err((409, "OperationNotAllowedInCurrentState"));
         }
@@ -333,14 +340,16 @@ impl Account {
         }
         let requested = field("maxresults").parse();
         let limit = requested.map_or(usize::MAX, |limit: usize| limit.min(PAGE_ENTRIES));
-        let (mut items, mut xml) = (items.range(start..), String::new());
+        let mut items = items.range(start..);
+        let mut xml = String::new();
         for (_, (name, entry)) in items.by_ref().take(limit) {
             let (tag, slash, kind) = match entry.data {
                 Some(_) => ("Blob", "", "file"),
                 None if is_level => ("BlobPrefix", "/", "directory"),
                 None => ("Blob", "", "directory"),
             };
-            let (etag, size) = (entry.etag, entry.data.as_ref().map_or(0, Bytes::len));
+            let etag = entry.etag;
+            let size = entry.data.as_ref().map_or(0, Bytes::len);
             write!(
                 xml,
                 "<{tag}><Name>{}{slash}</Name><Properties><Last-Modified>{MODIFIED}\

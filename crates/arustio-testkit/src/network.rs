@@ -73,7 +73,8 @@ impl Network {
     }
 
     fn configure_bridge(&self) -> Result<()> {
-        let (bridge, address) = (self.bridge(), format!("{}/24", self.address(HOST_OCTET)));
+        let bridge = self.bridge();
+        let address = format!("{}/24", self.address(HOST_OCTET));
         ip(&["address", "add", &address, "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])
     }
@@ -116,7 +117,8 @@ impl Network {
     }
 
     fn connect(&self, index: usize) -> Result<()> {
-        let (namespace, host_interface) = (self.namespace(index), self.interface(index));
+        let namespace = self.namespace(index);
+        let host_interface = self.interface(index);
         let address = format!("{}/24", self.address_of(index));
         ip(&["netns", "add", &namespace])?;
         ip(&[

@@ -172,7 +172,8 @@ impl Credentials {
         name: &'static str,
         trust: impl Fn() -> Trust + Send + Sync + 'static,
     ) -> Self {
-        let (trust, token): (TrustProvider, _) = (Arc::new(trust), None);
+        let trust: TrustProvider = Arc::new(trust);
+        let token = None;
         Self(Source::Tls { name, trust, token })
     }
 

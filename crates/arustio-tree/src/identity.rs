@@ -264,7 +264,8 @@ impl FollowedLinks {
         let TreePath::Local(_) = self.source else {
             return Ok(Vec::new());
         };
-        let (before, now) = (&self.system_mounts, read_mount_table(&self.source)?);
+        let before = &self.system_mounts;
+        let now = read_mount_table(&self.source)?;
         let removed = before.iter().filter(|mount| !now.contains(mount));
         let added = now.iter().filter(|mount| !before.contains(mount));
         Ok(removed

@@ -402,7 +402,8 @@ impl<'a> TreeRunner<'a> {
     fn uncopied_keys(&self, from: &TreePath) -> BoxStream<'_, FsError> {
         match from {
             TreePath::Namespace(path) => {
-                let (from, top) = (from.clone(), path.clone());
+                let from = from.clone();
+                let top = path.clone();
                 let in_all_mounts = async move {
                     match StoreLocator::load(self.mounts).await {
                         Ok(stores) => stream::iter([top].into_iter().chain(stores.nested(&from)))

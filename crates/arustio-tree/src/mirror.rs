@@ -530,7 +530,9 @@ impl TreeRunner<'_> {
     ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
         let mut mounts = stores.mount_points(from, |path| filter.prunes(path))?;
         let walk = from.walk_with(self.fs, Scope::of_source(self.preserve_links), filter);
-        let (from, stores, filter) = (from.clone(), stores.clone(), filter.clone());
+        let from = from.clone();
+        let stores = stores.clone();
+        let filter = filter.clone();
         let mut mark = move |mut entry: TreeEntry| {
             entry.mount_point |= mounts.contains(&entry.path);
             if entry.followed_link
@@ -605,7 +607,8 @@ impl TreeRunner<'_> {
             Difference::Compare { step, touch } => {
                 if let CopyStep::File { from, to, size, .. } = &step {
                     let _permit = self.acquire_permits(*size).await;
-                    let (mut source, mut target) = (self.open(from).await?, self.open(to).await?);
+                    let mut source = self.open(from).await?;
+                    let mut target = self.open(to).await?;
                     if Self::same_bytes(&mut source, &mut target).await? {
                         if let Some(name) = touch.filter(|_| !options.dry_run) {
                             self.touch(side, &name, &source, &target).await;
@@ -640,7 +643,8 @@ impl TreeRunner<'_> {
     }
 
     async fn same_bytes(one: &mut CopySource, other: &mut CopySource) -> Result<bool> {
-        let (mut left, mut right) = (bytes::Bytes::new(), bytes::Bytes::new());
+        let mut left = bytes::Bytes::new();
+        let mut right = bytes::Bytes::new();
         loop {
             if left.is_empty() {
                 left = one.next().await?.unwrap_or_default();
@@ -771,7 +775,8 @@ fn reject_links_into_target(
     overlap: OverlapCheck,
     filter: &Filter,
 ) -> BoxStream<'static, Result<TreeEntry>> {
-    let (from, filter) = (from.clone(), filter.clone());
+    let from = from.clone();
+    let filter = filter.clone();
     let mut rejected: Option<String> = None;
     let mut check = move |entry: TreeEntry| {
         if rejected

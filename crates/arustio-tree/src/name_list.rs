@@ -79,7 +79,8 @@ impl NameList {
 
     /// Returns the stored paths and their kinds, in insertion order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (String, TreeKind)> {
-        let (mut bytes, mut name) = (self.bytes.as_slice(), Vec::new());
+        let mut bytes = self.bytes.as_slice();
+        let mut name = Vec::new();
         std::iter::from_fn(move || {
             let (common, rest) = bytes.split_first_chunk()?;
             let end = rest.iter().position(|byte| *byte == 0)?;

@@ -322,7 +322,8 @@ impl StoreLocator {
 
     /// Returns whether the physical location of `inner` is at or below that of `outer`.
     pub(crate) fn contains(&self, outer: &TreePath, inner: &TreePath) -> bool {
-        let (outer, inner) = (self.locate(outer), self.locate(inner));
+        let outer = self.locate(outer);
+        let inner = self.locate(inner);
         outer.0 == inner.0 && inner.1.starts_with(&outer.1)
     }
 

@@ -67,7 +67,8 @@ fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
     let suffix = top.name().unwrap_or_default().to_owned();
     let top = top.clone();
     let deep = (0..DEPTH).flat_map({
-        let (top, suffix) = (top.clone(), suffix.clone());
+        let top = top.clone();
+        let suffix = suffix.clone();
         move |depth| {
             let dir = format!("{top}/deep-{suffix}{}", "/z".repeat(depth));
             let file = {
@@ -235,10 +236,8 @@ async fn run_operation(runner: &TreeRunner<'_>, operation: &str, size: &str) -> 
     let top = FsPath::new(&format!("/{size}/a")).unwrap();
     let mirror = async |filter| {
         let options = MirrorOptions::new().delete(true).filter(filter);
-        let (from, to) = (
-            TreePath::Namespace(top.clone()),
-            place(&format!("/{size}/b")),
-        );
+        let from = TreePath::Namespace(top.clone());
+        let to = place(&format!("/{size}/b"));
         runner.mirror(&from, &to, &options).await.unwrap()
     };
     let mut summary = TreeSummary::default();

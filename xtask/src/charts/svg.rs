@@ -61,7 +61,8 @@ pub(super) fn render(
         y += 17;
         body += &text(MARGIN, y, r##"font-size="12" fill="#57606a""##, note);
     }
-    let (height, title) = (y + 18, escape(title));
+    let height = y + 18;
+    let title = escape(title);
     format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" role="img" font-family="Helvetica, Arial, sans-serif" font-size="14" fill="#1f2328">
 <title>{title}</title>

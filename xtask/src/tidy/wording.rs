@@ -117,7 +117,8 @@ mod tests {
     use super::*;
 
     fn flagged_lines(rule: fn(&[Source]) -> Vec<Finding>, lines: &[&str]) -> Vec<usize> {
-        let (path, text) = ("a.rs".to_owned(), lines.join("\n"));
+        let path = "a.rs".to_owned();
+        let text = lines.join("\n");
         let findings = rule(&[Source { path, text }]);
         findings.iter().map(|finding| finding.line).collect()
     }

@@ -51,7 +51,9 @@ pub(super) fn health(reason: &HealthReason) -> DoctorFinding {
 
 /// Reports a member that did not return its status.
 pub(super) fn silent_member(member: &GroupMember, error: &FsError) -> DoctorFinding {
-    let (id, address, cause) = (member.id, &member.address, error.message());
+    let id = member.id;
+    let address = &member.address;
+    let cause = error.message();
     let message = format!("member {id} at {address} is not responding: {cause}");
     let fix = "check that it is running, and that this host and the other members can reach it";
     finding(DoctorCheck::Quorum, "member_down", message, fix)
@@ -73,7 +75,9 @@ pub(super) fn port(name: &str, address: &str, cause: &str) -> DoctorFinding {
 
 /// Reports a store that this host cannot list.
 pub(super) fn store(mount: &MountSpec, error: &FsError) -> DoctorFinding {
-    let (uri, path, cause) = (&mount.uri, &mount.path, error.message());
+    let uri = &mount.uri;
+    let path = &mount.path;
+    let cause = error.message();
     let message = format!("this host cannot list {uri}, which is mounted at {path}: {cause}");
     let (code, fix) = match error.kind() {
         ErrorKind::Unauthenticated | ErrorKind::PermissionDenied => (
@@ -112,7 +116,9 @@ pub(super) fn pending(item: &PendingItem) -> Option<DoctorFinding> {
         ),
         _ => return None,
     };
-    let (subject, description, age) = (&item.subject, &item.description, rounded(item.age));
+    let subject = &item.subject;
+    let description = &item.description;
+    let age = rounded(item.age);
     let mut message = format!("{subject}: {description}, pending for {age}");
     if let Some(error) = &item.last_error {
         message = format!("{message}; last error: {error}");
@@ -212,7 +218,8 @@ fn metadata_disk(server: &ServerStatus) -> Option<DoctorFinding> {
 }
 
 fn cache_directories(server: &ServerStatus) -> Option<DoctorFinding> {
-    let (address, count) = (&server.address, server.cache_directories_off);
+    let address = &server.address;
+    let count = server.cache_directories_off;
     let message = format!("{count} of the cache directories of {address} failed or are full");
     let fix = "free space on the disks that the node's log names, or replace them and restart it";
     (count > 0).then(|| finding(DoctorCheck::Disks, "cache_directory_off", message, fix))
@@ -233,7 +240,8 @@ fn certificate(server: &ServerStatus, certificate: &CertificateStatus) -> Option
         }
         _ => return None,
     };
-    let (role, address) = (&certificate.role, &server.address);
+    let role = &certificate.role;
+    let address = &server.address;
     let message = format!("the {role} certificate of {address}, or one in its chain, {when}");
     let fix = if certificate.from_files {
         "replace the certificate files in the server's settings; it reloads them without a restart"

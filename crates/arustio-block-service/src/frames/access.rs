@@ -213,7 +213,8 @@ impl Authorization {
         target: &str,
         reason: Failure,
     ) -> Failure {
-        let (audit, action) = (&endpoint.audit, operation.name());
+        let audit = &endpoint.audit;
+        let action = operation.name();
         audit.record_denial(&self.caller, action, target, &reason.message);
         reason
     }

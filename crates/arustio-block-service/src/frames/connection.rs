@@ -80,7 +80,8 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     } else {
         sender
     });
-    let (sending, stall_timeout) = (Arc::clone(&sender), endpoint.config.stall_timeout);
+    let sending = Arc::clone(&sender);
+    let stall_timeout = endpoint.config.stall_timeout;
     let _sender = AbortOnDropHandle::new(tokio::spawn(
         async move { sending.run(stall_timeout).await },
     ));
@@ -401,7 +402,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     async fn read(&mut self, header: Header) -> Result<(), ProtocolError> {
         let started = Instant::now();
         if let Some(reply) = request::try_read_memory(&self.endpoint, &header) {
-            let (metrics, name) = (&self.endpoint.metrics, header.operation.name());
+            let metrics = &self.endpoint.metrics;
+            let name = header.operation.name();
             metrics.record_request(name, reply.error_kind(), started.elapsed());
             return reply
                 .send(&self.sender, &self.traffic)
@@ -432,8 +434,9 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         };
         self.may_hold_leases = true;
         let endpoint = Arc::clone(&self.endpoint);
-        let (read_budget, closed, holder) =
-            (self.read_budget.clone(), self.closed.clone(), self.holder);
+        let read_budget = self.read_budget.clone();
+        let closed = self.closed.clone();
+        let holder = self.holder;
         let traffic = self.traffic.clone();
         let read_guard = self.running.register(header.request_id);
         self.tasks.spawn(async move {
@@ -498,7 +501,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         }
         // Cache writes never wait for memory; they get `Busy` instead. Bytes are counted as they
         // arrive, so a peer cannot reserve memory just by declaring a large payload.
-        let (budget, mut permits_held) = (self.endpoint.receive_budget.clone(), Vec::new());
+        let budget = self.endpoint.receive_budget.clone();
+        let mut permits_held = Vec::new();
         let reserve = |additional| {
             let taken = budget.try_acquire(additional as u64);
             taken.map(|taken| permits_held.push(taken)).is_some()
@@ -538,7 +542,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             return Err(ProtocolError::UnexpectedFrame("the connection is closing"));
         };
         let sender = Arc::clone(&self.sender);
-        let (metrics, traffic) = (self.endpoint.metrics.clone(), self.traffic.clone());
+        let metrics = self.endpoint.metrics.clone();
+        let traffic = self.traffic.clone();
         self.tasks.spawn(async move {
             let time_limit = request::request_timeout(&header);
             let timed_out = |_| {

@@ -114,7 +114,8 @@ pub(super) async fn fill(
 /// missing range from the store), depending on the header's status. Responds with `Miss` if the
 /// lease is no longer held.
 pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, Failure> {
-    let (fills, lease) = (&endpoint.fills, LeaseId(header.epoch));
+    let fills = &endpoint.fills;
+    let lease = LeaseId(header.epoch);
     let was_held = match header.status {
         Status::Ok => fills.renew(lease),
         Status::Miss => fills.end(lease, LeaseEndReason::Released),

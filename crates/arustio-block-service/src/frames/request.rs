@@ -301,7 +301,8 @@ pub(super) fn max_response_len(header: &Header) -> u64 {
 
 /// Checks that `length` bytes at the header's offset form a non-empty range within a valid block.
 pub(super) fn validate_range(header: &Header, length: u64) -> Result<(), Failure> {
-    let (key, block_length) = (key(header)?, u64::from(header.block_length));
+    let key = key(header)?;
+    let block_length = u64::from(header.block_length);
     let end = header.offset.saturating_add(length);
     if length == 0 || end > block_length || block_length > key.size.bytes() {
         let message = "the byte range is empty or outside the block";

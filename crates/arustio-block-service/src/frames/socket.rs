@@ -118,7 +118,8 @@ mod tests {
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1);
         // An unrelated directory with the name of the staging directory is also left intact.
-        let (other, foreign_dir) = (home.path().join("t.sock"), home.path().join("t.sock.new"));
+        let other = home.path().join("t.sock");
+        let foreign_dir = home.path().join("t.sock.new");
         fs::create_dir(&foreign_dir).unwrap();
         fs::write(foreign_dir.join("letter"), "theirs").unwrap();
         Socket::bind(&other, Passing::SameUser).unwrap_err();

@@ -105,7 +105,8 @@ pub(crate) async fn tail(fs: &Client, out: &mut Output, args: PartArgs) -> Resul
 
 /// Returns the offset just after the first `lines` lines, or the file's size if it has fewer.
 async fn line_end(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
-    let (mut at, mut left) = (0, lines);
+    let mut at = 0;
+    let mut left = lines;
     while left > 0 {
         let chunk = reader.read_at(at, LINE_SCAN_BYTES).await?;
         if chunk.is_empty() {
@@ -129,7 +130,8 @@ async fn line_end(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
 async fn line_begin(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
     let size = reader.status().size;
     // A trailing newline does not start another line.
-    let (mut end, mut left) = (size.saturating_sub(1), lines);
+    let mut end = size.saturating_sub(1);
+    let mut left = lines;
     if lines == 0 {
         return Ok(size);
     }

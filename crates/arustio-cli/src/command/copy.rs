@@ -159,7 +159,8 @@ pub(crate) async fn mirror(
         _ => {}
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
-    let (from, to) = (parse_location(&args.from)?, parse_location(&args.to)?);
+    let from = parse_location(&args.from)?;
+    let to = parse_location(&args.to)?;
     let advise = |error| suggest_local_prefix(error, std::slice::from_ref(&args.from), &args.to);
     let mut summary = runner.mirror(&from, &to, &options).await.map_err(advise)?;
     summary.failures = summary.failures.drain(..).map(advise).collect();

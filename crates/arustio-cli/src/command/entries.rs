@@ -145,7 +145,8 @@ async fn sorted(
     key: SortKey,
 ) -> Result<(String, Vec<(Reverse<i64>, usize)>), FsError> {
     let mut batches = entries.ready_chunks(MAX_ENTRIES_PER_BATCH);
-    let (mut text, mut order) = (String::new(), Vec::new());
+    let mut text = String::new();
+    let mut order = Vec::new();
     while let Some(batch) = batches.next().await {
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
         let rows = rows(fs, json, base, &batch, style).await?;

@@ -72,7 +72,8 @@ fn sections(explanation: &Explanation) -> Vec<(&'static str, Vec<String>)> {
         format!("{} at {} (ID {}{access})", it.spec.uri, it.spec.path, it.id)
     });
     let version = status.source.iter().map(|source| {
-        let (key, version) = (&source.key, &source.version.identity);
+        let key = &source.key;
+        let version = &source.version.identity;
         format!("{version} of the object {key}")
     });
     let setting = |(key, value): (&str, String)| match explanation.settings.origin(key) {
@@ -129,7 +130,8 @@ fn pin_lines(explanation: &Explanation) -> Vec<String> {
 }
 
 fn cached_lines(explanation: &Explanation) -> Vec<String> {
-    let (status, ranges) = (&explanation.status, &explanation.ranges);
+    let status = &explanation.status;
+    let ranges = &explanation.ranges;
     let Some(cost) = explanation.cost else {
         return vec![if status.is_dir() {
             "see: arustio fs du -h PATH".to_owned()
@@ -160,7 +162,8 @@ fn range_line(cached: &CachedRange) -> String {
         bytes if bytes == range.end - range.start => format!("on node {}", ids.join(", ")),
         bytes => format!("{} of it on node {}", size(bytes, true), ids.join(", ")),
     };
-    let (start, end) = (size(range.start, true), size(range.end, true));
+    let start = size(range.start, true);
+    let end = size(range.end, true);
     format!("{start} to {end}: {location}")
 }
 
@@ -171,7 +174,8 @@ fn node_line(share: &NodeShare) -> Option<String> {
         Some(bytes) => format!("has {}", size(bytes, true)),
         None => "does not respond to this host (arustio admin doctor)".to_owned(),
     };
-    let (node, owned) = (&share.node, counted(share.owned_blocks, "block"));
+    let node = &share.node;
+    let owned = counted(share.owned_blocks, "block");
     Some(format!(
         "node {} at {} owns {owned} and {state}",
         node.id, node.address
@@ -190,7 +194,8 @@ fn cost_line(cost: &ReadCost) -> String {
 }
 
 fn to_json(explanation: &Explanation) -> Value {
-    let (status, cost) = (&explanation.status, explanation.cost);
+    let status = &explanation.status;
+    let cost = explanation.cost;
     let setting = |(key, value): (&str, String)| {
         let from = explanation.settings.origin(key).map(FsPath::as_str);
         (key.to_owned(), json!({"value": value, "from": from}))

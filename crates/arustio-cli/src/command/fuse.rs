@@ -200,7 +200,8 @@ async fn serve(
     let mount_error =
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
     let mut sigterm = signal(SignalKind::terminate()).map_err(mount_error)?;
-    let (path, cache_dir) = (config.path.clone(), config.cache_dir.clone());
+    let path = config.path.clone();
+    let cache_dir = config.cache_dir.clone();
     let owns_mount_point = matches!(point, MountPoint::Directory(_));
     let is_passthrough_limited = config.passthrough == Passthrough::ReadOnly && !config.read_only;
     let mount = Mount::start(Arc::new(connection.client()), point, config).await;
@@ -226,7 +227,8 @@ async fn serve(
         Some(why) => format!("no passthrough: {why}"),
     };
     // The task is aborted when this function returns.
-    let (mut metrics_task, mut metrics_url) = (JoinSet::new(), String::new());
+    let mut metrics_task = JoinSet::new();
+    let mut metrics_url = String::new();
     if let Some((listener, slow_log)) = metrics_port {
         let address = listener.local_addr().map_err(mount_error)?;
         metrics_url = format!("; metrics at http://{address}/metrics");

@@ -46,7 +46,8 @@ pub(crate) async fn login(global: &Global) -> Result<u8, FsError> {
     if out.is_json() {
         out.object(&identity_json(&identity, &server))?;
     } else {
-        let (user, path) = (&identity.user, path.display());
+        let user = &identity.user;
+        let path = path.display();
         let message = format!("logged in to {server} as {user}; the login is stored in {path}");
         out.line(&printable(&message))?;
     }

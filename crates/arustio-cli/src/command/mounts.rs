@@ -105,7 +105,8 @@ pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Res
 
 /// Warns if an object store cannot protect a write from a concurrent one (U7). A directory never can.
 fn warn_if_preconditions_are_ignored(entry: &MountEntry) {
-    let (spec, capabilities) = (&entry.spec, &entry.spec.capabilities);
+    let spec = &entry.spec;
+    let capabilities = &entry.spec.capabilities;
     let is_safe = capabilities.create_only && capabilities.replace_if;
     if !is_safe && !spec.readonly && capabilities.probed && !spec.uri.starts_with("file:") {
         eprintln!(

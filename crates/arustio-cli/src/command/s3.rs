@@ -162,7 +162,8 @@ fn print_keys(out: &mut Output, keys: &[S3KeyInfo]) -> Result<(), FsError> {
             None => "never".to_owned(),
         };
         let is_default = if key.is_default { "yes" } else { "no" };
-        let (id, user) = (printable(&key.id), printable(&key.user));
+        let id = printable(&key.id);
+        let user = printable(&key.user);
         [
             id,
             user,

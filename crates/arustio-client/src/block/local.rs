@@ -137,7 +137,8 @@ impl LocalBlocks {
     /// `node`, so a next block on another node is requested later, when it is read.
     fn prefetch_next_block(&self, node: &NodeInfo, key: BlockKey, timeout: Duration) {
         let key_at = |index: Option<u64>| index.map(|index| BlockKey { index, ..key });
-        let (previous, next) = (key.index.checked_sub(1), key.index.checked_add(1));
+        let previous = key.index.checked_sub(1);
+        let next = key.index.checked_add(1);
         let (Some(previous), Some(next)) = (key_at(previous), key_at(next)) else {
             return;
         };
@@ -152,7 +153,8 @@ impl LocalBlocks {
             is_sequential.then(|| fd_cache.lookup(next, node.id, true, Instant::now()))
         };
         if let Some(Lookup::Request) = lookup {
-            let (guard, node) = (FdRequestGuard(Arc::clone(&self.shared), next), node.clone());
+            let guard = FdRequestGuard(Arc::clone(&self.shared), next);
+            let node = node.clone();
             // If the prefetch fails, the descriptor is requested again when the block is read.
             prefetches.spawn(async move { drop(guard.request_fd(&node, timeout).await) });
         }

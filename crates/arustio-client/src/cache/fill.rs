@@ -68,13 +68,14 @@ impl Lease {
         if self.ended.load(Ordering::Relaxed) {
             return false;
         }
-        let (buffer_budget, max_wait) =
-            (&self.filler.buffer_budget, demand.max_buffer_wait(self.ttl));
+        let buffer_budget = &self.filler.buffer_budget;
+        let max_wait = demand.max_buffer_wait(self.ttl);
         let Some(permit) = buffer_budget.acquire_timeout(write.len(), max_wait).await else {
             self.update(LeaseAction::Release);
             return false;
         };
-        let (lease, demand) = (Arc::clone(self), Arc::clone(demand));
+        let lease = Arc::clone(self);
+        let demand = Arc::clone(demand);
         self.filler.tasks.lingering(async move {
             lease.send_fill(write, &demand).await;
             drop(permit);
@@ -118,7 +119,8 @@ impl Lease {
     }
 
     async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
-        let (filler, node) = (&self.filler, &self.node);
+        let filler = &self.filler;
+        let node = &self.node;
         let replica_write = (filler.replicas > 1).then(|| write.clone());
         let filled = filler.blocks.fill(node, self.id, write, filler.timeout);
         let filled = filled.await;
@@ -258,7 +260,8 @@ impl Filler {
         if !self.enabled {
             return;
         }
-        let (filler, pending_writes) = (self.clone(), join_all(pending_writes));
+        let filler = self.clone();
+        let pending_writes = join_all(pending_writes);
         self.tasks.lingering(async move {
             pending_writes.await;
             filler.remove(selector, filler.timeout).await;

@@ -251,7 +251,8 @@ fn bucket(latency: Duration) -> usize {
 
 /// Returns the exclusive upper bound of the latencies in `bucket`.
 fn bucket_upper_bound(bucket: usize) -> Duration {
-    let (octave, quarter) = (bucket / 4, bucket % 4);
+    let octave = bucket / 4;
+    let quarter = bucket % 4;
     let base = 1u64 << (FIRST_BIT as usize + octave);
     Duration::from_micros(base + base / 4 * (quarter as u64 + 1))
 }

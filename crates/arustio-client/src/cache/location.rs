@@ -23,7 +23,8 @@ impl BlockCache {
             .collect();
         let timeout = self.config.node_timeout;
         let share = |node: &NodeInfo| {
-            let (node, extents) = (node.clone(), &extents);
+            let node = node.clone();
+            let extents = &extents;
             async move {
                 let result = self.nodes.cached_bytes(&node, extents, None, timeout).await;
                 let cached = result.ok().and_then(|counts| counts.first().copied());

@@ -35,7 +35,8 @@ impl BlockCache {
         };
         let blocks: Vec<_> = (0..whole.blocks).map(block).collect();
         let query = |node: NodeInfo| {
-            let (blocks, timeout) = (&blocks, self.config.node_timeout);
+            let blocks = &blocks;
+            let timeout = self.config.node_timeout;
             async move {
                 if !may_read {
                     return (node, None);
@@ -46,7 +47,8 @@ impl BlockCache {
         };
         let queries = futures::stream::iter(view.nodes.clone()).map(query);
         let mut responses = queries.buffered(MAX_CONCURRENT_QUERIES);
-        let (mut shares, mut cached) = (Vec::new(), HashMap::new());
+        let mut shares = Vec::new();
+        let mut cached = HashMap::new();
         while let Some((node, counts)) = responses.next().await {
             let present = (0u64..).zip(counts.iter().flatten());
             let present = present.filter(|(_, bytes)| **bytes > 0);
@@ -58,7 +60,8 @@ impl BlockCache {
                 cached_bytes: total,
             });
         }
-        let (mut ranges, mut owned) = (Vec::new(), HashMap::<NodeId, u64>::new());
+        let mut ranges = Vec::new();
+        let mut owned = HashMap::<NodeId, u64>::new();
         for index in 0..whole.blocks {
             let key = BlockKey {
                 content: whole.content,

@@ -91,7 +91,8 @@ impl BlockCache {
         B: Future<Output = Option<Vec<BlockPart>>>,
     {
         let primary = async {
-            let (request, timeout) = (request.clone(), self.config.node_timeout);
+            let request = request.clone();
+            let timeout = self.config.node_timeout;
             let Some(sink) = sink.map(Arc::clone) else {
                 let parts = self.nodes.read(node, request, timeout).await;
                 return parts.map(NodeReadResult::from_parts);
@@ -154,7 +155,8 @@ impl BlockCache {
         if !self.admit_request(node.id) {
             return Vec::new();
         }
-        let (hint, timeout) = (Some(EvictionHint::Wanted), self.config.node_timeout);
+        let hint = Some(EvictionHint::Wanted);
+        let timeout = self.config.node_timeout;
         let counts = self.nodes.cached_bytes(node, extents, hint, timeout).await;
         self.record_health(node, counts).unwrap_or_default()
     }
@@ -171,7 +173,8 @@ impl BlockCache {
             return self.record_health(node, result);
         };
         tracing::debug!(%error, "a block node returned a corrupt block");
-        let (block, timeout) = (BlockSelector::Block(key), self.config.node_timeout);
+        let block = BlockSelector::Block(key);
+        let timeout = self.config.node_timeout;
         // Best effort: the node's own checks will also find the corrupt block.
         if self.may_fill(key.content.mount()) {
             let _ = self.nodes.remove(node, block, timeout).await;

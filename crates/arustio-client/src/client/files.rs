@@ -80,7 +80,8 @@ impl Client {
         &self,
         paths: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Vec<Result<Vec<u8>>> {
-        let (mut results, mut valid_paths) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut valid_paths = Vec::new();
         for path in paths {
             let path = self.check_open().and_then(|()| parse(path));
             results.push(path.map(|path| {
@@ -357,7 +358,8 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn rename(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<()> {
-        let (from, to) = (parse(from)?, parse(to)?);
+        let from = parse(from)?;
+        let to = parse(to)?;
         let options = RenameOptions::new().replace(true).keep_parent(true);
         self.rename_with(&from, &to, options).await.map(drop)
     }
@@ -371,7 +373,8 @@ impl Client {
     /// Fails like [`open`](Self::open) for `from`, and like [`write`](Self::write) for `to`. Returns
     /// `Stale` if `from` is replaced during the copy.
     pub async fn copy(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<u64> {
-        let (from, to) = (parse(from)?, parse(to)?);
+        let from = parse(from)?;
+        let to = parse(to)?;
         let source = self.metadata(&from).await;
         let source = source.map_err(|error| error.as_part_of("copy"))?;
         let options = CreateOptions::new().precondition(Precondition::Any);
@@ -407,7 +410,8 @@ impl Client {
     /// Returns `AlreadyExists` if `link` exists, `NotFound` if its parent does not, and
     /// `InvalidPath` if `target` is empty or longer than 4,095 bytes.
     pub async fn symlink(&self, target: impl AsRef<str>, link: impl AsRef<str>) -> Result<()> {
-        let (link, options) = (parse(link)?, CreateOptions::new());
+        let link = parse(link)?;
+        let options = CreateOptions::new();
         self.symlink_with(target.as_ref(), &link, options).await?;
         Ok(())
     }

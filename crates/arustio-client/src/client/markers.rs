@@ -40,7 +40,8 @@ impl Client {
     /// if the namespace knows of a marker.
     pub async fn write_marker(&self, path: &FsPath, mode: CreateMode) -> Result<FileStatus> {
         self.check_open()?;
-        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let namespace = Arc::clone(&self.services.namespace);
+        let dir = path.clone();
         let mut retry = self.services.effects.store_retry();
         let task = async move { retry.run(|| namespace.write_marker(&dir, mode, &[])).await };
         let written = self.services.tasks.run_to_completion(task).await;
@@ -59,7 +60,8 @@ impl Client {
     /// operation cannot be completed within `pending_wait`.
     pub async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
         self.check_open()?;
-        let (namespace, target) = (Arc::clone(&self.services.namespace), path.clone());
+        let namespace = Arc::clone(&self.services.namespace);
+        let target = path.clone();
         let task = async move { namespace.confirm_absent(&target).await };
         let confirmed = self.services.tasks.run_to_completion(task).await;
         confirmed.map_err(|error| error.at(path).during("confirm the absence of"))
@@ -85,7 +87,8 @@ impl Client {
     /// store, returns `Moved` if the directory is replaced concurrently.
     pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
         self.check_open()?;
-        let (namespace, dir) = (Arc::clone(&self.services.namespace), path.clone());
+        let namespace = Arc::clone(&self.services.namespace);
+        let dir = path.clone();
         let mut retry = self.services.effects.store_retry();
         let task = async move { retry.run(|| namespace.delete_marker(&dir)).await };
         let deleted = self.services.tasks.run_to_completion(task).await;
@@ -104,7 +107,8 @@ impl Client {
     pub async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
         self.check_open()?;
         let namespace = Arc::clone(&self.services.namespace);
-        let (dir, top) = (path.clone(), top.clone());
+        let dir = path.clone();
+        let top = top.clone();
         let task = async move { namespace.prune_dirs(&dir, &top).await };
         let pruned = self.services.tasks.run_to_completion(task).await;
         pruned.map_err(|error| error.at(path).during("prune"))

@@ -19,7 +19,8 @@ use crate::telemetry::timing;
 impl MultipartControl for Client {
     async fn create_upload(&self, path: &FsPath, options: UploadOptions) -> Result<UploadInfo> {
         self.check_open()?;
-        let (write, owned) = (Arc::clone(&self.services.write), path.clone());
+        let write = Arc::clone(&self.services.write);
+        let owned = path.clone();
         let create = async move { write.create_upload(&owned, options).await };
         let create = create.instrument(timing::operation("start_upload", path));
         let created = self.services.tasks.run_to_completion(create).await;
@@ -43,7 +44,8 @@ impl MultipartControl for Client {
         body: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo> {
         self.check_open()?;
-        let (write, body) = (&self.services.write, PartBody::new(length, body));
+        let write = &self.services.write;
+        let body = PartBody::new(length, body);
         let stored = write.upload_part(path, id, number, body).await;
         stored.map_err(|error| error.at(path).during("upload a part of"))
     }
@@ -76,11 +78,9 @@ impl MultipartControl for Client {
         options: CreateOptions,
     ) -> Result<Committed> {
         self.check_open()?;
-        let (write, owned, id) = (
-            Arc::clone(&self.services.write),
-            path.clone(),
-            id.to_owned(),
-        );
+        let write = Arc::clone(&self.services.write);
+        let owned = path.clone();
+        let id = id.to_owned();
         let complete = async move { write.complete_upload(&owned, &id, &parts, options).await };
         let complete = complete.instrument(timing::operation("commit", path));
         let committed = self.services.tasks.run_to_completion(complete).await;
@@ -89,11 +89,9 @@ impl MultipartControl for Client {
 
     async fn abort_upload(&self, path: &FsPath, id: &str) -> Result<()> {
         self.check_open()?;
-        let (write, owned, id) = (
-            Arc::clone(&self.services.write),
-            path.clone(),
-            id.to_owned(),
-        );
+        let write = Arc::clone(&self.services.write);
+        let owned = path.clone();
+        let id = id.to_owned();
         let abort = async move { write.abort_upload(&owned, &id).await };
         let aborted = self.services.tasks.run_to_completion(abort).await;
         aborted.map_err(|error| error.at(path).during("abort the upload to"))

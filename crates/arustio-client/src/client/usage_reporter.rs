@@ -210,7 +210,8 @@ mod tests {
     #[test]
     fn many_mounts_are_split_over_several_reports() {
         let now = Instant::now();
-        let (mut outbox, mut sizes) = (Outbox::new(ClientKind::Cli, now), Vec::new());
+        let mut outbox = Outbox::new(ClientKind::Cli, now);
+        let mut sizes = Vec::new();
         while let Some(report) = outbox.next(&usage(100, 1), &[], true, now) {
             outbox.acknowledge(report.sequence, now);
             sizes.push(report.mounts.len());
@@ -220,7 +221,8 @@ mod tests {
 
     #[test]
     fn an_idle_client_reports_rarely_or_when_its_state_changes() {
-        let (start, idle) = (Instant::now(), usage(0, 0));
+        let start = Instant::now();
+        let idle = usage(0, 0);
         assert_eq!(
             Outbox::new(ClientKind::Cli, start).next(&idle, &[], true, start),
             None

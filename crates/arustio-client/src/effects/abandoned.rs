@@ -162,7 +162,8 @@ impl EffectRunner {
     }
 
     async fn try_release(&self, work: &Abandoned) -> Result<()> {
-        let (pending_op, session) = (work.pending_op, work.session);
+        let pending_op = work.pending_op;
+        let session = work.session;
         let command = match pending_op {
             PendingOp::Intent(_) => Command::NoteInDoubt {
                 pending_op,
@@ -194,7 +195,9 @@ impl EffectRunner {
         let in_doubt_for =
             |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
         let in_doubt_for = work.in_doubt.map(in_doubt_for);
-        let (runner, pending_op, running) = (Arc::downgrade(self), work.pending_op, work.running);
+        let runner = Arc::downgrade(self);
+        let pending_op = work.pending_op;
+        let running = work.running;
         // Dropped here unless it is needed, so that the caller's next operation does not wait.
         let running = running.filter(|_| in_doubt_for.is_some());
         self.tasks.background(async move {

@@ -93,7 +93,8 @@ impl EffectRunner {
         session: SessionId,
     ) {
         // Mark the effects as running before another task of this client can encounter them.
-        let (runner, started) = (Arc::clone(self), self.mark_running(effects));
+        let runner = Arc::clone(self);
+        let started = self.mark_running(effects);
         self.tasks.required(async move {
             let executed = runner.execute_in_order(EffectOrigin::ACKNOWLEDGED, started, session);
             if let Err(error) = executed.await {
@@ -219,7 +220,8 @@ impl EffectRunner {
         let mut deletes: HashMap<MountId, Vec<PendingDelete>> = HashMap::new();
         let mut work = futures::stream::iter(effects)
             .map(|(effect, running)| {
-                let (runner, retry) = (Arc::clone(&self), retry.clone());
+                let runner = Arc::clone(&self);
+                let retry = retry.clone();
                 async move {
                     let mounted = match runner.mounts.mounted_for_write(effect.mount).await {
                         Ok(mounted) => mounted,

@@ -340,7 +340,8 @@ impl EffectRunner {
         let mut report = PendingReport::default();
         let mut scan = scan_state.begin_scan(Instant::now());
         // Keep only the entries that this scan will try, however many are pending.
-        let (mut due, mut after) = (Vec::new(), None);
+        let mut due = Vec::new();
+        let mut after = None;
         loop {
             let (items, next) = self.pending_page(after).await?;
             let is_wanted = |work: &PendingOpEntry| work.is_work() && includes_mount(work.mount);
@@ -409,7 +410,8 @@ impl EffectRunner {
         items: Vec<PendingOpEntry>,
         report: &mut PendingReport,
     ) -> (Vec<PendingOpEntry>, Duration) {
-        let (mut blocked, mut max_wait) = (Vec::new(), Duration::ZERO);
+        let mut blocked = Vec::new();
+        let mut max_wait = Duration::ZERO;
         self.take_over_all(EffectOrigin::ON_DEMAND, items, |work, result| {
             let Some(time_left) = work.add_result(result, report) else {
                 return;
@@ -513,7 +515,8 @@ impl EffectRunner {
             tracing::debug!(what = work.item.description, %error, "skipped a pending operation because its store cannot be opened");
             return Ok(ClaimResult::Rejected);
         }
-        let (runner, pending_op) = (Arc::clone(self), work.pending_op);
+        let runner = Arc::clone(self);
+        let pending_op = work.pending_op;
         let take_over = async move { runner.take_over(origin, pending_op).await };
         if origin.awaited {
             // If the caller were canceled after the claim, this session would hold the work for as
@@ -527,7 +530,8 @@ impl EffectRunner {
 
     /// Returns all pending intents and effects, oldest first.
     pub(crate) async fn pending_items(&self) -> Result<Vec<PendingOpEntry>> {
-        let (mut all, mut after) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let (items, next) = self.pending_page(after).await?;
             all.extend(items);

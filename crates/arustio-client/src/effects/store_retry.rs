@@ -111,7 +111,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn u6_an_outage_costs_little_more_than_its_length() {
-        let (started, outage) = (Instant::now(), Duration::from_secs(50));
+        let started = Instant::now();
+        let outage = Duration::from_secs(50);
         let step = async || {
             if started.elapsed() < outage {
                 Err(busy())
@@ -125,7 +126,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn steps_of_one_operation_time_out_once() {
-        let (started, retry) = (Instant::now(), retry());
+        let started = Instant::now();
+        let retry = retry();
         for _ in 0..3 {
             let failed = retry.clone().run(async || Err::<(), _>(busy())).await;
             assert_eq!(failed.unwrap_err().kind(), ErrorKind::Unavailable);

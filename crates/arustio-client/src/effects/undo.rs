@@ -53,7 +53,8 @@ impl EffectRunner {
         scope: &FsPath,
         mut items: Vec<PendingOpEntry>,
     ) -> Result<PendingReport> {
-        let (mut report, mut failed) = (PendingReport::default(), HashSet::new());
+        let mut report = PendingReport::default();
+        let mut failed = HashSet::new();
         let mut waiting_since = None;
         for round in 0.. {
             let mut in_progress = 0;
@@ -103,7 +104,8 @@ impl EffectRunner {
                     },
                 ) => covers(old_path) || covers(new_path),
                 Some(EffectKind::RenameTree(tree)) => {
-                    let (old, new) = (&tree.old_path, &tree.new_path);
+                    let old = &tree.old_path;
+                    let new = &tree.new_path;
                     let is_covered = covers(old) || covers(new);
                     if !is_covered && (scope.starts_with(old) || scope.starts_with(new)) {
                         let message = format!(

@@ -35,7 +35,8 @@ const MAX_START_POLLS: u32 = 20;
 impl EffectRunner {
     /// Returns the upload records that `query` selects.
     pub(crate) async fn query_uploads(&self, query: UploadQuery) -> Result<UploadList> {
-        let (query, consistency) = (Query::Uploads(query), Consistency::Linearizable);
+        let query = Query::Uploads(query);
+        let consistency = Consistency::Linearizable;
         match self.metadata.checked_query(query, consistency).await? {
             QueryResponse::Uploads(found) => Ok(found),
             other => Err(unexpected("querying multipart uploads", &other)),
@@ -167,7 +168,8 @@ impl EffectRunner {
         id: &str,
         deadline: Duration,
     ) -> Result<()> {
-        let (id, options) = (UploadId::new(id), AbortOptions { deadline });
+        let id = UploadId::new(id);
+        let options = AbortOptions { deadline };
         let aborted = mounted.ufs.abort_upload(key, &id, options).await;
         aborted.map_err(|error| self.mounts.store_failed(mounted, error))
     }
@@ -179,7 +181,8 @@ impl EffectRunner {
         key: &UfsKey,
         max_age: Duration,
     ) -> Result<Vec<String>> {
-        let (mut ids, mut listed) = (Vec::new(), mounted.ufs.list_uploads(key));
+        let mut ids = Vec::new();
+        let mut listed = mounted.ufs.list_uploads(key);
         while let Some(upload) = listed.next().await {
             let upload = match upload {
                 // A credential that is limited to a prefix cannot list uploads (A12). An upload

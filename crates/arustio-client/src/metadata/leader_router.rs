@@ -504,7 +504,8 @@ impl LeaderRouter {
     /// Updates the server directory after a failed attempt. Returns `true` if the failure has a
     /// leader hint that is worth following.
     fn record_failure(&self, server: &str, failure: &Failure) -> bool {
-        let (mut servers, now) = (self.servers.lock(), Instant::now());
+        let mut servers = self.servers.lock();
+        let now = Instant::now();
         if !failure.from_service {
             servers.record_failure(server, now);
             return false;
@@ -725,7 +726,8 @@ impl LeaderRouter {
         hello: wire::HelloResponse,
     ) -> Result<wire::HelloResponse, FailedAttempt> {
         check_peer_format(hello.command_format, "the server's protocol").map_err(|error| {
-            let (failure, unsent) = (Failure::of(&error), false);
+            let failure = Failure::of(&error);
+            let unsent = false;
             FailedAttempt { failure, unsent }
         })?;
         let cluster = ClusterId::new(hello.cluster.map(u128::from).unwrap_or_default());

@@ -190,7 +190,8 @@ impl RemoteMetadata {
             .first()
             .map(|(_, deadline)| *deadline - Instant::now());
         let queries: Vec<_> = batch.into_iter().map(|(query, _)| query).collect();
-        let (time_left, consistency) = (time_left.unwrap_or_default(), Consistency::Linearizable);
+        let time_left = time_left.unwrap_or_default();
+        let consistency = Consistency::Linearizable;
         let rpc = self.query_batch(route_target(consistency), time_left, &queries, consistency);
         let (first, others) = rpc.await?;
         let others: Result<_, _> = others.into_iter().map(QueryResponse::try_from).collect();
@@ -409,12 +410,14 @@ impl MetadataClient for RemoteMetadata {
             let deadline = Instant::now() + self.request_timeout;
             return self.stats.submit((query, deadline)).await;
         }
-        let (target, timeout) = (route_target(consistency), self.request_timeout);
+        let target = route_target(consistency);
+        let timeout = self.request_timeout;
         self.query_one(target, timeout, query, consistency).await
     }
 
     async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageResponse> {
-        let (target, queries) = (route_target(consistency), [query]);
+        let target = route_target(consistency);
+        let queries = [query];
         let rpc = self.query_batch(target, self.request_timeout, &queries, consistency);
         let (response, _) = rpc.await?;
         if let Some(Kind::Page(page)) = response.kind {
@@ -469,7 +472,8 @@ impl MetadataClient for RemoteMetadata {
     }
 
     async fn begin_sync(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {
-        let (caller, sync_request) = (self.caller(), &sync_request);
+        let caller = self.caller();
+        let sync_request = &sync_request;
         let result = self
             .router
             .call(self.leader_call(), |channel, time_left| async move {
@@ -494,7 +498,8 @@ impl MetadataClient for RemoteMetadata {
         ticket: u64,
         coverage: SyncCompletion,
     ) -> Result<()> {
-        let (caller, target) = (self.caller(), &target);
+        let caller = self.caller();
+        let target = &target;
         let below: Vec<u64> = coverage.below.into_iter().map(InodeId::get).collect();
         let below = &below;
         let result = self

@@ -81,7 +81,8 @@ impl S3KeyControl for S3KeyClient {
         }
         let mut keys = Vec::new();
         loop {
-            let (message, call) = (&next, self.query());
+            let message = &next;
+            let call = self.query();
             let sent = self.router.call(call, |channel, time_left| async move {
                 let rpc = request(message.clone(), time_left);
                 S3KeyServiceClient::new(channel).list_s3_keys(rpc).await
@@ -132,7 +133,8 @@ impl S3KeyControl for S3KeyClient {
             service.describe_s3_endpoint(rpc).await
         });
         let response = sent.await.map_err(RequestFailure::into_query_error)?;
-        let (server, described) = (response.server, response.value);
+        let server = response.server;
+        let described = response.value;
         let port = described.port.unwrap_or(DEFAULT_S3_PORT);
         Ok(S3EndpointInfo {
             url: (described.public_url)

@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn a_relay_is_used_only_until_the_leader_is_reachable() {
-        let (mut directory, now) = (new_directory(), Instant::now());
+        let mut directory = new_directory();
+        let now = Instant::now();
         let [old, new] = [1, 2].map(NodeId::new);
         directory.set_leader("c:1");
         assert!(directory.record_forwarded("c:1", old, now));

@@ -581,7 +581,8 @@ impl<'a> Lister<'a> {
 
     /// Requests a page of `dir` in a separate task.
     fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
-        let (namespace, dir) = (Arc::clone(self.namespace), dir.clone());
+        let namespace = Arc::clone(self.namespace);
+        let dir = dir.clone();
         let consistency = self.sync_policy.consistency();
         let guards = self.guards.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {

@@ -265,6 +265,7 @@ impl NamespaceOps {
 }
 
 fn guard_of(dir: &FileStatus) -> Vec<Guard> {
-    let (path, id) = (dir.path.clone(), dir.id);
+    let path = dir.path.clone();
+    let id = dir.id;
     vec![Guard { path, id }]
 }

@@ -309,7 +309,8 @@ fn check_overlap(spec: &MountSpec, mounts: &[MountEntry]) -> Result<()> {
 }
 
 fn uris_overlap(spec: &MountSpec, other: &MountSpec) -> bool {
-    let (ours, theirs) = (resolve_links(&spec.uri), resolve_links(&other.uri));
+    let ours = resolve_links(&spec.uri);
+    let theirs = resolve_links(&other.uri);
     is_under(&spec.uri, &other.uri)
         || is_under(&other.uri, &spec.uri)
         || is_under(&ours, &theirs)

@@ -28,7 +28,9 @@ pub(super) fn read_error(key: &Path, error: FsError) -> Error {
 
 /// Converts an error from changing `key`.
 pub(super) fn write_error(key: &Path, error: FsError) -> Error {
-    let (kind, path, source) = (error.kind(), key.to_string(), error.into());
+    let kind = error.kind();
+    let path = key.to_string();
+    let source = error.into();
     match kind {
         ErrorKind::NotFound => Error::NotFound { path, source },
         ErrorKind::AlreadyExists => Error::AlreadyExists { path, source },

@@ -37,7 +37,8 @@ impl ArustioStore {
     pub(super) async fn list_directory(&self, prefix: Path) -> object_store::Result<ListResult> {
         let to_error = |error| read_error(&prefix, error);
         let mut entries = self.entries(self.path_of(&prefix)?, ListOptions::new());
-        let (mut objects, mut dirs) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut dirs = Vec::new();
         while let Some(entry) = entries.try_next().await.map_err(to_error)? {
             if entry.is_dir() {
                 dirs.push(entry.path);

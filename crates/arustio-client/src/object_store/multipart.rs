@@ -115,7 +115,8 @@ impl Upload {
 
     /// Commits the data, and moves it to the key if it is in a temporary file.
     async fn publish(&self, writer: Box<dyn FileWriter>) -> object_store::Result<PutResult> {
-        let (store, key) = (&self.store, &self.key);
+        let store = &self.store;
+        let key = &self.key;
         let committed = writer
             .commit()
             .await

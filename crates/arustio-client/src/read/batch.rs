@@ -84,7 +84,8 @@ impl ReadPath {
         let cached = self.read_cached_files(&statuses).await;
         self.prepare_store_reads(&statuses, &cached).await;
         let mut results = Vec::with_capacity(paths.len());
-        let (mut small_reads, mut large_reads) = (Vec::new(), Vec::new());
+        let mut small_reads = Vec::new();
+        let mut large_reads = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
             match (status, cached) {
                 (Ok(_), Some(bytes)) => results.push((position, Ok(bytes))),

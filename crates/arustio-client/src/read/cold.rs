@@ -199,7 +199,8 @@ impl ColdRangeReader {
             return self.fall_back_to_store(gap);
         };
         let mut leases = Vec::new();
-        let (sent_at, wait) = (Instant::now(), LEASE_POLL_INTERVAL.min(time_left));
+        let sent_at = Instant::now();
+        let wait = LEASE_POLL_INTERVAL.min(time_left);
         // The node delays its response while another reader is fetching the range.
         let phase = timing::waiting();
         let response = self.fetcher.read_or_lease(key, slice.clone(), wait).await;

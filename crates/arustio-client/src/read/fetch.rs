@@ -162,7 +162,8 @@ impl Fetcher {
             self.content.length(),
         );
         let reads = blocks.map(|slice| {
-            let (key, pieces) = (self.key(slice.index), pieces.clone());
+            let key = self.key(slice.index);
+            let pieces = pieces.clone();
             let stream_state = self.stream.clone();
             let sink: PartSink = Arc::new(move |part| {
                 if let Some(stream_state) = &stream_state {
@@ -237,7 +238,8 @@ impl Fetcher {
     /// reader next requests permission to fill the cache from the same node, and the node returns
     /// the data if it is cached.
     fn is_likely_cold(&self) -> bool {
-        let (read_path, length) = (&self.read_path, self.content.length());
+        let read_path = &self.read_path;
+        let length = self.content.length();
         length <= read_path.config.min_fetch.get()
             && self.can_use_fill_leases(&(0..length))
             && read_path.consecutive_misses.load(Ordering::Relaxed) >= MISSES_BEFORE_SKIPPING_LOOKUP

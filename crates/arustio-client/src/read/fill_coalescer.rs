@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn fast_data_is_coalesced_until_the_end_of_its_block() {
-        let (mut coalescer, now) = (FillCoalescer::new(32 << 20, COALESCE_DELAY), Instant::now());
+        let mut coalescer = FillCoalescer::new(32 << 20, COALESCE_DELAY);
+        let now = Instant::now();
         assert!(coalescer.push(block_piece(100, 0), 1000, now).is_none());
         assert_eq!(
             coalescer.flush_deadline(),
@@ -127,7 +128,8 @@ mod tests {
 
     #[test]
     fn buffered_data_is_flushed_after_the_maximum_delay() {
-        let (mut coalescer, now) = (FillCoalescer::new(32 << 20, COALESCE_DELAY), Instant::now());
+        let mut coalescer = FillCoalescer::new(32 << 20, COALESCE_DELAY);
+        let now = Instant::now();
         assert!(coalescer.push(block_piece(0, 10), 1000, now).is_none());
         assert_eq!(coalescer.flush_deadline(), Some(now + COALESCE_DELAY));
         let is_overdue = coalescer.push(block_piece(10, 10), 1000, now + COALESCE_DELAY);
@@ -139,10 +141,8 @@ mod tests {
 
     #[test]
     fn at_most_a_quarter_of_the_fill_buffer_is_coalesced() {
-        let (mut coalescer, now) = (
-            FillCoalescer::new(1024 * KIB, COALESCE_DELAY),
-            Instant::now(),
-        );
+        let mut coalescer = FillCoalescer::new(1024 * KIB, COALESCE_DELAY);
+        let now = Instant::now();
         assert!(
             coalescer
                 .push(block_piece(0, 255 * KIB), u64::MAX, now)

@@ -202,7 +202,8 @@ impl LoadJob {
     }
 
     async fn load_and_report(self: Arc<Self>, status: FileStatus) -> LoadedFile {
-        let (path, size) = (status.path.clone(), status.size);
+        let path = status.path.clone();
+        let size = status.size;
         let counters = Arc::default();
         let failed = self.load_file(status, &counters).await.err();
         let read = counters.snapshot();

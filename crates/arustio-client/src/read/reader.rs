@@ -174,7 +174,8 @@ impl Handle {
                 return Ok(false);
             }
         }
-        let (namespace, path) = (&self.read_path.namespace, &content.status.path);
+        let namespace = &self.read_path.namespace;
+        let path = &content.status.path;
         let status = if content.status.headers.is_some() {
             namespace
                 .stat_with_headers(path, SyncPolicy::Always, &[])

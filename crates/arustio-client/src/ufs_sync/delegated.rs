@@ -59,7 +59,8 @@ impl UfsSync {
         &self,
         request: &RefreshRequest,
     ) -> Result<RefreshReport> {
-        let (generation, scope) = (self.generation(), request.scope);
+        let generation = self.generation();
+        let scope = request.scope;
         let force = scope == RefreshScope::Entry;
         let status = match self.stat_in_mount(request).await? {
             Some(QueryResponse::Status(status)) => status,

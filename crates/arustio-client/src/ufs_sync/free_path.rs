@@ -27,7 +27,8 @@ impl UfsSync {
         if let Some(absent) = self.freshness.take_missing(path)
             && self.is_known_free(path, &absent).await == Some(true)
         {
-            let (path, seen) = (path.clone(), absent.position);
+            let path = path.clone();
+            let seen = absent.position;
             return Ok(vec![Proof { path, seen }]);
         }
         // Leave it to the command to report any problem with the path.
@@ -69,7 +70,8 @@ impl UfsSync {
         };
         let mounted = self.mounts.mounted_for_write(mount).await?;
         mounted.check_key_len(path)?;
-        let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
+        let key = mounted.file_key(missing)?;
+        let prefix = mounted.directory_key(missing)?;
         let max_age = super::max_age_of_absence(absent);
         let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);
         if is_known() {
@@ -85,7 +87,8 @@ impl UfsSync {
             // detect that.
             return Ok(self.prove_name(&absent.dir, &absent.name).await?.is_some());
         }
-        let (dir, inode) = (&absent.dir, absent.dir_inode);
+        let dir = &absent.dir;
+        let inode = absent.dir_inode;
         let listed = self
             .list_dir_if_cheaper(&mounted, dir, inode, max_age)
             .await?;

@@ -315,11 +315,9 @@ mod tests {
 
     #[test]
     fn the_listing_threshold_grows_after_an_incomplete_listing() {
-        let (cache, mount, max_age) = (
-            FreshnessCache::default(),
-            MountId::new(1),
-            Duration::from_secs(60),
-        );
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
+        let max_age = Duration::from_secs(60);
         let until_listed = || {
             let probes = (0..100).map(|_| cache.count_probe(mount, "d/", max_age));
             let first_listing = probes.enumerate().find_map(|(n, pages)| Some((n, pages?)));
@@ -345,11 +343,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn old_probes_do_not_count_toward_a_listing() {
-        let (cache, mount, max_age) = (
-            FreshnessCache::default(),
-            MountId::new(1),
-            Duration::from_secs(60),
-        );
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
+        let max_age = Duration::from_secs(60);
         for _ in 0..3 * PROBES_BEFORE_LISTING {
             assert_eq!(cache.count_probe(mount, "d/", max_age), None);
             tokio::time::advance(max_age / 4).await;
@@ -358,11 +354,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn r3_a_new_directory_needs_no_sync_while_being_filled_within_the_interval() {
-        let (cache, mount, max_age) = (
-            FreshnessCache::default(),
-            MountId::new(1),
-            MAX_FILL_PAUSE * 5,
-        );
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
+        let max_age = MAX_FILL_PAUSE * 5;
         for prefix in ["busy/", "idle/"] {
             cache.record_empty_prefix(mount, prefix, Instant::now());
         }
@@ -382,11 +376,9 @@ mod tests {
 
     #[test]
     fn r3_a_listing_covers_only_direct_entries_and_only_until_it_expires() {
-        let (cache, mount, max_age) = (
-            FreshnessCache::default(),
-            MountId::new(1),
-            Duration::from_secs(60),
-        );
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
+        let max_age = Duration::from_secs(60);
         cache.record_listing(mount, "d/", Instant::now());
         assert!(cache.synced_within(mount, "d/f", max_age));
         assert!(cache.synced_within(mount, "d/sub/", max_age));
@@ -403,7 +395,8 @@ mod tests {
 
     #[test]
     fn a_full_cache_keeps_the_listing_that_is_in_use() {
-        let (cache, mount) = (FreshnessCache::default(), MountId::new(1));
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
         cache.record_listing(mount, "d/", Instant::now());
         for number in 0..2 * MAX_ENTRIES.get() {
             cache.record_key(mount, &number.to_string(), Instant::now());
@@ -415,11 +408,9 @@ mod tests {
 
     #[test]
     fn l3_a_key_is_free_under_a_listed_parent_or_an_empty_prefix() {
-        let (cache, mount, max_age) = (
-            FreshnessCache::default(),
-            MountId::new(1),
-            Duration::from_secs(60),
-        );
+        let cache = FreshnessCache::default();
+        let mount = MountId::new(1);
+        let max_age = Duration::from_secs(60);
         let free = |key: &str| cache.is_free(mount, key, max_age);
         cache.record_listing(mount, "d/", Instant::now());
         assert!(free("d/f") && !free("d/sub/f") && !free("d") && !free("e"));

@@ -104,7 +104,8 @@ impl OpenDir {
     /// Returns a new state for the same directory, for a walk that syncs only the contents of its
     /// subdirectories.
     pub(super) fn for_subdirs(&self) -> Self {
-        let (target, prefix) = (self.target.clone(), self.prefix.clone());
+        let target = self.target.clone();
+        let prefix = self.prefix.clone();
         Self {
             merged_elsewhere: true,
             ..Self::new(target, prefix, self.started)
@@ -158,7 +159,8 @@ impl OpenDir {
         }
         self.from = covered.to.clone().unwrap_or_default();
         if covered.to.is_some() && !self.replaced && !self.is_partial {
-            let (mount, prefix) = (self.target.mount, self.prefix.as_str());
+            let mount = self.target.mount;
+            let prefix = self.prefix.as_str();
             sync.freshness
                 .record_partial_listing(mount, prefix, self.final_bound(), self.started);
         }

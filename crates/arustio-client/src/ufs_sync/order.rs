@@ -502,7 +502,8 @@ mod tests {
             entries: (0..10).map(deep).collect(),
             ..ListPage::default()
         };
-        let (mut open, mut parts) = (vec![UfsKey::new("")], 0);
+        let mut open = vec![UfsKey::new("")];
+        let mut parts = 0;
         loop {
             let (levels, last_key) = split_by_dir(open, &mut page);
             let directories = levels.iter().map(Vec::len).sum::<usize>();

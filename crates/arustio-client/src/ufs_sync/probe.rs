@@ -123,10 +123,8 @@ pub(crate) fn merge_for_probe(
     known: Option<&FileStatus>,
     found: &ProbeResult,
 ) -> Option<(KeyRange, Vec<MergeEntry>)> {
-    let (as_file, as_dir) = (
-        single_key_range(name),
-        single_key_range(&format!("{name}/")),
-    );
+    let as_file = single_key_range(name);
+    let as_dir = single_key_range(&format!("{name}/"));
     let was_directory = known.is_some_and(FileStatus::is_dir);
     let (range, entry) = match found {
         ProbeResult::Missing | ProbeResult::File(..) if was_directory => {
@@ -194,7 +192,8 @@ mod tests {
 
     #[test]
     fn l2_a_probe_merges_only_differences_and_only_its_own_key() {
-        let (file, dir) = (known(FileKind::File, "v"), known(FileKind::Directory, "v"));
+        let file = known(FileKind::File, "v");
+        let dir = known(FileKind::Directory, "v");
         let directory = ProbeResult::Directory(None);
         let key = |key: &str, entries| Some((key.to_owned(), entries));
         assert_eq!(merge_summary(None, &ProbeResult::Missing), None);

@@ -114,7 +114,9 @@ impl UfsSync {
     ) -> BoxFuture<'_, Result<LoadResult>> {
         Box::pin(async move {
             target_dir.seen = lock.seen;
-            let (path, seen, mount) = (target_dir.path.clone(), target_dir.seen, target_dir.mount);
+            let path = target_dir.path.clone();
+            let seen = target_dir.seen;
+            let mount = target_dir.mount;
             let walked = self.walk_tree(target_dir).await;
             let coverage = walked.as_ref().map(WalkResult::coverage);
             lock.release_with(coverage.unwrap_or_default()).await;
@@ -129,7 +131,8 @@ impl UfsSync {
     }
 
     async fn walk_tree(&self, target_dir: SyncDir) -> Result<WalkResult> {
-        let (mount, root) = (target_dir.mount, target_dir.path.clone());
+        let mount = target_dir.mount;
+        let root = target_dir.path.clone();
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_high_latency = round_trip.is_none_or(|time| time >= self.config.distant);
         let root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
@@ -314,7 +317,8 @@ impl UfsSync {
     }
 
     async fn walk_dir(&self, target_dir: SyncDir, stop_at_first_entry: bool) -> Result<LoadResult> {
-        let (path, seen) = (target_dir.path.clone(), target_dir.seen);
+        let path = target_dir.path.clone();
+        let seen = target_dir.seen;
         let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
         while let Some(covered) = walk.next().await? {
             if stop_at_first_entry && covered.has_entries && covered.to.is_some() {

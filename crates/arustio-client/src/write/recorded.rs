@@ -254,7 +254,8 @@ impl WritePath {
             CommitOutcome::Stored(written) => written,
             CommitOutcome::NotStored(error) => return Err(write.give_up_completion(error).await),
         };
-        let (in_doubt, change) = (write.intent.in_doubt(), AttributeChange::default());
+        let in_doubt = write.intent.in_doubt();
+        let change = AttributeChange::default();
         let version = written.version.clone();
         let published = write.publish(length, written, in_doubt, &change);
         let status = published.await.map_err(maybe_committed)?;

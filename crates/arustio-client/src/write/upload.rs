@@ -160,7 +160,8 @@ impl PendingWrite {
                 Ok(upload) => return Ok(upload),
                 Err(error) => error,
             };
-            let (in_doubt, sent) = (error.in_doubt(), sent.closed());
+            let in_doubt = error.in_doubt();
+            let sent = sent.closed();
             let is_first_loss = in_doubt && orphan_request.replace(sent).is_none();
             let error = self.ufs_failed(error);
             if is_failed_precondition(&error) {
@@ -173,7 +174,8 @@ impl PendingWrite {
                 continue;
             }
             // The request may have created an upload with an unknown ID, or may still do so.
-            let (write_path, pending_op) = (&self.write_path, self.pending_op());
+            let write_path = &self.write_path;
+            let pending_op = self.pending_op();
             write_path
                 .effects
                 .record_in_doubt(self.session, pending_op, sent)
@@ -254,7 +256,8 @@ impl MultipartUpload {
             .get_or_init(|| Budget::new(budget_bytes));
         let permit = budget.acquire(bytes.min(budget_bytes)).await;
         let number = u32::try_from(self.parts_sent + 1).unwrap_or(u32::MAX);
-        let (upload, write) = (Arc::clone(&self.upload), Arc::clone(write));
+        let upload = Arc::clone(&self.upload);
+        let write = Arc::clone(write);
         self.parts.spawn(async move {
             let _permit = permit;
             // Uploading a part makes nothing visible, so the request may span lease renewals. It

@@ -92,7 +92,9 @@ async fn circular_leader_hints_fail_without_a_retry_storm() {
     let cluster = FakeCluster::start(3).await;
     let remote = client(cluster.addresses());
     propose(&remote, 1).await.unwrap();
-    let (first, second, third) = (cluster.address(0), cluster.address(1), cluster.address(2));
+    let first = cluster.address(0);
+    let second = cluster.address(1);
+    let third = cluster.address(2);
     cluster.behavior(0, Behavior::Follower(Some(second)));
     cluster.behavior(1, Behavior::Follower(Some(third)));
     cluster.behavior(2, Behavior::Follower(Some(first)));

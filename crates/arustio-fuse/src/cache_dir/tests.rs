@@ -19,7 +19,8 @@ fn retain(dir: &CacheDir, target: &str, data: &[u8]) -> PathBuf {
 
 #[test]
 fn m5_unpublished_files_of_an_exited_mount_are_reported_for_a_week() {
-    let (base, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
+    let base = tempfile::tempdir().unwrap();
+    let now = SystemClock.now();
     let (first, _) = open(base.path(), "first", now);
     let file = retain(&first, "/data/a", b"precious");
     retain(&first, "/data/empty", b"");
@@ -40,7 +41,8 @@ fn m5_unpublished_files_of_an_exited_mount_are_reported_for_a_week() {
 
 #[test]
 fn the_journal_is_compacted_and_tolerates_a_truncated_line() {
-    let (base, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
+    let base = tempfile::tempdir().unwrap();
+    let now = SystemClock.now();
     let (dir, _) = open(base.path(), "first", now);
     retain(&dir, "/data/a", b"precious");
     for _ in 0..MAX_JOURNAL_LINES + 10 {
@@ -79,13 +81,15 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
 
 #[test]
 fn p4_only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
-    let (base, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
+    let base = tempfile::tempdir().unwrap();
+    let now = SystemClock.now();
     let dead_clients = || open(base.path(), "next", now).0.dead_clients.clone();
     let holder = LeaseHolder::new(arustio_types::ClientId::new(7), Duration::from_secs(20));
     let (first, _) = open(base.path(), "first", now);
     first.record_client(holder).unwrap();
     retain(&first, "/data/a", b"keeps the directory");
-    let (lock, copy) = (first.path.join(LOCK), base.path().join("copy"));
+    let lock = first.path.join(LOCK);
+    let copy = base.path().join("copy");
     let line = fs::read(&lock).unwrap();
     fs::create_dir(&copy).unwrap();
     fs::copy(&lock, copy.join(LOCK)).unwrap();

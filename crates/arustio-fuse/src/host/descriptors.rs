@@ -113,7 +113,9 @@ mod tests {
     fn only_a_writable_descriptor_on_the_same_device_counts() {
         let file = tempfile::tempfile().unwrap();
         let metadata = file.metadata().unwrap();
-        let (process, device, inode) = (std::process::id(), metadata.dev(), metadata.ino());
+        let process = std::process::id();
+        let device = metadata.dev();
+        let inode = metadata.ino();
         assert!(has_writable(process, device, inode));
         assert!(!has_writable(process, device + 1, inode));
         assert!(!has_writable(0, device, inode));

@@ -52,7 +52,8 @@ mod tests {
     #[test]
     fn estimate_is_limited_by_the_time_that_the_file_was_open() {
         let start = Instant::now();
-        let (reads, now) = (KernelReads::new(start), start + Duration::from_millis(1));
+        let reads = KernelReads::new(start);
+        let now = start + Duration::from_millis(1);
         assert_eq!(reads.estimate(12_000, now), 12_000);
         assert_eq!(reads.estimate(10 << 30, now), 20_000_000);
         reads.record_request();

@@ -399,7 +399,8 @@ impl InodeTable {
         let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
         let may_cache = matches!(source, Source::Listing) || !state.settings.names_ttl.is_zero();
         if may_cache && !is_contended && !is_unresolved {
-            let (at, entry) = (Instant::now(), attributes);
+            let at = Instant::now();
+            let entry = attributes;
             let ttl = DEFAULT_TTL.max(state.settings.names_ttl);
             state.cached_entry = Some(CachedEntry { parent, at, ttl });
             return Lease { attributes, entry };
@@ -473,7 +474,8 @@ impl InodeTable {
             return;
         };
         sleep_until(cached.at + REPLY_REORDER).await;
-        let (kernel, name) = (Arc::clone(&self.kernel), Arc::clone(&entry.name));
+        let kernel = Arc::clone(&self.kernel);
+        let name = Arc::clone(&entry.name);
         let invalidate = move || kernel.invalidate_entry(cached.parent, &name);
         // The request that is being handled may itself hold the kernel's lock of that directory.
         if timeout(DEFAULT_TTL, spawn_blocking(invalidate))
@@ -682,7 +684,8 @@ impl Inode {
         {
             // A `chmod` on another host also applies to the version that is open here.
             let pending = io.staging.as_ref().map(|s| s.record().pending.clone());
-            let (pending, remote) = (pending.unwrap_or_default(), attributes.permissions);
+            let pending = pending.unwrap_or_default();
+            let remote = attributes.permissions;
             let own = &mut state.attributes.permissions;
             let old = *own;
             own.mode = pending.mode.unwrap_or(remote.mode);

@@ -138,7 +138,8 @@ impl DirectoryHandle {
         for (at, name, number) in dots.into_iter().filter(|(at, ..)| *at > offset) {
             sink.add_number(at, name, number, Kind::Directory);
         }
-        let (mut index, mut added) = (0, false);
+        let mut index = 0;
+        let mut added = false;
         let result = loop {
             if index == cursor.recent.len() {
                 match cursor.next(entries, &self.inode, !added).await {

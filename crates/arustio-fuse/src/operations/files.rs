@@ -269,9 +269,11 @@ impl Files {
         self.entries.check_writable(&entry.parent).await?;
         let path = entry.parent.location().0.join(&entry.name);
         let path = path.map_err(|_| Errno::NAMETOOLONG)?;
-        let (publisher, now) = (&self.writes.publisher, self.writes.clock.now());
+        let publisher = &self.writes.publisher;
+        let now = self.writes.clock.now();
         let permissions = permissions.inherit(entry.parent.attributes().permissions, Kind::File);
-        let (id, exclusive) = (publisher.new_id(), request.has(OFlags::EXCL));
+        let id = publisher.new_id();
+        let exclusive = request.has(OFlags::EXCL);
         let staging = self.writes.with_room(|| {
             let state = State::created(exclusive, request.has(OFlags::TRUNC));
             let mut record = Record::new(state, None, now);
@@ -499,7 +501,8 @@ impl Files {
         if !(zeroing | FallocateFlags::KEEP_SIZE).contains(flags) {
             return Err(Errno::OPNOTSUPP);
         }
-        let (inode, end) = (&handle.inode, offset.saturating_add(length));
+        let inode = &handle.inode;
+        let end = offset.saturating_add(length);
         let mode = handle.positional_mode();
         if flags.intersects(zeroing) {
             self.writes

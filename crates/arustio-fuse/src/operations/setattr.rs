@@ -268,7 +268,8 @@ impl AttributeWriter {
         entry: Option<&Entry>,
         decide: impl Fn(&FileStatus, Permissions) -> Result<SetAttributes>,
     ) -> Result<FileStatus> {
-        let (namespace, owners) = (&self.namespace, &self.inodes.owners);
+        let namespace = &self.namespace;
+        let owners = &self.inodes.owners;
         let mut retry = namespace.retry();
         loop {
             let current = match entry {
@@ -328,11 +329,9 @@ mod tests {
 
     #[test]
     fn a_change_needs_ownership_or_its_capability() {
-        let (none, fowner, chown) = (
-            CapabilitySet::empty(),
-            CapabilitySet::FOWNER,
-            CapabilitySet::CHOWN,
-        );
+        let none = CapabilitySet::empty();
+        let fowner = CapabilitySet::FOWNER;
+        let chown = CapabilitySet::CHOWN;
         let time = SetAttributes {
             is_explicit_time: true,
             ..SetAttributes::default()

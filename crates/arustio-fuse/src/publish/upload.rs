@@ -106,7 +106,9 @@ impl Publisher {
         }
         record.streaming = true;
         drop(record);
-        let (this, inode, staging) = (Arc::clone(self), Arc::clone(inode), Arc::clone(staging));
+        let this = Arc::clone(self);
+        let inode = Arc::clone(inode);
+        let staging = Arc::clone(staging);
         self.tasks.spawn_cancellable(async move {
             // The lock is released after each part, so that a publish or a rename can take over.
             while this.stream_part(&inode, &staging, PART_BYTES).await {}
@@ -372,7 +374,8 @@ impl Publisher {
         while upload.sent < end {
             // Aligned reads keep a modified byte from spilling into the next part.
             let range = upload.sent..end.min((upload.sent / READ_BYTES + 1) * READ_BYTES);
-            let (offset, length) = (range.start, range.end - range.start);
+            let offset = range.start;
+            let length = range.end - range.start;
             let read = if length < MIN_BLOCKING_READ_BYTES {
                 staging.read_for_upload(offset, length)
             } else {

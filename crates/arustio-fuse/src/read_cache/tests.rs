@@ -69,7 +69,8 @@ fn a_file_is_not_taken_while_another_reader_has_it() {
     let (_base, cache) = cache(100);
     let id = key(2);
     add(&cache, 2, "ab").unwrap();
-    let (own, other) = (cache.open(id, 2).unwrap(), cache.open(id, 2).unwrap());
+    let own = cache.open(id, 2).unwrap();
+    let other = cache.open(id, 2).unwrap();
     assert!(cache.take(id, 2, Some(&own)).is_none());
     drop(other);
     assert!(cache.take(id, 2, None).is_none());

@@ -80,7 +80,8 @@ impl CacheCopy {
             None => Arc::new(cache.start_fill(self.id, self.size)?),
         };
         self.fill = Some(Arc::clone(&fill));
-        let (start, batch) = (self.start, std::mem::take(&mut self.batch));
+        let start = self.start;
+        let batch = std::mem::take(&mut self.batch);
         let reserved = std::mem::replace(&mut self.memory, memory.empty());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = fill.write(start, &batch) {

@@ -154,11 +154,10 @@ impl Sink for PlusListing<'_> {
     }
 
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
-        let (lease, attr) = (
-            self.inodes.lease(inode, self.directory, Source::Listing),
-            file_attr(inode, self.umask),
-        );
-        let (attributes, entry) = (&lease.attributes, &lease.entry);
+        let lease = self.inodes.lease(inode, self.directory, Source::Listing);
+        let attr = file_attr(inode, self.umask);
+        let attributes = &lease.attributes;
+        let entry = &lease.entry;
         !self
             .reply
             .add_with_ttls(attr.ino, offset, name, attributes, entry, &attr, GENERATION)

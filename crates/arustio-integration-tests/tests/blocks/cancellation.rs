@@ -59,7 +59,8 @@ async fn expect_lease<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u6
 #[tokio::test]
 async fn r5_canceled_waiter_is_not_granted_the_lease() {
     let mut server = server(ByteSize::mib(32)).await;
-    let (mut holder, mut waiter) = (server.peer().await, server.peer().await);
+    let mut holder = server.peer().await;
+    let mut waiter = server.peer().await;
     holder.send(want(&key(1, 0), 9), &[]).await;
     expect_lease(&mut holder, 9).await;
     waiter.send(want(&key(1, 0), 9), &[]).await;
@@ -82,7 +83,8 @@ async fn r5_canceled_waiter_is_not_granted_the_lease() {
 #[tokio::test]
 async fn r5_lease_of_a_canceled_request_is_released_immediately() {
     let mut server = server(ByteSize::mib(32)).await;
-    let (mut first, mut second) = (server.peer().await, server.peer().await);
+    let mut first = server.peer().await;
+    let mut second = server.peer().await;
     for round in 0..20 {
         let key = key(1, round);
         // The cancellation arrives before, during or after the response.

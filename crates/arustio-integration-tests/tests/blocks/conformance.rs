@@ -139,7 +139,8 @@ async fn blocks_are_stored_read_and_removed(fixture: &Fixture<'_>) {
 }
 
 async fn partial_blocks_have_gaps(fixture: &Fixture<'_>) {
-    let (key, length) = (key(2, 5), 8 * CHUNK);
+    let key = key(2, 5);
+    let length = 8 * CHUNK;
     let all = bytes_of(&key, length);
     for run in [0..CHUNK, 3 * CHUNK..5 * CHUNK, 7 * CHUNK..8 * CHUNK] {
         let stored = fixture.write(write(key, length, run)).await;
@@ -156,7 +157,8 @@ async fn partial_blocks_have_gaps(fixture: &Fixture<'_>) {
 }
 
 async fn wrong_bytes_are_rejected(fixture: &Fixture<'_>) {
-    let (key, length) = (key(3, 0), 4 * CHUNK);
+    let key = key(3, 0);
+    let length = 4 * CHUNK;
     let all = bytes_of(&key, length);
     let mut wrong = write(key, length, 0..length);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
@@ -235,7 +237,8 @@ async fn cached_bytes_are_counted_per_extent(fixture: &Fixture<'_>) {
 /// Checks that reads of random ranges return exactly the requested bytes. The seed is fixed, so
 /// every run uses the same ranges.
 async fn random_ranges_are_exact(fixture: &Fixture<'_>) {
-    let (key, length) = (key(7, 3), (1 << 20) - 77);
+    let key = key(7, 3);
+    let length = (1 << 20) - 77;
     let all = bytes_of(&key, length);
     fixture.write(write(key, length, 0..length)).await;
     let mut state = 0x5eed_u64;
@@ -262,7 +265,8 @@ async fn concurrent_requests_get_their_own_responses(fixture: &Fixture<'_>) {
         .collect();
     let all = &all;
     let reads = (0..400).map(|n| async move {
-        let (key, start) = (key(8, n % 40), n * 17);
+        let key = key(8, n % 40);
+        let start = n * 17;
         let all = &all[n as usize % 40];
         let parts = fixture.read(key, start..start + 100_000).await;
         assert_single_range(all, &parts, start..start + 100_000);
@@ -271,7 +275,8 @@ async fn concurrent_requests_get_their_own_responses(fixture: &Fixture<'_>) {
 }
 
 async fn canceling_reads_is_safe(fixture: &Fixture<'_>) {
-    let (key, length) = (key(9, 0), 1 << 20);
+    let key = key(9, 0);
+    let length = 1 << 20;
     let all = bytes_of(&key, length);
     fixture.write(write(key, length, 0..length)).await;
     let request = || BlockRead {
@@ -313,7 +318,8 @@ async fn reads_time_out_when_a_node_does_not_respond() {
             epoch: 0,
             lane: None,
         };
-        let (started, time_limit) = (Instant::now(), Duration::from_millis(300));
+        let started = Instant::now();
+        let time_limit = Duration::from_millis(300);
         let result = client.read(&node, request, time_limit).await;
         assert!(result.is_err());
         assert!(

@@ -106,7 +106,8 @@ async fn flood_of_the_frames_port_locks_out_no_client_and_leaks_nothing() {
     let mut good = daemon.peer().await;
     let stored = good.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
     assert_eq!(stored.0.status, Status::Ok);
-    let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
+    let descriptors = daemon.open_descriptors();
+    let memory = daemon.resident_memory();
 
     let peers = open_connections(daemon.address("frames"), flood_size()).await;
     let open_descriptors = daemon.open_descriptors();
@@ -144,7 +145,8 @@ async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
     let max_connections = MAX_CONNECTIONS.to_string();
     let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", &max_connections)]).await;
     let mut good = connect_metadata(&daemon).await.unwrap();
-    let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
+    let descriptors = daemon.open_descriptors();
+    let memory = daemon.resident_memory();
 
     let peers = open_connections(daemon.address("grpc"), flood_size()).await;
     let open_descriptors = daemon.open_descriptors();

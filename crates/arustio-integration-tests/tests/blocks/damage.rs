@@ -48,7 +48,8 @@ impl Damage {
     fn apply(self, file: &Path, other: &Path) {
         let open = || File::options().read(true).write(true).open(file).unwrap();
         let flip = |at| {
-            let (file, mut byte) = (open(), [0]);
+            let file = open();
+            let mut byte = [0];
             file.read_exact_at(&mut byte, at).unwrap();
             file.write_all_at(&[byte[0] ^ 4], at).unwrap();
         };
@@ -139,7 +140,8 @@ async fn r4_block_file_damaged_while_running_is_dropped_and_counted() {
             if matches!(name, "local" | "files") && damage.is_in_place() {
                 continue;
             }
-            let (damaged, other) = (key(1 + at, wire), key(100 + at, wire));
+            let damaged = key(1 + at, wire);
+            let other = key(100 + at, wire);
             let files = (
                 file_of(&server, damaged).await,
                 file_of(&server, other).await,

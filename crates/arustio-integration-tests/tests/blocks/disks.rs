@@ -88,7 +88,8 @@ async fn removing_one_disk_does_not_affect_the_others() {
     assert_eq!(cached_blocks(&server).await.len() as u64, BLOCKS);
     assert_eq!(metric(&server, "arustio_block_directories_off").await, 0.0);
 
-    let (a, away) = (root.path().join("a"), root.path().join("away"));
+    let a = root.path().join("a");
+    let away = root.path().join("away");
     fs::rename(&a, &away).unwrap();
     let remaining = cached_blocks(&server).await.len() as u64;
     assert!(

@@ -66,7 +66,8 @@ async fn peer_without_a_valid_token_is_rejected_with_a_reason() {
     let (header, _) = unix.request(hello(&Hello::default())).await.unwrap();
     assert_eq!(header.status, Status::Failed(ErrorKind::Unauthenticated));
     // The client library finds the token automatically.
-    let (blocks, node) = (framed(), server.node());
+    let blocks = framed();
+    let node = server.node();
     let removed = blocks.remove(&node, BlockSelector::Block(key(1, 0)), TEST_TIMEOUT);
     assert_eq!(removed.await.unwrap(), 0);
     let extent = BlockExtent {

@@ -211,7 +211,8 @@ async fn unleased_ranges_are_granted_immediately(fixture: &Fixture<'_>) {
 async fn waiting_ends_after_the_requested_time(fixture: &Fixture<'_>) {
     let key = key(3, 0);
     let _lease = fixture.lease(key).await;
-    let (started, wait) = (Instant::now(), Duration::from_millis(50));
+    let started = Instant::now();
+    let wait = Duration::from_millis(50);
     let nothing = fixture.want(key, 0..LENGTH, wait).await;
     assert_eq!(nothing, ReadOrLeaseResponse::default());
     assert!(started.elapsed() >= wait && started.elapsed() < TEST_TIMEOUT);

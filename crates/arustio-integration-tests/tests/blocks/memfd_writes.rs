@@ -207,7 +207,8 @@ async fn r4_node_adopts_and_seals_a_memfd_that_holds_a_whole_block() {
 #[tokio::test]
 async fn partial_memfd_fills_are_copied_and_sent_to_waiting_readers() {
     let mut server = server().await;
-    let (mut peer, mut waiter) = (LocalPeer::connect(&server).await, server.peer().await);
+    let mut peer = LocalPeer::connect(&server).await;
+    let mut waiter = server.peer().await;
     let key = key(1, 0);
     let data = bytes_of(&key, LENGTH);
     let lease = peer.lease(&key).await;
@@ -240,10 +241,8 @@ async fn partial_memfd_fills_are_copied_and_sent_to_waiting_readers() {
 #[tokio::test]
 async fn r4_invalid_memfd_is_rejected_and_releases_the_lease() {
     let mut server = server().await;
-    let (mut peer, mut next) = (
-        LocalPeer::connect(&server).await,
-        LocalPeer::connect(&server).await,
-    );
+    let mut peer = LocalPeer::connect(&server).await;
+    let mut next = LocalPeer::connect(&server).await;
     let key = key(1, 0);
     let data = bytes_of(&key, LENGTH);
     let mut on_disk = tempfile::tempfile().unwrap();

@@ -180,7 +180,8 @@ pub(crate) fn write(key: BlockKey, length: usize, range: std::ops::Range<usize>)
 /// Stores a block, retrying on rejection because the disk tier accepts no writes until its startup
 /// scan is complete.
 pub(crate) async fn store(server: &TestServer, key: BlockKey, length: usize) {
-    let (client, node) = (&framed(), &server.node());
+    let client = &framed();
+    let node = &server.node();
     eventually(async || {
         let stored = client.write(node, write(key, length, 0..length), TEST_TIMEOUT);
         match stored.await.unwrap() {

@@ -19,7 +19,8 @@ fn block(content: u128, length: u32) -> WholeBlock {
 async fn read_many_returns_only_complete_blocks_from_either_tier() {
     for memory in [ByteSize::mib(32), ByteSize(0)] {
         let mut server = start(|config| config.block.memory.capacity = Some(memory)).await;
-        let (client, node) = (framed(), server.node());
+        let client = framed();
+        let node = server.node();
         let cached = [block(1, 1), block(2, 10_000), block(3, MAX_BATCH_BLOCK_LEN)];
         for block in cached {
             store(&server, block.key, block.length as usize).await;
@@ -30,7 +31,8 @@ async fn read_many_returns_only_complete_blocks_from_either_tier() {
             .write(&node, first_chunk, TEST_TIMEOUT)
             .await
             .unwrap();
-        let (missing, too_long) = (block(5, 10), block(2, 10_001));
+        let missing = block(5, 10);
+        let too_long = block(2, 10_001);
         let mixed = [missing, cached[2], partial, cached[0], too_long, cached[1]];
         for blocks in [&cached[..], &mixed, &[cached[2]; MAX_BATCH_BLOCKS], &[]] {
             let data = client

@@ -68,7 +68,8 @@ async fn status(peer: &mut Peer<UnixStream>, key: &BlockKey) -> Status {
 #[tokio::test]
 async fn shared_descriptor_is_correct_read_only_and_outlives_the_cached_block() {
     let mut server = disk_only_server(128).await;
-    let (node, key) = (server.node(), key(1, 3));
+    let node = server.node();
+    let key = key(1, 3);
     let client = framed();
     assert!(
         client
@@ -109,7 +110,8 @@ async fn partial_blocks_are_not_shared() {
     let mut server = disk_only_server(128).await;
     store(&server, key(1, 0), LENGTH).await;
     let half = write(key(1, 1), LENGTH, 0..LENGTH / 2);
-    let (node, client) = (server.node(), framed());
+    let node = server.node();
+    let client = framed();
     client.write(&node, half, TEST_TIMEOUT).await.unwrap();
     let shared = client
         .open_shared_file(&node, key(1, 1), TEST_TIMEOUT)
@@ -194,7 +196,8 @@ async fn descriptors_that_a_client_drops_are_released() {
         config.frames.passes_per_connection = 2;
     })
     .await;
-    let (node, client) = (server.node(), framed());
+    let node = server.node();
+    let client = framed();
     store(&server, key(1, 0), LENGTH).await;
     for _ in 0..50 {
         // The release of a canceled request may still be in flight. If it never arrives, the
@@ -310,7 +313,8 @@ async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
     })
     .await;
     let mut peer = server.unix_peer().await;
-    let (node, client) = (server.node(), framed());
+    let node = server.node();
+    let client = framed();
     let mut shared_files = Vec::new();
     for index in 0..4 {
         let stored = peer

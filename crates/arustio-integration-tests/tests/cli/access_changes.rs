@@ -85,7 +85,9 @@ async fn start_proxy(server: String, trust: Trust) -> (String, String) {
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (client, server, trust) = (acceptor.accept(client), server.clone(), trust.clone());
+            let client = acceptor.accept(client);
+            let server = server.clone();
+            let trust = trust.clone();
             tokio::spawn(async move {
                 let server = trust.connect(TcpStream::connect(server).await?, METADATA_NAME);
                 let (mut client, mut server) = tokio::try_join!(client, server)?;
@@ -195,7 +197,8 @@ async fn user_set_changes_only_the_properties_that_it_names() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mount_list_shows_a_credential_that_a_restore_has_omitted() {
     let mut env = TestEnv::mounted().await;
-    let (backup, data) = (env.path("backup"), env.path("restored"));
+    let backup = env.path("backup");
+    let data = env.path("restored");
     let backup = backup.to_str().unwrap();
     env.run(&["admin", "metadata", "backup", backup]).await.ok();
     let mut restore = Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));

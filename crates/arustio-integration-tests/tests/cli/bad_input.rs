@@ -520,10 +520,12 @@ async fn c1_usage_errors_do_not_print_secrets() {
     let cli = env!("CARGO_BIN_EXE_arustio-under-test");
     let server = env!("CARGO_BIN_EXE_arustio-server-under-test");
     let token = |kind| {
-        let (ca, body) = (CaFingerprint([1; 32]), vec![0xab; 40]);
+        let ca = CaFingerprint([1; 32]);
+        let body = vec![0xab; 40];
         BearerToken { kind, ca, body }.reveal()
     };
-    let (access_token, join_token) = (token(TokenKind::User), token(TokenKind::Join));
+    let access_token = token(TokenKind::User);
+    let join_token = token(TokenKind::Join);
     for (program, line, expected) in [
         (cli, "fs mount /a s3://b XYZ", "'REDACTED' (argument 5)"),
         (cli, "fs mount /a s3://b XYZ==", "'REDACTED' (argument 5)"),

@@ -65,7 +65,8 @@ struct NodeDriver {
 
 impl NodeDriver {
     async fn start(env: &TestEnv) -> Self {
-        let (pods, state) = (env.path("pods"), env.path("state"));
+        let pods = env.path("pods");
+        let state = env.path("state");
         fs::create_dir_all(&pods).unwrap();
         let (process, channel) = start(env, "node", |command| {
             command.args(["--node-name", "node", "--state-dir"]);

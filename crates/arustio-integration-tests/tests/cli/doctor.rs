@@ -160,10 +160,8 @@ async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_serve
     wait_until_clean(&cluster.client_config()).await;
     let mut params = rcgen::CertificateParams::new(["s3.example".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2021, 1, 1);
-    let (key, dir) = (
-        rcgen::KeyPair::generate().unwrap(),
-        tempfile::tempdir().unwrap(),
-    );
+    let key = rcgen::KeyPair::generate().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let write_pem = |label: &str, der: &[u8]| {
         let text = base64::engine::general_purpose::STANDARD.encode(der);
         let pem = format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n");
@@ -198,7 +196,8 @@ async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_serve
 async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
     let (cluster, _fs) = TestCluster::mounted().await;
     cluster.fault(FaultRule::new(FaultAction::Deny));
-    let (admin, config) = (cluster.admin(), cluster.client_config());
+    let admin = cluster.admin();
+    let config = cluster.client_config();
     // Only the doctor sends requests for the mount. Its last report is best effort.
     let reported = eventually(async || {
         let diagnosis = Box::pin(diagnose(&config, &SystemClock)).await.unwrap();

@@ -53,7 +53,8 @@ async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read()
     assert_eq!(ranges, [(0, 1, 0), (1, 3, 1), (3, 16, 0)]);
 
     fs.read("/data/f").await.unwrap();
-    let (cost, sent) = (explanation.cost.unwrap(), cluster.s3.stats().snapshot());
+    let cost = explanation.cost.unwrap();
+    let sent = cluster.s3.stats().snapshot();
     let actual = [S3Operation::HeadObject, S3Operation::GetObject].map(|it| sent.requests(it));
     assert_eq!([cost.store_checks, cost.store_reads], actual);
     assert_eq!((cost.store_reads, cost.store_bytes), (5, 14 * BLOCK));

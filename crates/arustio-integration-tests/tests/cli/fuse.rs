@@ -122,7 +122,8 @@ async fn status_prints_json() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn log_lines_have_a_time_and_a_level() {
     let env = TestEnv::mounted().await;
-    let (dir, log) = (env.path("one"), env.path("log"));
+    let dir = env.path("one");
+    let log = env.path("log");
     let mut command = env.command();
     command.env("XDG_CACHE_HOME", env.path("cache"));
     command
@@ -156,12 +157,14 @@ async fn log_lines_have_a_time_and_a_level() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m1_open_sees_every_earlier_close_on_any_mount() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     for round in 0..10 {
         one.stdout_of(&format!("echo {round} > f")).await;
         assert_eq!(other.stdout_of("cat f").await, round.to_string());
         // A listing makes the kernel cache the directory entry and its inode briefly.
-        let (next, listed) = (round + 100, "ls -l > /dev/null");
+        let next = round + 100;
+        let listed = "ls -l > /dev/null";
         let script = format!(
             "{listed}; : > {0}/seen; {listed}; cat f",
             env.temp_dir.path().display()
@@ -182,7 +185,8 @@ async fn m1_open_sees_every_earlier_close_on_any_mount() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let shown = one
         .stdout_of("echo 12345 > f; chmod 640 f; touch -d @1000000000 f; truncate -s 3 f; stat -c '%s %a' f")
         .await;
@@ -199,7 +203,8 @@ async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts(
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let resume_pipe = env.path("go-on").display().to_string();
     let written_pipe = env.path("written").display().to_string();
     let writer = format!(
@@ -232,7 +237,8 @@ async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() 
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     one.stdout_of("echo old > f").await;
     // The file is modified in place, and another host replaces it before it is closed.
     let pipe = env.path("pipe").display().to_string();
@@ -319,7 +325,8 @@ async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     one.stdout_of("echo 000 000 > f").await;
     let writes =
         "for i in $(seq 101 160); do echo $i $i > t; mv t f; done; echo end end > t; mv t f";
@@ -423,7 +430,8 @@ async fn common_unix_tools_work_on_the_mount() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn rename_and_delete_work_while_files_are_being_written() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let large = "head -c 20000000 /dev/zero";
     let scripts = [
         // A rejected operation changes nothing.
@@ -458,7 +466,8 @@ async fn rename_and_delete_work_while_files_are_being_written() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn attributes_seen_while_a_file_is_open_still_hold_after_close() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let scripts = [
         "exec 5> f; echo x >&5; a=$(stat -c '%i %y %a %s' f); exec 5>&-; sleep 1.1; \
          [ \"$a\" = \"$(stat -c '%i %y %a %s' f)\" ]",
@@ -535,7 +544,8 @@ async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn m7_log_that_stays_open_is_published_while_it_is_written() {
     let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let mut writer = one
         .script("exec 5>> log 6> file; echo first >&5; echo half >&6; exec sleep 1000")
         .spawn()
@@ -617,7 +627,8 @@ async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
     env.run(&["fs", "set-conf", "/data/rests", "names.ttl=1h"])
         .await
         .ok();
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     one.stdout_of("echo old > rests/f; echo old > moves/f")
         .await;
     let both = "cat rests/f moves/f";
@@ -684,7 +695,8 @@ async fn fd_option_serves_a_descriptor_mounted_by_another_process() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn edit_uploads_only_the_changed_parts_of_a_file() {
     let env = TestEnv::mounted().await;
-    let (one, local_copy) = (env.fuse("one").await, env.path("twin"));
+    let one = env.fuse("one").await;
+    let local_copy = env.path("twin");
     let both = format!("f {}", local_copy.display());
     one.stdout_of(&format!(
         "head -c 25M /dev/urandom | tee {both} > /dev/null"
@@ -759,7 +771,8 @@ async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
         let rule = FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject);
         env.s3.faults().add(rule.key_prefix(key));
     }
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let one = env.fuse("one").await;
+    let other = env.fuse("other").await;
     let script = "mv d e; mkdir -p d/z e/new; echo again > d/z/1; echo replaced > e/z/2; mv e/z/3 d/z/3
         rm e/z/4; echo new > e/new/f; mkdir e/gone; rmdir e/gone; mv few some; mkdir few; echo g > few/g";
     one.stdout_of(script).await;

@@ -196,8 +196,10 @@ async fn w2_one_of_two_concurrent_writers_wins_and_the_other_fails() {
     let one = env.file("one", &vec![b'1'; 1 << 20]);
     let two = env.file("two", &vec![b'2'; 1 << 20]);
     let copy = |local| ["fs", "copy-from-local", local, "/data/f"];
-    let (one, two) = (copy(one.as_str()), copy(two.as_str()));
-    let (first, second) = (env.run(&one), env.run(&two));
+    let one = copy(one.as_str());
+    let two = copy(two.as_str());
+    let first = env.run(&one);
+    let second = env.run(&two);
     let (first, second) = tokio::join!(first, second);
     let codes = [first.code, second.code];
     assert_eq!(

@@ -31,7 +31,8 @@ async fn a_stopped_member_is_listed_as_not_responding_and_causes_a_warning() {
     cluster.servers[stopped].stop().await;
     // The member also falls behind, which must not hide that it is not responding.
     run(&["fs", "mkdir", "/d"]).await;
-    let (id, address) = (cluster.servers[stopped].member_id(), &servers[stopped]);
+    let id = cluster.servers[stopped].member_id();
+    let address = &servers[stopped];
     eventually(async || {
         let list = run(&["admin", "raft", "list"]).await;
         let is_listed = |row: &str| row.contains(address) && row.contains("not responding");

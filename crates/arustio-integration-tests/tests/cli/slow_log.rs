@@ -72,7 +72,8 @@ async fn o12_the_s3_endpoint_logs_a_slow_read() {
 async fn o13_a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
     let env = TestEnv::mounted().await;
     put_slow_file(&env);
-    let (dir, address) = (env.path("one"), free_address());
+    let dir = env.path("one");
+    let address = free_address();
     let mount = async |dir: &std::path::Path| {
         let mut command = env.command();
         command.env("XDG_CACHE_HOME", env.path("cache"));

@@ -24,7 +24,8 @@ async fn report(env: &TestEnv) -> (i32, Value) {
 /// Closes `fs`, and waits until the leader has received its last report.
 async fn close(cluster: &TestCluster, fs: Client) {
     fs.close().await.unwrap();
-    let (admin, usage) = (cluster.admin(), fs.traffic());
+    let admin = cluster.admin();
+    let usage = fs.traffic();
     eventually(async || {
         // The last report has a short timeout. Closing again resends it if that has expired.
         Box::pin(fs.close()).await.unwrap();
@@ -60,10 +61,8 @@ async fn o1_reported_store_requests_equal_the_count_of_the_store() {
         close(&cluster, fs).await;
 
         let summary = cluster.admin().summary().await.unwrap();
-        let (reported, store) = (
-            summary.client_usage.ufs_total(),
-            cluster.s3.stats().snapshot(),
-        );
+        let reported = summary.client_usage.ufs_total();
+        let store = cluster.s3.stats().snapshot();
         assert_eq!(reported.requests, store.total().requests, "{profile:?}");
         assert_eq!(reported.errors, 2, "{profile:?}: {summary:?}");
         let mount = &summary.mounts[0];
@@ -146,10 +145,8 @@ async fn o2_totals_survive_a_change_of_leader_and_a_restart() {
         .unwrap();
     fs.write("/data/file", "text").await.unwrap();
     close(&cluster, fs).await;
-    let (admin, requests) = (
-        cluster.admin(),
-        cluster.s3.stats().snapshot().total().requests,
-    );
+    let admin = cluster.admin();
+    let requests = cluster.s3.stats().snapshot().total().requests;
     let reported = async || {
         admin
             .summary()
@@ -204,7 +201,8 @@ async fn o2_a_reset_of_the_totals_survives_a_crash() {
 #[tokio::test(flavor = "multi_thread")]
 async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
     let (env, mut cluster) = tokio::join!(TestEnv::start(), TestCluster::bootstrapped(3));
-    let (leader, first) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let first = cluster.follower().await;
     let config = env.file("short.toml", b"request_timeout = \"2s\"\n");
     let address = cluster.servers[leader].address();
     let expect = async |exit_code: i32, status: HealthStatus, reason: &str| {

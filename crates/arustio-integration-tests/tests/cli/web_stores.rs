@@ -8,10 +8,8 @@ const CA_PEM: &[u8] = include_bytes!("../../../arustio-ufs/testdata/tls/authorit
 
 #[tokio::test]
 async fn web_stores_are_listed_and_can_be_copied_and_mirrored_to_a_bucket() {
-    let (env, web) = (
-        TestEnv::mounted().await,
-        FakeWebServer::start().await.unwrap(),
-    );
+    let env = TestEnv::mounted().await;
+    let web = FakeWebServer::start().await.unwrap();
     let files: [(&str, &[u8]); 2] = [("dir/f", b"content"), ("empty", b"")];
     web.commit("org/model", "main", &files);
     web.put("/files.txt", "dir/f\nempty");

@@ -185,7 +185,9 @@ async fn q2_only_one_of_two_concurrent_pins_gets_the_remaining_space() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, small_cache).await;
     put_tree(&cluster, "a", 4 * MIB);
     put_tree(&cluster, "b", 4 * MIB);
-    let (a, b, options) = (p("/data/a"), p("/data/b"), PinOptions::new());
+    let a = p("/data/a");
+    let b = p("/data/b");
+    let options = PinOptions::new();
     let (a, b) = tokio::join!(fs.pin(&a, options), fs.pin(&b, options));
     let errors = [a, b]
         .into_iter()

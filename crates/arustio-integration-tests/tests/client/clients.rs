@@ -76,7 +76,8 @@ pub(crate) async fn client_with_hook(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
 ) -> Client {
-    let (config, link) = (cluster.client_config(), MetadataLink::default());
+    let config = cluster.client_config();
+    let link = MetadataLink::default();
     connect(config, link, Box::new(hook)).await.unwrap()
 }
 
@@ -155,7 +156,8 @@ impl KillableClient {
         matches: fn(&Command) -> bool,
     ) -> Self {
         let config = cluster.client_config().session_ttl(session_ttl);
-        let (process, link) = (Process::start(), MetadataLink::default());
+        let process = Process::start();
+        let link = MetadataLink::default();
         let up = link.up.clone();
         let hook = move |command: &Command| {
             if matches(command) {

@@ -121,7 +121,8 @@ fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
         let runner = TreeRunner::new(&fs, None, &|_| ());
         let options = MirrorOptions::new().delete(true).force(true);
         for (from, to, copied) in [(&from, &to, 1), (&empty, &to, 0), (&empty, &from, 0)] {
-            let (from, to) = (TreePath::Local(from.clone()), TreePath::Local(to.clone()));
+            let from = TreePath::Local(from.clone());
+            let to = TreePath::Local(to.clone());
             let summary = runner.mirror(&from, &to, &options).await.unwrap();
             assert_eq!((summary.done, summary.failed), (copied, 0), "{summary:?}");
         }

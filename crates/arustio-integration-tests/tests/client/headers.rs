@@ -47,7 +47,8 @@ async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
     for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         for (name, bytes) in [("small", "x".to_owned()), ("large", multipart_content())] {
-            let (key, moved) = (format!("{name}.html"), format!("{name}.txt"));
+            let key = format!("{name}.html");
+            let moved = format!("{name}.txt");
             let path = format!("/data/{key}");
             let bucket = cluster.bucket();
             bucket.put_with_attributes(BUCKET, &key, "old", attributes());

@@ -139,7 +139,8 @@ async fn move_directory_at_every_step(
     let client = PausingClient::connect(cluster).await;
     for step in 0..100 {
         let key = format!("{request:?}-{replace}-{step}");
-        let (dir, away) = (format!("/data/{key}/d"), format!("/data/{key}/away"));
+        let dir = format!("/data/{key}/d");
+        let away = format!("/data/{key}/away");
         cluster.put(&format!("{key}/d/f"), "guarded");
         cluster.put(&format!("{key}/d/sub/"), "");
         let refresh = StatOptions::new().refresh(true);

@@ -110,10 +110,8 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
     let other = cluster.client().await;
     fs.exists("/data/d").await.unwrap();
     let hang = |operation| cluster.fault(FaultRule::new(FaultAction::Hang).on(operation));
-    let (lists, heads) = (
-        hang(S3Operation::ListObjectsV2),
-        hang(S3Operation::HeadObject),
-    );
+    let lists = hang(S3Operation::ListObjectsV2);
+    let heads = hang(S3Operation::HeadObject);
     let listing = fs.list(&p("/data/d"), ListOptions::default());
     cluster.wait_for_fault(lists).await;
     drop(listing);
@@ -261,7 +259,8 @@ async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Suspend the lookup after each of its first steps, and let a listing overtake it.
     for steps in 1..6 {
-        let (dir, file) = (format!("/data/{steps}"), format!("/data/{steps}/f"));
+        let dir = format!("/data/{steps}");
+        let file = format!("/data/{steps}/f");
         cluster.put(&format!("{steps}/f"), "x");
         assert!(fs.exists(&dir).await.unwrap());
         let mut lookup = std::pin::pin!(futures::future::maybe_done(fs.exists(&file)));

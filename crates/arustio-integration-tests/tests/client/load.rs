@@ -248,7 +248,8 @@ async fn r5_concurrent_loads_and_reads_fetch_a_cold_file_once() {
     fs.sync_all("/data").await;
     let delay = FaultAction::Delay(Duration::from_millis(200));
     cluster.fault(FaultRule::new(delay).on(S3Operation::GetObject));
-    let (second, other) = (cluster.client().await, cluster.client().await);
+    let second = cluster.client().await;
+    let other = cluster.client().await;
     let reader = other.open_with(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     take_get_stats(&cluster);

@@ -84,7 +84,8 @@ async fn u10_pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
     for dir in ["plain", "marked", "used"] {
         prune(&fs, &format!("/data/{dir}/a/b")).await;
     }
-    let (path, top) = (p("/data/top/a/b"), p("/data/top"));
+    let path = p("/data/top/a/b");
+    let top = p("/data/top");
     fs.prune_dirs(&path, &top).await.unwrap();
     assert_eq!(cluster.keys(), ["marked/", "top/", "used/g"]);
     assert!(!fs.exists("/data/plain").await.unwrap());
@@ -100,7 +101,8 @@ async fn u10_pruning_does_not_wait_for_a_write() {
     let _store = mount_local(&fs).await;
     let other = cluster.client().await;
     for dir in ["/data/a/b", "/local/a/b"] {
-        let (old, new) = (format!("{dir}/old"), p(&format!("{dir}/new")));
+        let old = format!("{dir}/old");
+        let new = p(&format!("{dir}/new"));
         fs.write_new(&old, "old").await.unwrap();
         let mut writer = other.create_with(&new, CreateOptions::new()).await.unwrap();
         fs.rm(&old).await.unwrap();
@@ -118,7 +120,8 @@ async fn u10_a_write_succeeds_at_whatever_step_its_directory_is_pruned() {
     for kind in ["data/new", "data/overwrite", "local/new", "local/overwrite"] {
         for rpcs in 0.. {
             let dir = format!("/{kind}{rpcs}/d");
-            let (old, new) = (format!("{dir}/old"), format!("{dir}/new"));
+            let old = format!("{dir}/old");
+            let new = format!("{dir}/new");
             fs.write_new(&old, "old").await.unwrap();
             let writer = PausingClient::connect(&cluster).await;
             writer.pause_after(rpcs);

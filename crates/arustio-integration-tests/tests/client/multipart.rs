@@ -46,7 +46,8 @@ impl TestUpload {
 
     async fn send(&mut self, fs: &Client, number: u32, text: &str) -> Result<()> {
         let body = stream::iter([Ok(Bytes::from(text.to_owned()))]).boxed();
-        let (path, length) = (p(&self.path), text.len() as u64);
+        let path = p(&self.path);
+        let length = text.len() as u64;
         let part = fs
             .upload_part(&path, &self.id, number, length, body)
             .await?;
@@ -61,7 +62,8 @@ impl TestUpload {
     }
 
     async fn complete(&self, fs: &Client, options: CreateOptions) -> Result<Committed> {
-        let (path, parts) = (p(&self.path), self.parts.clone());
+        let path = p(&self.path);
+        let parts = self.parts.clone();
         with_timeout(fs.complete_upload(&path, &self.id, parts, options)).await
     }
 }
@@ -105,7 +107,8 @@ async fn upload_through_both(first: &Client, second: &Client, path: &str) {
 #[tokio::test]
 async fn s7_parts_arrive_in_any_order_through_any_client() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let (other, dir) = (cluster.client().await, tempfile::tempdir().unwrap());
+    let other = cluster.client().await;
+    let dir = tempfile::tempdir().unwrap();
     let local = MountRequest::new(p("/local"), format!("file://{}", dir.path().display()));
     fs.mount(local).await.unwrap();
     upload_through_both(&fs, &other, "/data/new/f").await;
@@ -132,17 +135,13 @@ async fn s7_a_writer_with_a_temporary_credential_uploads_to_minio() {
     eventually(async || admin.mount(request.clone()).await).await;
     let token = cluster.add_user("writer", false, &[]).await;
     cluster.grant("writer", "/data", Access::Write).await;
-    let (fs, other) = (
-        cluster.connect_as(&token).await,
-        cluster.connect_as(&token).await,
-    );
+    let fs = cluster.connect_as(&token).await;
+    let other = cluster.connect_as(&token).await;
     upload_through_both(&fs, &other, "/data/new/a b+c").await;
 
     let upload = TestUpload::start(&fs, "/data/new/a b+c", "second").await;
-    let (path, failure) = (
-        p(&upload.path),
-        std::io::Error::other("the checksum differs"),
-    );
+    let path = p(&upload.path);
+    let failure = std::io::Error::other("the checksum differs");
     let body = stream::iter([Ok(Bytes::from(multipart_content())), Err(failure)]).boxed();
     let length = multipart_content().len() as u64;
     let sent = fs.upload_part(&path, &upload.id, 1, length, body).await;
@@ -382,10 +381,8 @@ async fn s7_only_its_user_and_administrators_can_use_an_upload() {
     let owner = connect("owner", Access::Write).await;
     let writer = connect("writer", Access::Write).await;
     let reader = connect("reader", Access::Read).await;
-    let (mut upload, path) = (
-        TestUpload::start(&owner, "/data/f", "x").await,
-        p("/data/f"),
-    );
+    let mut upload = TestUpload::start(&owner, "/data/f", "x").await;
+    let path = p("/data/f");
     let created = reader.create_upload(&path, UploadOptions::new()).await;
     assert_fails(created, ErrorKind::PermissionDenied);
     cluster.revoke("owner", "/data").await;

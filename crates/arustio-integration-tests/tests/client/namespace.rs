@@ -75,7 +75,8 @@ async fn execute(fs: &Client, call: Call) -> (Call, CallOutcome<ContentId>) {
             removed.map(|_| CallOutcome::Done)
         }
         Call::Rename(from, to) => {
-            let (from, to) = (path(from), path(to));
+            let from = path(from);
+            let to = path(to);
             let moved = fs.rename_with(&from, &to, RenameOptions::default()).await;
             moved.map(|_| CallOutcome::Done)
         }
@@ -182,7 +183,8 @@ async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
     let two = cluster.client().await;
     let mut contents = HashMap::new();
     for i in 0..8 {
-        let (path, moved) = (format!("/data/d/f{i}"), format!("/data/d/g{i}"));
+        let path = format!("/data/d/f{i}");
+        let moved = format!("/data/d/g{i}");
         // The second client first checks that neither path exists.
         assert!(!two.exists(&path).await.unwrap() && !two.exists(&moved).await.unwrap());
         let created = one.write_new(&path, &path).await.unwrap();

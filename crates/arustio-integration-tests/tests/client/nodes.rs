@@ -239,7 +239,8 @@ async fn block_placement_follows_weights_drains_failures_and_removals() {
     change(&admin, all[2].id(), NodeChange::Weight(200)).await;
     let fs = cluster.client().await;
     small_blocks(&fs).await;
-    let (first, second) = (bytes(1), bytes(2));
+    let first = bytes(1);
+    let second = bytes(2);
     cluster.put("first", first.clone());
     cluster.put("second", second.clone());
 
@@ -593,7 +594,8 @@ async fn responses_report_newer_views_and_unknown_node_ids_are_rejected() {
 async fn load(fs: &Client, replicas: usize) -> (ReadStats, Vec<FsError>) {
     let options = LoadOptions::new().replicas(replicas);
     let mut events = fs.load(vec![p("/data")], options);
-    let (mut stats, mut failed) = (ReadStats::default(), Vec::new());
+    let mut stats = ReadStats::default();
+    let mut failed = Vec::new();
     while let Some(event) = with_timeout(events.try_next()).await.unwrap() {
         let LoadEvent::File(file) = event else {
             continue;

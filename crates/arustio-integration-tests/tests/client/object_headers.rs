@@ -90,7 +90,8 @@ async fn s8_headers_are_recorded_by_a_write_and_survive_a_rename_and_a_rebuild()
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         set_interval(&fs, SyncInterval::Never).await;
         for (name, bytes) in [("small", "x".to_owned()), ("large", multipart_content())] {
-            let (path, moved) = (format!("/data/{name}.html"), format!("/data/{name}"));
+            let path = format!("/data/{name}.html");
+            let moved = format!("/data/{name}");
             write(&fs, &path, &bytes, with(all_headers()))
                 .await
                 .unwrap();
@@ -230,7 +231,8 @@ async fn s8_edits_keep_headers_and_other_writes_replace_them_in_every_store() {
     let none = ObjectHeaders::default();
     assert_eq!(headers_of(&fs, "/local/external").await, none);
     for root in ["/data", "/local", "/memory"] {
-        let (first, path) = (format!("{root}/first"), format!("{root}/f"));
+        let first = format!("{root}/first");
+        let path = format!("{root}/f");
         write(&fs, &first, "1", with(all_headers())).await.unwrap();
         fs.mv(&first, &path).await.unwrap();
         let refresh = StatOptions::new().refresh(true);

@@ -79,7 +79,8 @@ async fn integration_suite_passes_on_an_s3_mount() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn integration_suite_passes_under_a_missing_directory_of_a_local_mount() {
     let cluster = TestCluster::start().await;
-    let (fs, dir) = (cluster.client().await, tempfile::tempdir().unwrap());
+    let fs = cluster.client().await;
+    let dir = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", dir.path().display());
     fs.mount(MountRequest::new(p("/local"), uri)).await.unwrap();
     let store = ArustioStore::new(fs, "/local/tables").unwrap();

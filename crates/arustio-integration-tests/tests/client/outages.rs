@@ -87,7 +87,8 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
                 .await
                 .unwrap();
         }
-        let (dir, link) = (p("/data/d"), p("/data/l"));
+        let dir = p("/data/d");
+        let link = p("/data/l");
         let mkdir = fs.mkdir(&dir, MkdirOptions::default());
         outlasts(&cluster, action, PutObject, mkdir).await;
         let symlink = fs.symlink_with("a", &link, CreateOptions::default());
@@ -131,8 +132,10 @@ async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expi
     other.write_new("/data/old", "x").await.unwrap();
     // Longer than the test may take, so an operation that waited for the expiry would fail it.
     let fs = retrying_client(&cluster, 5 * HANG_TIMEOUT).await;
-    let (put, delete) = (S3Operation::PutObject, S3Operation::DeleteObject);
-    let (reset, dir) = (FaultAction::Reset, p("/data/d"));
+    let put = S3Operation::PutObject;
+    let delete = S3Operation::DeleteObject;
+    let reset = FaultAction::Reset;
+    let dir = p("/data/d");
     outlasts(&cluster, reset, put, fs.write_new("/data/f", "new")).await;
     let mkdir = fs.mkdir(&dir, MkdirOptions::default());
     outlasts(&cluster, reset, put, mkdir).await;
@@ -199,7 +202,8 @@ async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
             .await
             .unwrap()
     };
-    let (mut stored, mut upload) = (create("/data/stored").await, create("/data/upload").await);
+    let mut stored = create("/data/stored").await;
+    let mut upload = create("/data/upload").await;
     stored.write("bytes".into()).await.unwrap();
     upload.write(multipart_content().into()).await.unwrap();
     cluster.fault(

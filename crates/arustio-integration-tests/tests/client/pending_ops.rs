@@ -238,10 +238,8 @@ async fn p3_takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
     }
     fs.write_new("/data/single", "old").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang);
-    let (tree, single) = (
-        cluster.fault(hang.clone().on(S3Operation::DeleteObjects)),
-        cluster.fault(hang.on(S3Operation::DeleteObject)),
-    );
+    let tree = cluster.fault(hang.clone().on(S3Operation::DeleteObjects));
+    let single = cluster.fault(hang.on(S3Operation::DeleteObject));
     let killable = KillableClient::connect(&cluster).await;
     for path in ["/data/d", "/data/single"] {
         let remover = killable.fs.clone();

@@ -69,7 +69,8 @@ fn take_store_requests(cluster: &TestCluster) -> u64 {
 /// Returns a client that never refreshes its cluster view, so it sends no queries for that and does
 /// not notice that a node has left.
 async fn client_with_fixed_view(cluster: &TestCluster) -> Client {
-    let (config, entropy) = (cluster.client_config(), Arc::new(Entropy::from_os()));
+    let config = cluster.client_config();
+    let entropy = Arc::new(Entropy::from_os());
     let metadata = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
     let view = Arc::unwrap_or_clone(metadata.cluster_view().await.unwrap());
     builder_with_view(view, config).connect().await.unwrap()

@@ -201,7 +201,8 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
 async fn m9_known_version_can_be_opened_without_the_metadata_service() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "bytes").await.unwrap();
-    let (offline, path) = (KillableClient::connect(&cluster).await, p("/data/f"));
+    let offline = KillableClient::connect(&cluster).await;
+    let path = p("/data/f");
     offline.fs.read_to_string("/data/f").await.unwrap();
     let status = fs.stat(&path, StatOptions::default()).await.unwrap();
     offline.disconnect();

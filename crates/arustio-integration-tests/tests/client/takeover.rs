@@ -65,7 +65,8 @@ impl Operation {
     }
 
     async fn execute(self, fs: &Client, dir: &str) -> arustio_client::Result<()> {
-        let (a, b) = (format!("{dir}/a"), format!("{dir}/b"));
+        let a = format!("{dir}/a");
+        let b = format!("{dir}/b");
         match self {
             Self::MoveFile | Self::MoveTree => fs.mv(&a, &b).await,
             Self::Write => fs.write_new(&a, "new").await.map(drop),
@@ -95,7 +96,8 @@ impl Operation {
             entries.iter().map(owned).collect()
         };
         let subtree = |name: &str| {
-            let (f, g) = (format!("{name}/f"), format!("{name}/g"));
+            let f = format!("{name}/f");
+            let g = format!("{name}/g");
             tree(&[(name, None), (&f, Some("f")), (&g, Some("g"))])
         };
         match self {
@@ -158,11 +160,9 @@ async fn run_until_hung(
     killable: &KillableClient,
     scenario: &Scenario,
 ) -> Option<String> {
-    let (fs, operation, dir) = (
-        killable.fs.clone(),
-        scenario.operation,
-        scenario.dir.clone(),
-    );
+    let fs = killable.fs.clone();
+    let operation = scenario.operation;
+    let dir = scenario.dir.clone();
     let task = killable.start(async move { operation.execute(&fs, &dir).await });
     eventually(async || {
         if task.is_finished() || cluster.s3.faults().hits(scenario.rule) > 0 {
@@ -404,7 +404,8 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
         let rules = ["a", "x"].map(|key| cluster.fault(hang.clone().key_prefix(key).times(1)));
         let killable = KillableClient::connect(&cluster).await;
-        let (mover, remover) = (killable.fs.clone(), killable.fs.clone());
+        let mover = killable.fs.clone();
+        let remover = killable.fs.clone();
         let moving = killable.start(async move { mover.mv("/data/a", "/data/b").await });
         let removing = killable.start(async move { remover.rm("/data/x").await.map(drop) });
         for rule in rules {
@@ -511,7 +512,8 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
 /// has access to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p4_server_recovers_local_stores_only_if_listed_in_recovery_stores() {
-    let (unlisted, allowed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let unlisted = tempfile::tempdir().unwrap();
+    let allowed = tempfile::tempdir().unwrap();
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
     let cluster = TestCluster::start_with(Profile::Aws, |config| {
         config.recovery.enabled = true;

@@ -188,7 +188,8 @@ async fn r4_another_client_takes_over_when_the_lease_holder_is_killed() {
     let herd = herd(&cluster).await;
     let readers = open_all(&herd).await;
     let killable = KillableClient::connect(&cluster).await;
-    let (fs, hang_rule) = (killable.fs.clone(), FaultRule::new(FaultAction::Hang));
+    let fs = killable.fs.clone();
+    let hang_rule = FaultRule::new(FaultAction::Hang);
     let hang_rule = cluster.fault(hang_rule.on(S3Operation::GetObject).times(1));
     take_get_stats(&cluster);
     let dying = killable.start(async move { read_all(&open(&fs).await).await });

@@ -99,10 +99,8 @@ async fn mirror_around(
 ) -> String {
     let delay = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
     let download = cluster.fault(delay.on(S3Operation::GetObject));
-    let (from, options) = (
-        TreePath::Namespace(p("/data/s")),
-        MirrorOptions::default().delete(true),
-    );
+    let from = TreePath::Namespace(p("/data/s"));
+    let options = MirrorOptions::default().delete(true);
     let runner = TreeRunner::new(fs, None, &|_| ());
     let mut mirror = Box::pin(runner.mirror(&from, &to, &options));
     std::future::poll_fn(|context| {

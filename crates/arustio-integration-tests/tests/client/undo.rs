@@ -133,7 +133,8 @@ async fn u4_a_destination_that_is_not_replaced_keeps_its_permissions() {
         let (cluster, fs) = cluster_with_private_tree(0).await;
         fs.write_new("/data/new", "public").await.unwrap();
         let options = RenameOptions::new().objects(ObjectsMove::ByServer);
-        let (from, to) = (p("/data/new"), p("/data/d/s/f"));
+        let from = p("/data/new");
+        let to = p("/data/d/s/f");
         let renamed = fs.rename_with(&from, &to, options.replace(true));
         renamed.await.unwrap();
         match cause {
@@ -266,7 +267,8 @@ async fn u4_an_entry_returns_as_private_if_its_private_ancestor_was_opened() {
         let (cluster, fs) = cluster_with_private_tree(extra_files).await;
         fs.write_new("/data/new", "public").await.unwrap();
         let options = RenameOptions::new().objects(ObjectsMove::ByServer);
-        let (from, to) = (p(from), p(to));
+        let from = p(from);
+        let to = p(to);
         let renamed = fs.rename_with(&from, &to, options.replace(true));
         renamed.await.unwrap();
         set_permissions(&fs, "ann", &[("d", 0o755)]).await;

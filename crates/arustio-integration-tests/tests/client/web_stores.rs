@@ -19,8 +19,10 @@ async fn read(fs: &Client, path: &str) -> String {
 
 #[tokio::test]
 async fn hub_mount_is_read_only_and_stays_on_its_commit_until_it_is_updated() {
-    let (cluster, hub) = (TestCluster::start().await, FakeWebServer::start().await);
-    let (fs, hub) = (cluster.client().await, hub.unwrap());
+    let cluster = TestCluster::start().await;
+    let hub = FakeWebServer::start().await;
+    let fs = cluster.client().await;
+    let hub = hub.unwrap();
     let first = hub.commit("org/model", "main", &[("f", b"first")]);
     let model = request(&hub, "/m", "hf://org/model");
     let spec = fs.mount(model.clone()).await.unwrap().entry.spec;
@@ -61,8 +63,10 @@ async fn four_clients_that_load_a_model_concurrently_download_it_once() {
 
 #[tokio::test]
 async fn user_with_a_read_grant_reads_public_stores_without_credentials() {
-    let (cluster, web) = (TestCluster::start().await, FakeWebServer::start().await);
-    let (admin, web) = (cluster.client().await, web.unwrap());
+    let cluster = TestCluster::start().await;
+    let web = FakeWebServer::start().await;
+    let admin = cluster.client().await;
+    let web = web.unwrap();
     web.commit("datasets/org/set", "main", &[("dir/f", b"/hub")]);
     web.put("/files.txt", "dir/f");
     web.put("/dir/f", "/site");

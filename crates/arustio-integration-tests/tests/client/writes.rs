@@ -393,7 +393,8 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
             .await
             .unwrap()
     };
-    let (mut first, mut second) = (create("/data/a").await, create("/data/b").await);
+    let mut first = create("/data/a").await;
+    let mut second = create("/data/b").await;
     let bytes = Bytes::from(vec![7; 9 * MIB]);
     first.write(bytes.clone()).await.unwrap();
     cluster.wait_for_fault(hang).await;
@@ -441,8 +442,10 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
 async fn w2_a_writer_is_not_taken_over_before_it_has_received_its_intent() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write("/data/f", "old").await.unwrap();
-    let (recorded, barrier) = (Arc::new(tokio::sync::Notify::new()), Barrier::new(2));
-    let (notifier, attempts) = (Arc::clone(&recorded), AtomicUsize::new(0));
+    let recorded = Arc::new(tokio::sync::Notify::new());
+    let barrier = Barrier::new(2);
+    let notifier = Arc::clone(&recorded);
+    let attempts = AtomicUsize::new(0);
     // Withhold the first writer's response until the second writer has claimed its intent, and has
     // then either cleared it or tried again.
     let hook = move |command: &Command| {

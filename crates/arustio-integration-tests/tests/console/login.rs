@@ -28,7 +28,8 @@ async fn v1_a_login_url_works_once_and_every_view_needs_both_secrets_of_its_sess
 
     let session = Session::from_response(address, &response);
     let other = Session::new(&cluster.admin()).await;
-    let (cookie, key) = (&*session.cookie, &*session.key);
+    let cookie = &*session.cookie;
+    let key = &*session.key;
     for view in VIEWS.into_iter().chain(["session"]) {
         session.view(view).await;
         let request = format!("GET /console/api/{view}");

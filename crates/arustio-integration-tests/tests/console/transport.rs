@@ -27,7 +27,8 @@ async fn connect_tls(
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let (name, stream) = ("localhost".try_into(), TcpStream::connect(address).await?);
+    let name = "localhost".try_into();
+    let stream = TcpStream::connect(address).await?;
     let connector = TlsConnector::from(Arc::new(config));
     connector.connect(name.unwrap(), stream).await
 }
@@ -72,11 +73,13 @@ async fn v4_plaintext_from_another_address_gets_only_a_redirect_and_the_metrics(
     let source = source.expect("this test needs an IPv4 address other than loopback");
     let cluster = TestCluster::start().await;
     let session = Session::new(&cluster.admin()).await;
-    let (login, address) = (Login::new(&cluster.admin()).await, session.address);
+    let login = Login::new(&cluster.admin()).await;
+    let address = session.address;
     let send = async |request: &str, key: &str| {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((source, 0).into()).unwrap();
-        let (stream, host) = (socket.connect(address).await, format!("host: {address}"));
+        let stream = socket.connect(address).await;
+        let host = format!("host: {address}");
         exchange(stream.unwrap(), request, &[&host, &session.cookie, key]).await
     };
     let page = send("GET /console/", &session.key).await;
@@ -99,7 +102,8 @@ async fn v4_plaintext_from_another_address_gets_only_a_redirect_and_the_metrics(
 #[tokio::test(flavor = "multi_thread")]
 async fn v4_certificate_files_are_reloaded_and_tls_sessions_have_a_secure_cookie() {
     let dir = tempfile::tempdir().unwrap();
-    let (cert_file, key_file) = (dir.path().join("web.crt"), dir.path().join("web.key"));
+    let cert_file = dir.path().join("web.crt");
+    let key_file = dir.path().join("web.key");
     let replace_files = || {
         let new = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let write = |path, label, der: &[u8]| {

@@ -19,7 +19,8 @@ async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
     let root = cluster.client().await;
     for name in ["open", "hidden"] {
         cluster.put(&format!("{name}/{name}.bin"), name);
-        let (path, uri) = (format!("/{name}"), format!("s3://test-bucket/{name}"));
+        let path = format!("/{name}");
+        let uri = format!("s3://test-bucket/{name}");
         cluster.mount(&root, &path, &uri).await.unwrap();
     }
     let _writer = root.create("/hidden/unfinished").await.unwrap();

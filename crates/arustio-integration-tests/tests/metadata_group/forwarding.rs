@@ -274,7 +274,8 @@ async fn a_forwarded_request_is_not_forwarded_again_or_executed_in_another_clust
         service.propose(request).await.err().map(Failure::from)
     };
     let own = cluster.servers[0].metadata().identity();
-    let (cluster_id, incarnation) = (own.cluster.get(), own.incarnation.get());
+    let cluster_id = own.cluster.get();
+    let incarnation = own.incarnation.get();
     let failure = eventually("the follower names the leader", async || {
         let failure = send(cluster.follower().await, cluster_id, incarnation).await?;
         let leader = cluster.servers[cluster.leader().await].address();
@@ -301,7 +302,8 @@ async fn a_forwarded_request_is_abandoned_when_the_leader_is_replaced() {
     let request = query_request(&stat("/"), Consistency::AtLeast(LogIndex::new(1 << 40)));
     let service = service(&cluster.servers[0].address()).await.unwrap();
     let failure = eventually("the request is abandoned", async || {
-        let (mut service, request) = (service.clone(), request.clone());
+        let mut service = service.clone();
+        let request = request.clone();
         let response = tokio::spawn(async move { service.query(request).await });
         for leader in [2, 1] {
             elect(&cluster, leader).await;

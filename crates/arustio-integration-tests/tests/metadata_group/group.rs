@@ -82,7 +82,8 @@ async fn member_that_restarts_on_a_new_address_updates_the_membership() {
     let moved = cluster.follower().await;
     let server = &mut cluster.servers[moved];
     server.stop().await;
-    let (member_id, address) = (server.member_id(), free_address());
+    let member_id = server.member_id();
+    let address = free_address();
     server.config.server.listen.clone_from(&address);
     server.config.cluster.members[moved] = format!("{member_id}={address}");
     server.start().await;

@@ -102,7 +102,8 @@ async fn single_member_cluster_can_add_a_voter() {
     Client::for_cluster(&cluster).mkdir("/alone").await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
-    let (id, address) = (NodeId::new(2), cluster.servers[1].address());
+    let id = NodeId::new(2);
+    let address = cluster.servers[1].address();
     change(&cluster, MembershipChange::AddLearner { id, address }).await;
     cluster.servers[1].ready().await.unwrap();
     let replacing = None;
@@ -121,7 +122,8 @@ async fn learner_removed_while_it_was_down_reports_its_removal_on_restart() {
     let mut cluster = TestCluster::bootstrapped(1).await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
-    let (id, address) = (NodeId::new(2), cluster.servers[1].address());
+    let id = NodeId::new(2);
+    let address = cluster.servers[1].address();
     change(&cluster, MembershipChange::AddLearner { id, address }).await;
     cluster.servers[1].ready().await.unwrap();
     Client::for_cluster(&cluster).mkdir("/a").await;

@@ -36,7 +36,8 @@ fn admin_client(cluster: &TestCluster) -> Admin {
 /// handle that yields the number of directories created.
 fn spawn_writer(cluster: &TestCluster, name: &str) -> (Arc<AtomicBool>, JoinHandle<u64>) {
     let stop = Arc::new(AtomicBool::new(false));
-    let (mut client, stopped) = (Client::for_cluster(cluster), Arc::clone(&stop));
+    let mut client = Client::for_cluster(cluster);
+    let stopped = Arc::clone(&stop);
     let base = name.to_owned();
     let runtime = Handle::current();
     let writer_task = spawn_blocking(move || {

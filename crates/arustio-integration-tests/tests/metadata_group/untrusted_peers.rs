@@ -30,10 +30,12 @@ fn assert_unauthenticated<T>(response: Result<Response<T>, Status>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_that_impersonates_a_member_without_the_key_is_rejected() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let address = cluster.servers[leader].address();
     let leader_store = cluster.servers[leader].metadata();
-    let (identity, before) = (leader_store.identity(), leader_store.membership());
+    let identity = leader_store.identity();
+    let before = leader_store.membership();
     // Every field of a member's identity is available to any user.
     let from = Some(raft::Peer {
         cluster: Some(identity.cluster.get().into()),

@@ -60,7 +60,9 @@ fn check_output(step: &Step, output: &StepOutput, tree: &Tree) -> Result<(), Str
         (Step::Count { path, .. }, StepOutput::Usage(usage)) => {
             let own = tree.get(path).into_iter();
             let all = own.chain(tree.below(path).map(|(_, node)| node));
-            let (mut files, mut directories, mut bytes) = (0, 0, 0);
+            let mut files = 0;
+            let mut directories = 0;
+            let mut bytes = 0;
             for node in all {
                 match node {
                     Node::Dir { .. } => directories += 1,

@@ -236,10 +236,8 @@ impl World {
         if !tree.allows_change(change) {
             return;
         }
-        let (store, key_start) = (
-            &self.stores[mount_index],
-            MOUNTS[mount_index].path.len() + 1,
-        );
+        let store = &self.stores[mount_index];
+        let key_start = MOUNTS[mount_index].path.len() + 1;
         match change {
             ExternalChange::Put(path, content) => {
                 store.put(&path[key_start..], content.bytes()).await
@@ -303,7 +301,8 @@ fn start_emulator() -> Option<Emulator> {
 
 /// Returns the store under `prefix` in the emulator's bucket.
 fn emulated_store(registry: &UfsRegistry, emulator: &Emulator, prefix: &str) -> Store {
-    let (uri, options) = (format!("{}/{prefix}", emulator.uri()), emulator.options());
+    let uri = format!("{}/{prefix}", emulator.uri());
+    let options = emulator.options();
     let pairs = options.iter().map(|(key, value)| (*key, value.as_str()));
     let request = OpenRequest::parse(&uri, pairs, Environment::default()).unwrap();
     let ufs = registry.open(&request).unwrap().ufs;

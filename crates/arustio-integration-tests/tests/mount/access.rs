@@ -29,7 +29,8 @@ fn with_two_hosts(test: fn(&Cluster, &Mount, &Mount)) {
             options: &["allow_other"],
             ..MountOptions::default()
         };
-        let (here, other) = (cluster.mount_with("here", &options), cluster.mount("other"));
+        let here = cluster.mount_with("here", &options);
+        let other = cluster.mount("other");
         here.shell("mkdir -m 777 d");
         test(&cluster, &here, &other);
     });
@@ -48,7 +49,8 @@ fn as_user<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T
 
 /// Opens `d/f` as [`USER`].
 fn open_as_user(mount: &Mount, flags: OFlags) -> io::Result<File> {
-    let (directory, flags) = (File::open(mount.path("d"))?, flags | OFlags::CLOEXEC);
+    let directory = File::open(mount.path("d"))?;
+    let flags = flags | OFlags::CLOEXEC;
     as_user(|| Ok(rustix::fs::openat(&directory, "f", flags, 0o666.into())?.into()))
 }
 

@@ -29,7 +29,8 @@ fn wait_for_next_timestamp() {
 fn m16_directory_mtime_advances_when_its_entries_change() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         fs::create_dir(here.path("d")).unwrap();
         let mtime = |dir: &Path| fs::metadata(dir.join("d")).unwrap().modified().unwrap();
         let before_all = mtime(&other.dir);
@@ -155,7 +156,8 @@ fn m16_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
         cluster.cli(&["fs", "unmount", "/data"]);
         cluster.mount_bucket("/data", &[]);
 
-        let (mount, copy) = (cluster.mount("second"), cluster.path("copy"));
+        let mount = cluster.mount("second");
+        let copy = cluster.path("copy");
         mount.shell(&format!("cp -rL copied {}", copy.display()));
         assert!(fs::read(copy.join("model")).unwrap() == content);
         assert_eq!(mount.shell("find listed -type l"), "listed/model\n");

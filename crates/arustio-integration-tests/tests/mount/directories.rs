@@ -63,7 +63,8 @@ fn m11_appends_survive_concurrent_renames_of_their_directory() {
 fn m11_directory_moved_by_another_host_can_be_moved_again() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         here.shell("mkdir new running done new/job; echo state > new/job/f");
         fs::rename(other.path("new/job"), other.path("running/job")).unwrap();
         fs::rename(here.path("running/job"), here.path("done/job")).unwrap();
@@ -76,7 +77,8 @@ fn m11_directory_moved_by_another_host_can_be_moved_again() {
 fn m11_close_publishes_into_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         fs::create_dir(here.path("run")).unwrap();
         let mut file = File::create(here.path("run/result")).unwrap();
         file.write_all(b"old run").unwrap();
@@ -92,7 +94,8 @@ fn m11_close_publishes_into_the_directory_that_another_host_moved() {
 fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         here.shell("mkdir job; printf old > job/state");
         let dir = File::open(here.path("job")).unwrap();
         statat(&dir, "state", AtFlags::empty()).unwrap();
@@ -163,7 +166,8 @@ fn m3_directory_with_an_unpublished_file_is_not_empty() {
 fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         here.shell("mkdir -p old/sub; printf a > old/sub/db");
         let mut db = open(here.path("old/sub/db"), OFlags::RDWR).unwrap();
         flock(&db, FlockOperation::LockExclusive).unwrap();
@@ -186,7 +190,8 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         here.shell("mkdir old; printf a > old/renamed; printf b > old/deleted; cat old/*");
         let old = File::open(here.path("old")).unwrap();
         let files = ["old/renamed", "old/deleted"].map(|name| File::open(here.path(name)).unwrap());
@@ -212,7 +217,8 @@ fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() 
     isolated(|| {
         const FILES: usize = 50;
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         fs::create_dir(here.path("old")).unwrap();
         let old = File::open(here.path("old")).unwrap();
         other.shell("mv old new");

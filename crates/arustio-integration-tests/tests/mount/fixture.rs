@@ -253,7 +253,8 @@ impl Cluster {
     }
 
     pub(crate) fn mount_with(&self, name: &str, options: &MountOptions<'_>) -> Mount {
-        let (dir, cache) = (self.path(name), self.path(&format!("{name}.cache")));
+        let dir = self.path(name);
+        let cache = self.path(&format!("{name}.cache"));
         let log = self.path(&format!("{name}.log"));
         fs::create_dir_all(&dir).unwrap();
         let mut command = Command::new(cli_binary());

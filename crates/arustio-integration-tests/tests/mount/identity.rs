@@ -92,7 +92,8 @@ fn m10_listings_report_the_same_inode_numbers_as_stat() {
 fn m10_file_rewritten_by_another_host_is_a_new_inode() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         write(other.path("f"), "old").unwrap();
         let old = File::open(here.path("f")).unwrap();
         write(other.path("f"), "newer").unwrap();
@@ -131,7 +132,8 @@ fn m6_close_of_a_replaced_file_never_overwrites_its_replacement() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
-        let (path, replacement) = (mount.path("f"), mount.path("new"));
+        let path = mount.path("f");
+        let replacement = mount.path("new");
         let requests = || cluster.s3.stats().snapshot().total().requests;
         // Close during each of the rename's store requests. All must give the same result.
         for request in 0..8 {
@@ -164,7 +166,8 @@ fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
         let mount = cluster.mount("mount");
         for (seed, (unlink, mapped)) in (0..).zip([(false, false), (true, true)]) {
             // Larger than any read-ahead that the first read can start.
-            let (name, content) = (format!("f{seed}"), random_bytes(seed, 48 * MIB));
+            let name = format!("f{seed}");
+            let content = random_bytes(seed, 48 * MIB);
             cluster.put_and_sync(&name, content.clone());
             let mut file = File::open(mount.path(&name)).unwrap();
             let mut bytes = vec![0; 4096];

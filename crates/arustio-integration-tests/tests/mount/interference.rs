@@ -28,7 +28,8 @@ fn m11_rename_moves_the_directory_that_has_the_name_now() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         here.shell("mkdir d; echo old > d/keep; stat d");
         other.shell("mv d archive; mkdir d; echo new > d/keep");
         fs::rename(here.path("d"), here.path("trash")).unwrap();
@@ -43,7 +44,8 @@ fn m11_rename_moves_the_directory_that_has_the_name_now() {
 fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         write(other.path("f"), "one").unwrap();
         let editor = open(here.path("f"), OFlags::RDWR).unwrap();
         flock(&editor, FlockOperation::LockExclusive).unwrap();
@@ -62,7 +64,8 @@ fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
 fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         fs::create_dir(here.path("d")).unwrap();
         let mut file = File::create(here.path("d/f")).unwrap();
         file.write_all(b"1").unwrap();
@@ -80,7 +83,8 @@ fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
 fn m4_m16_file_keeps_a_chmod_when_another_host_rotates_it() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         for (name, flag) in [("appended", OFlags::APPEND), ("replaced", OFlags::TRUNC)] {
             let mut file = open(here.path(name), OFlags::WRONLY | OFlags::CREATE | flag).unwrap();
             file.write_all(b"public").unwrap();
@@ -113,7 +117,8 @@ fn assert_private_file_is_protected(extra_flags: OFlags) {
             options: &["allow_other"],
             ..MountOptions::default()
         };
-        let (here, other) = (cluster.mount_with("here", &options), cluster.mount("other"));
+        let here = cluster.mount_with("here", &options);
+        let other = cluster.mount("other");
         here.shell("mkdir -m 1777 shared");
         let directory = File::open(here.path("shared")).unwrap();
         let mut file = thread::scope(|scope| {
@@ -141,7 +146,8 @@ fn assert_private_file_is_protected(extra_flags: OFlags) {
 fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         fs::create_dir(here.path("d")).unwrap();
         let lock = File::create_new(here.path("d/lock")).unwrap();
         fs::rename(here.path("d"), here.path("e")).unwrap();
@@ -287,7 +293,8 @@ fn mount_with_option(cluster: &Cluster, option: &str) -> Mount {
 fn m4_edit_fails_after_the_file_of_another_host_was_adopted() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         let mut file = open(here.path("f"), OFlags::RDWR | OFlags::CREATE).unwrap();
         write(other.path("f"), "theirs").unwrap();
         file.sync_all().unwrap();
@@ -304,7 +311,8 @@ fn m13_write_that_rebases_delayed_appends_does_not_deadlock() {
         let cluster = Cluster::start();
         cluster.put("f", "first ");
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         append(here.path("f"), "here").unwrap();
         let mut log = open_log(other.path("f")).unwrap();
         log.write_all(b"other ").unwrap();

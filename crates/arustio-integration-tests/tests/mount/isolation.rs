@@ -32,7 +32,8 @@ pub(crate) fn isolated(test: impl FnOnce()) {
             test();
         }
         ["fill", offset, length, byte] => {
-            let (offset, length): (usize, _) = (offset.parse().unwrap(), length.parse().unwrap());
+            let offset: usize = offset.parse().unwrap();
+            let length = length.parse().unwrap();
             let fill = |bytes: &mut [u8]| bytes[offset..][..length].fill(byte.parse().unwrap());
             with_mapping(io::stdin().as_fd(), true, fill).unwrap();
         }

@@ -39,7 +39,8 @@ fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
 fn m7_m12_open_log_is_still_published_after_another_host_appends() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         let mut log = open_log(here.path("log")).unwrap();
         log.write_all(b"first\n").unwrap();
         log.sync_all().unwrap();
@@ -57,7 +58,8 @@ fn m7_m12_open_log_is_still_published_after_another_host_appends() {
 fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         let mut log = open_log(here.path("log")).unwrap();
         let mut append = |line: &str| {
             log.write_all(line.as_bytes()).unwrap();
@@ -94,7 +96,8 @@ fn m12_append_whose_response_is_lost_appears_once() {
 fn m12_tail_on_another_host_prints_each_line_once() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         let mut expected = "line 0\n".to_owned();
         append(here.path("log"), &expected).unwrap();
         let mut tails = ["-f", "-F"].map(|follow| {

@@ -93,7 +93,8 @@ impl Fixture {
                     TreePath::Namespace(path)
                 }
             };
-            let (from, to) = (side("source", from).await, side("target", to).await);
+            let from = side("source", from).await;
+            let to = side("target", to).await;
             mirror(&client, &from, &to, "/z", change).await
         })
     }
@@ -318,7 +319,8 @@ fn t2_a_mount_on_an_excluded_directory_behind_a_link_does_not_prevent_deletion()
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
-        let (fixture, cluster) = (Fixture::new(), Cluster::start());
+        let fixture = Fixture::new();
+        let cluster = Cluster::start();
         fixture.create("store/top");
         fixture.bind("disk", "store/disk");
         cluster.cli(&["fs", "mount", "/store", &fixture.uri("store")]);
@@ -335,7 +337,8 @@ fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
-        let (fixture, cluster) = (Fixture::new(), Cluster::start());
+        let fixture = Fixture::new();
+        let cluster = Cluster::start();
         fixture.create("store/top");
         fixture.create("other/file");
         cluster.cli(&["fs", "mount", "/store", &fixture.uri("store")]);

@@ -210,11 +210,14 @@ fn run_workers(
     worker: impl Fn(usize, StdRng, &AtomicBool) -> Result<(), String> + Sync,
 ) -> Result<(), String> {
     let mut seeds = StdRng::seed_from_u64(seed);
-    let (failed, first_violation) = (AtomicBool::new(false), Mutex::new(None));
+    let failed = AtomicBool::new(false);
+    let first_violation = Mutex::new(None);
     thread::scope(|scope| {
         for index in 0..THREADS as usize {
             let rng = StdRng::from_rng(&mut seeds);
-            let (worker, failed, first_violation) = (&worker, &failed, &first_violation);
+            let worker = &worker;
+            let failed = &failed;
+            let first_violation = &first_violation;
             scope.spawn(move || {
                 if let Err(violation) = worker(index, rng, failed) {
                     first_violation.lock().get_or_insert(violation);
@@ -229,11 +232,13 @@ fn run_workers(
 /// Runs the test function `mode` with every selected combination of features, and reports each
 /// failure with its replay command. The environment can override both defaults.
 fn run_configs(default_configs: &str, default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
-    let (seed, ops) = (parameter(SEED, 1), parameter(OPS, default_ops));
+    let seed = parameter(SEED, 1);
+    let ops = parameter(OPS, default_ops);
     let mut failed = Vec::new();
     for name in parameter(CONFIGS, default_configs.to_owned()).split(',') {
         let config = Config::parse(name);
-        let (run, started) = (Run::new(config, seed, ops), Instant::now());
+        let run = Run::new(config, seed, ops);
+        let started = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| mode(&run)));
         let summary = format!(
             "{} operations, {} store faults, {:.1?}",

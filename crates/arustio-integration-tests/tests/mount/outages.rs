@@ -82,7 +82,8 @@ fn m14_calls_outlast_a_store_that_resets_every_connection() {
 fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (mount, faults) = (cluster.mount("mount"), cluster.s3.faults());
+        let mount = cluster.mount("mount");
+        let faults = cluster.s3.faults();
         let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
         let mut log = open_log(mount.path("log")).unwrap();
         log.write_all(b"one\n").unwrap();
@@ -107,7 +108,8 @@ fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
             options: &["timeout=5s"],
             ..MountOptions::default()
         };
-        let (here, other) = (cluster.mount_with("here", &options), cluster.mount("other"));
+        let here = cluster.mount_with("here", &options);
+        let other = cluster.mount("other");
         let mut file = File::create(here.path("report")).unwrap();
         file.write_all(b"precious").unwrap();
         cluster.s3.faults().add(FaultRule::new(FaultAction::Reset));
@@ -128,7 +130,8 @@ fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
 fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (mount, store) = (cluster.mount("mount"), cluster.s3.backdoor());
+        let mount = cluster.mount("mount");
+        let store = cluster.s3.backdoor();
         let content = random_bytes(0, 20 * MIB);
         let mut file = File::create(mount.path("f")).unwrap();
         file.write_all(&content).unwrap();
@@ -213,7 +216,8 @@ fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
             if exists {
                 write(dead.path("f"), "old").unwrap();
             }
-            let (faults, path) = (cluster.s3.faults(), dead.path("f"));
+            let faults = cluster.s3.faults();
+            let path = dead.path("f");
             let mut file = File::create(&path).unwrap();
             file.write_all(b"new").unwrap();
             let lost_response = FaultRule::new(FaultAction::ApplyThenReset);

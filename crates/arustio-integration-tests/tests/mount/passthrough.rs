@@ -63,7 +63,8 @@ fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
         let other = cluster.mount("other");
         let mut reader = open_with_passthrough(&mount, "data/log");
         reader.seek(SeekFrom::End(0)).unwrap();
-        let (mut expected, mut seen) = (String::new(), String::new());
+        let mut expected = String::new();
+        let mut seen = String::new();
         for line in ["1\n", "2\n"] {
             append(other.path("log"), line).unwrap();
             expected.push_str(line);

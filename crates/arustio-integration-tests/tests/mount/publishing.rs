@@ -21,7 +21,8 @@ use crate::syscalls::{close, truncate};
 fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         for (name, flags, text) in [
             ("touch", OFlags::WRONLY, ""),
             ("flock", OFlags::RDONLY, ""),
@@ -65,7 +66,8 @@ fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
 fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         write(here.path("f"), "first").unwrap();
         let older = open(here.path("f"), OFlags::RDWR).unwrap();
         let mut file = File::create(here.path("f")).unwrap();
@@ -82,7 +84,8 @@ fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
 fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         // Refusing the upload shows that `close` itself waits for it.
         let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
         cluster.s3.faults().add(deny.key_prefix("denied"));
@@ -217,7 +220,8 @@ fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
 fn m3_rename_publishes_unpublished_writes_first() {
     isolated(|| {
         let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
         let mut file = File::create(here.path("temporary")).unwrap();
         file.write_all(b"first").unwrap();
         fs::rename(here.path("temporary"), here.path("final")).unwrap();

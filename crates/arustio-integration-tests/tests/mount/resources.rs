@@ -125,7 +125,8 @@ fn m15_open_for_writing_downloads_nothing() {
 /// early to free space, and checks that the file keeps its old version.
 fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
     write(mount.path("report"), "old").unwrap();
-    let (file, chunk) = (File::create(mount.path("report")).unwrap(), vec![7; MIB]);
+    let file = File::create(mount.path("report")).unwrap();
+    let chunk = vec![7; MIB];
     let mut offsets = (0..32).rev().map(|index| index * MIB as u64);
     let written = offsets.try_for_each(|offset| file.write_all_at(&chunk, offset));
     assert_errno(written, Errno::NOSPC);
@@ -257,7 +258,8 @@ fn m15_idle_files_that_are_being_written_use_bounded_memory() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
-        let (part, mut files) = (vec![7; 8 * MIB], Vec::new());
+        let part = vec![7; 8 * MIB];
+        let mut files = Vec::new();
         for index in 0..70 {
             let mut file = File::create(mount.path(&index.to_string())).unwrap();
             file.write_all(&part).unwrap();
@@ -395,7 +397,8 @@ fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
             fs::create_dir_all(cluster.path(dir)).unwrap();
         }
         let disk = SmallDisk::for_mount(&cluster, "store/to/a b/disk", 1);
-        let (kept, extra) = (disk.0.join("kept"), cluster.path("store/to/a b/extra"));
+        let kept = disk.0.join("kept");
+        let extra = cluster.path("store/to/a b/extra");
         for file in [&cluster.path("source/f"), &kept, &extra] {
             fs::write(file, "x").unwrap();
         }
@@ -548,7 +551,8 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
         }
         assert!(disk.0.join("renamed/d/sub/f").exists());
         assert!(disk.0.join("merged/d/sub/f").exists());
-        let (from, to) = (local("disk/merged/d"), local("disk/copy"));
+        let from = local("disk/merged/d");
+        let to = local("disk/copy");
         cluster.cli(&["fs", "mirror", "--delete", "--force", &from, &to]);
         assert!(disk.0.join("copy/sub/f").exists());
 

@@ -41,7 +41,8 @@ fn examples(command: &Command) -> Vec<String> {
 fn every_command_has_an_example_that_parses_as_that_command() {
     for binary in binaries() {
         for command in commands(&binary) {
-            let (name, examples) = (full_name(command), examples(command));
+            let name = full_name(command);
+            let examples = examples(command);
             assert!(
                 command.has_subcommands() || !examples.is_empty(),
                 "{name} has no example"

@@ -20,7 +20,8 @@ pub(crate) fn documented_lines<'a>(
 ) -> Option<Vec<(&'a str, String)>> {
     let mut lines = source.lines();
     lines.find(|line| *line == opening)?;
-    let (mut items, mut doc) = (Vec::new(), Vec::new());
+    let mut items = Vec::new();
+    let mut doc = Vec::new();
     for line in lines.take_while(|line| *line != "}").map(str::trim) {
         if let Some(text) = line.strip_prefix("///") {
             doc.extend(text.split_whitespace());

@@ -97,7 +97,8 @@ impl Request {
 
     /// Returns the request line and the headers, including the signature.
     pub(crate) fn head(&self) -> String {
-        let (mut query, mut headers) = (self.query.clone(), self.headers.clone());
+        let mut query = self.query.clone();
+        let mut headers = self.headers.clone();
         let is_chunked = headers.contains_key("transfer-encoding");
         let mut set_default = |name: &str, value: String| {
             headers.entry(name.to_owned()).or_insert(value);
@@ -114,7 +115,9 @@ impl Request {
             self.sign(key, &mut query, &mut headers);
         }
         let separator = if query.is_empty() { "" } else { "?" };
-        let (method, path, query) = (&self.method, &self.path, query_string(&query));
+        let method = &self.method;
+        let path = &self.path;
+        let query = query_string(&query);
         let mut head = format!("{method} {path}{separator}{query} HTTP/1.1\r\n");
         for (name, value) in headers {
             write!(head, "{name}: {value}\r\n").unwrap();
@@ -292,7 +295,8 @@ impl Response {
 
     /// Returns the contents of all XML elements called `name`, with entities decoded.
     pub(crate) fn elements(&self, name: &str) -> Vec<String> {
-        let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+        let open = format!("<{name}>");
+        let close = format!("</{name}>");
         let entities = [
             ("&quot;", "\""),
             ("&apos;", "'"),

@@ -76,7 +76,8 @@ impl Listing {
             ),
         };
         let page_size = self.page_size.unwrap_or(1000);
-        let (mut all, mut start) = (Vec::new(), (first, self.after.clone()));
+        let mut all = Vec::new();
+        let mut start = (first, self.after.clone());
         loop {
             let mut request = fixture.request("GET", &format!("/{bucket}")).key(key);
             let max_keys = self.page_size.map(|size| size.to_string());
@@ -211,7 +212,8 @@ async fn s5_random_listings_equal_those_of_a_sorted_set() {
     let fixture = Fixture::start().await;
     let reader = fixture.user_key("reader", &[("/", Access::Read)]).await;
     let trees = (0..3).map(|seed| {
-        let (mut rng, mut keys) = (StdRng::seed_from_u64(seed), BTreeSet::new());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut keys = BTreeSet::new();
         add_random_tree(&mut rng, "", NAMES.len(), &mut keys);
         for key in &keys {
             for copy in 0..COLD_BUCKETS {
@@ -274,7 +276,8 @@ async fn s5_paging_through_a_cold_directory_lists_the_store_a_constant_number_of
         for key in &keys {
             fixture.cluster.put(&format!("{bucket}/{key}"), "");
         }
-        let (path, uri) = (format!("/{bucket}"), format!("s3://test-bucket/{bucket}"));
+        let path = format!("/{bucket}");
+        let uri = format!("s3://test-bucket/{bucket}");
         fixture
             .cluster
             .mount(&fixture.fs, &path, &uri)

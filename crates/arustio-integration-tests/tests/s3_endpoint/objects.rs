@@ -140,7 +140,8 @@ async fn s1_the_holder_of_a_presigned_url_cannot_add_headers() {
 async fn s1_a_copy_needs_grants_on_its_source_and_its_destination() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     for name in ["own", "shared", "private"] {
-        let (path, uri) = (format!("/{name}"), format!("s3://test-bucket/{name}"));
+        let path = format!("/{name}");
+        let uri = format!("s3://test-bucket/{name}");
         s3.cluster.put(&format!("{name}/key"), name);
         s3.cluster.mount(&s3.fs, &path, &uri).await.unwrap();
     }
@@ -404,10 +405,12 @@ async fn s4_slow_clients_block_neither_the_key_nor_the_buffers() {
         config.s3.read_buffer = ByteSize::mib(4);
     })
     .await;
-    let (small, large) = (pattern(1 << 20), pattern(24 << 20));
+    let small = pattern(1 << 20);
+    let large = pattern(24 << 20);
     s3.fs.write("/bucket/large", &large).await.unwrap();
     let put = s3.request("PUT", KEY).body(small.clone());
-    let (mut writers, mut readers) = (Vec::new(), Vec::new());
+    let mut writers = Vec::new();
+    let mut readers = Vec::new();
     for _ in 0..10 {
         writers.push(put.clone().start().await);
         let mut reader = s3.request("GET", "/bucket/large").start().await;
@@ -458,8 +461,10 @@ async fn reads_honor_ranges_and_conditions() {
     s3.put(KEY, "0123456789").await.success();
     let head = s3.request("HEAD", KEY).send().await.success();
     assert_eq!(head.header("content-length"), Some("10"));
-    let (tag, date) = (etag(&head), head.header("last-modified").unwrap());
-    let (past, list) = ("Sat, 01 Jan 2000 00:00:00 GMT", format!("\"a\", {tag}"));
+    let tag = etag(&head);
+    let date = head.header("last-modified").unwrap();
+    let past = "Sat, 01 Jan 2000 00:00:00 GMT";
+    let list = format!("\"a\", {tag}");
     for (headers, status, body) in [
         (vec![("range", "bytes=2-4")], 206, "234"),
         (vec![("range", "bytes=7-99")], 206, "789"),

@@ -47,10 +47,8 @@ async fn wait_for_metric(server: &TestServer, name: &str, expected: f64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standalone_server_joins_without_the_cluster_key_and_can_be_removed() {
     let fixture = Fixture::start().await;
-    let (key, admin) = (
-        fixture.user_key("ann", &[("/", Access::Write)]).await,
-        fixture.cluster.admin(),
-    );
+    let key = fixture.user_key("ann", &[("/", Access::Write)]).await;
+    let admin = fixture.cluster.admin();
     let mut server = joining(&fixture, JoinRoles::S3, &[Role::S3]).await;
     server.start().await;
     let put = request(&server, &key, "PUT", "/bucket/a").body("joined");
@@ -109,7 +107,8 @@ async fn the_role_runs_next_to_a_joined_block_node_or_metadata_server_and_withou
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_servers_own_user_reaches_its_files_unless_they_are_listed() {
-    let (private, listed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let private = tempfile::tempdir().unwrap();
+    let listed = tempfile::tempdir().unwrap();
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
     let fixture =
         Fixture::without_mounts(|config| config.recovery.stores = vec![uri(&listed)]).await;
@@ -231,7 +230,8 @@ async fn idle_connections_and_incomplete_headers_time_out() {
 async fn a_stopping_server_finishes_the_requests_in_flight() {
     let mut fixture =
         Fixture::start_with(|config| config.server.shutdown_grace = 10 * HANG_TIMEOUT).await;
-    let (address, mut idle) = (fixture.address(), Connection::open(fixture.address()).await);
+    let address = fixture.address();
+    let mut idle = Connection::open(fixture.address()).await;
     idle.send(&fixture.request("GET", "/")).await.success();
     let put = fixture.request("PUT", "/bucket/a").body("late");
     let mut upload = put.header("expect", "100-continue").start().await;

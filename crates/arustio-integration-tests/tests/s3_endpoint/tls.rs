@@ -77,7 +77,8 @@ async fn the_certificate_has_the_real_names_and_no_internal_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_files_are_checked_at_startup_and_reloaded() {
     let dir = tempfile::tempdir().unwrap();
-    let (cert_file, key_file) = (dir.path().join("s3.crt"), dir.path().join("s3.key"));
+    let cert_file = dir.path().join("s3.crt");
+    let key_file = dir.path().join("s3.key");
     let replace_files = || {
         let new = rcgen::generate_simple_self_signed(["s3.example".to_owned()]).unwrap();
         let write = |path, label, der: &[u8]| {

@@ -92,7 +92,8 @@ async fn an_upload_continues_at_another_endpoint_after_one_has_stopped() {
 async fn s7_a_second_completion_with_other_parts_fails() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, KEY).await;
-    let (a, b) = (upload.add(1, "a").await, upload.add(2, "b").await);
+    let a = upload.add(1, "a").await;
+    let b = upload.add(2, "b").await;
     upload.complete(&[(1, &a)]).send().await.success();
     for parts in [&[(2, &*b)][..], &[(1, &b)], &[(1, &a), (2, &b)]] {
         let response = upload.complete(parts).send().await;
@@ -121,7 +122,8 @@ async fn a_rejected_completion_leaves_the_upload_usable() {
     let s3 = Fixture::start().await;
     s3.put(KEY, "old").await.success();
     let upload = Upload::create(&s3, KEY).await;
-    let (a, b) = (upload.add(1, "123456789").await, upload.add(2, "b").await);
+    let a = upload.add(1, "123456789").await;
+    let b = upload.add(2, "b").await;
     let valid = upload.complete_with(&format!(
         "<Part><PartNumber>1</PartNumber><ETag>{a}</ETag>\
          <ChecksumCRC32>y/Q5Jg==</ChecksumCRC32></Part>"
@@ -222,7 +224,8 @@ async fn uploads_are_listed_by_prefix_and_delimiter_in_pages() {
     let keys = list().send().await.elements("Key");
     assert_eq!(keys, ["p/a", "p/a", "p/d/1", "p/d/2", "p/z", "q"]);
 
-    let (mut entries, mut markers) = (Vec::new(), [String::new(), String::new()]);
+    let mut entries = Vec::new();
+    let mut markers = [String::new(), String::new()];
     for is_truncated in ["true", "true", "true", "false"] {
         let request = list().query("prefix", "p/").query("delimiter", "/");
         let page: Response = request

@@ -55,9 +55,11 @@ async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
             .await
             .unwrap();
         let link_mode = [("mode".to_owned(), "41471".to_owned())];
-        let (bucket, key) = (cluster.bucket(), format!("{operation}/f"));
+        let bucket = cluster.bucket();
+        let key = format!("{operation}/f");
         bucket.put_with_metadata(BUCKET, &key, "target", link_mode.into());
-        let (dir, file) = (format!("/data/{operation}"), format!("/data/{key}"));
+        let dir = format!("/data/{operation}");
+        let file = format!("/data/{key}");
         fs.metadata(&dir).await.unwrap();
         if let "refresh" | "link" = operation {
             assert_eq!(list(&dir).await, 1);
@@ -89,7 +91,8 @@ async fn a6_an_update_changes_the_access_of_a_running_client_and_is_audited() {
     let token = cluster.add_user("ann", false, &["old"]).await;
     cluster.grant("ann", "/data", Access::Read).await;
     cluster.grant("group:ml", "/data", Access::Write).await;
-    let (root, fs) = (cluster.admin(), cluster.connect_as(&token).await);
+    let root = cluster.admin();
+    let fs = cluster.connect_as(&token).await;
     let ann = Admin::new(&cluster.config_as(&token)).unwrap();
     let groups = |name: &str| Some(vec![name.to_owned()]);
     let denied = ann.update_user("ann", Some(true), None).await.unwrap_err();

@@ -101,7 +101,8 @@ async fn a8_every_command_of_a_forwarded_batch_is_recorded_with_the_original_pee
         more: Vec::new(),
     };
     let name = "ann".to_owned();
-    let (path, force) = (p("/data"), false);
+    let path = p("/data");
+    let force = false;
     let batch = meta::ProposeRequest {
         more: vec![request(Command::Unmount { path, force })],
         ..request(Command::ChangeAccess(AccessChange::RemoveUser { name }))

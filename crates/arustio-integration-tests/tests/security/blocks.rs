@@ -63,7 +63,8 @@ impl Fixture {
         let admin = cluster.client().await;
         let mut ids = Vec::new();
         for name in ["a", "b"] {
-            let (path, uri) = (format!("/{name}"), format!("s3://test-bucket/{name}"));
+            let path = format!("/{name}");
+            let uri = format!("s3://test-bucket/{name}");
             cluster.mount(&admin, &path, &uri).await.unwrap();
             ids.push(admin.metadata(&path).await.unwrap().mount.unwrap());
         }
@@ -218,10 +219,8 @@ fn the_probes_cover_every_frame_operation() {
 
 #[tokio::test]
 async fn a9_a_connection_without_a_valid_token_can_do_nothing() {
-    let (fixture, foreign) = (
-        Fixture::start(short_tokens).await,
-        Fixture::start(|_| ()).await,
-    );
+    let fixture = Fixture::start(short_tokens).await;
+    let foreign = Fixture::start(|_| ()).await;
     let root = fixture.cluster.add_user("root", true, &[]).await;
     let expired = fixture.block_token(&root).await;
     let mut forged = fixture
@@ -411,7 +410,8 @@ async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_regis
     let foreign = foreign.expect("only root can listen as another user");
     let own = UnixListener::bind(dir.path().join("own")).unwrap();
     let fixture = Fixture::start(|config| config.server.role = vec![Role::Metadata]).await;
-    let (cluster, address) = (&fixture.cluster, fixture.server().address());
+    let cluster = &fixture.cluster;
+    let address = fixture.server().address();
     let certificate = join_as_block_node(cluster, INSTANCE).await;
     let node = RawClient::new(&address, &certificate.block_node_credentials());
     // The socket of the client's own user shows that the attack reaches the check.
@@ -486,7 +486,8 @@ async fn a9_a_readers_descriptor_is_not_writable() {
 #[tokio::test]
 async fn plaintext_is_served_only_to_loopback_peers_with_the_local_token() {
     let fixture = Fixture::start(|_| ()).await;
-    let (server, local_token) = (fixture.server(), hostile::local_token(fixture.server()));
+    let server = fixture.server();
+    let local_token = hostile::local_token(fixture.server());
     let admin_token = block_token(fixture.cluster.client_config()).await;
     let mut loopback = Connection::open(server, Transport::Plaintext).await;
     assert_eq!(loopback.hello(&local_token).await.0, Status::Ok);

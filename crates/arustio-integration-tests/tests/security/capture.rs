@@ -64,7 +64,8 @@ async fn run(client: &Machine, server: &Machine, token: Option<&str>, arguments:
 
 /// Writes a file, which the reader then reads from the store, and both users from the cache.
 async fn write_and_read(server: &Machine, s3: &S3Server, tokens: [Option<&str>; 2]) {
-    let (client, [writer, reader]) = (machine(50), tokens);
+    let client = machine(50);
+    let [writer, reader] = tokens;
     fs::write(client.home.path().join("local"), content()).unwrap();
     let run = async |token, command: &str| {
         let arguments = format!("fs {command} {MOUNT}/{FILE_NAME}");

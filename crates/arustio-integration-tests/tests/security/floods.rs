@@ -89,7 +89,8 @@ async fn a8_a_user_cannot_displace_the_audit_records_of_a_higher_privilege() {
 
         let dir = cluster.servers[0].data_dir();
         let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap();
-        let (main, admin) = (read("audit.log"), read("audit.log.admin"));
+        let main = read("audit.log");
+        let admin = read("audit.log.admin");
         assert!(admin.contains("user.add") && !admin.contains("rename"));
         assert!(main.contains(r#""outcome":"failed""#));
         let is_writer = access == Some(Access::Write);

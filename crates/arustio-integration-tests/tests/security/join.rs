@@ -273,10 +273,8 @@ async fn a3_a_block_certificate_acts_for_one_node_and_only_until_it_is_removed()
     let Granted::Block(issued) = join().await.unwrap() else {
         panic!("a block node must get only a certificate");
     };
-    let (chain, ca) = (
-        vec![issued.certificate.to_vec().into()],
-        issued.ca_certificate.to_vec(),
-    );
+    let chain = vec![issued.certificate.to_vec().into()];
+    let ca = issued.ca_certificate.to_vec();
     let tls = ServerTls::for_block_node(key.private_key(), chain, ca.into()).unwrap();
     let channel = one.channel(&tls.block_node_credentials());
     let register = async |instance| {

@@ -86,7 +86,8 @@ impl Machine {
     }
 
     pub(crate) fn join_flags(&self, through: &Self, token: &str) -> String {
-        let (server, host) = (through.address(), &self.host);
+        let server = through.address();
+        let host = &self.host;
         format!("--join {server} --token {token} --advertise {host}")
     }
 

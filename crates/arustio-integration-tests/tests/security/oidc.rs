@@ -318,7 +318,8 @@ async fn an_empty_key_set_revokes_the_cached_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_issuer_that_is_down_affects_only_tokens_with_unknown_keys() {
-    let (issuer, untrusted) = (Issuer::start().await, Issuer::start().await);
+    let issuer = Issuer::start().await;
+    let untrusted = Issuer::start().await;
     let (cluster, _) = start_cluster(vec![
         IssuerConfig {
             prefix: "a:".to_owned(),

@@ -324,7 +324,8 @@ async fn a11_a_url_reads_one_version_of_one_object_until_it_expires() {
         assert!(!format!("{signed:?}").contains("X-Amz"));
         signed.unwrap().url
     };
-    let (url, version) = (url_signed_before(5).await, &source.version);
+    let url = url_signed_before(5).await;
+    let version = &source.version;
     assert_eq!(http_status("GET", &url, version).await, 200);
     assert_eq!(
         http_status("GET", &url_signed_before(11).await, version).await,
@@ -497,7 +498,8 @@ async fn a11_one_reader_cannot_take_all_refreshes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_allowed() {
-    let (allowed, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let allowed = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
     let stores = vec![uri(&allowed)];
     let cluster = TestCluster::start_with(Profile::Aws, |config| config.recovery.stores = stores);
@@ -525,7 +527,8 @@ async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_all
     }
     assert_eq!(requests(&cluster, "sign_reads").await, 0.0);
 
-    let (grantee, path) = ("reader".parse().unwrap(), p("/other"));
+    let grantee = "reader".parse().unwrap();
+    let path = p("/other");
     let error = cluster
         .admin()
         .grant(&grantee, &path, Access::Read)

@@ -101,7 +101,8 @@ async fn queries(m: &Matrix, file: &FileStatus) {
     m.row(rpc, USERS, async |c| c.call(usage.clone()).await)
         .await;
 
-    let (path, guards) = (file.path.clone(), Vec::new());
+    let path = file.path.clone();
+    let guards = Vec::new();
     let stat = Query::Stat {
         path,
         guards,

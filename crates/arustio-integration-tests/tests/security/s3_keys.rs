@@ -147,7 +147,8 @@ async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
 #[tokio::test(flavor = "multi_thread")]
 async fn s6_revoking_an_s3_key_or_removing_its_user_takes_effect_on_every_server() {
     let cluster = TestCluster::bootstrapped(3).await;
-    let (endpoint, ann) = (cluster.client().await, user(&cluster, "ann").await);
+    let endpoint = cluster.client().await;
+    let ann = user(&cluster, "ann").await;
     let extra = S3KeyOptions::new().always_new(true);
     let keys = [
         default_key(&ann).await,
@@ -182,7 +183,8 @@ async fn s6_revoking_an_s3_key_or_removing_its_user_takes_effect_on_every_server
 #[tokio::test(flavor = "multi_thread")]
 async fn s6_an_s3_key_does_not_outlive_the_token_that_created_it() {
     let cluster = TestCluster::bootstrapped(3).await;
-    let (admin, lasting) = (cluster.admin(), user(&cluster, "ann").await);
+    let admin = cluster.admin();
+    let lasting = user(&cluster, "ann").await;
     let lasting_key = default_key(&lasting).await;
     assert_eq!(lasting_key.info.expires, None);
     let token = admin.rotate_token("ann", Some(HOUR), HOUR).await.unwrap();
@@ -292,11 +294,13 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
     let endpoint = cluster.client().await;
     let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/");
     mounted.await.unwrap();
-    let (ann, bob) = (user(&cluster, "ann").await, user(&cluster, "bob").await);
+    let ann = user(&cluster, "ann").await;
+    let bob = user(&cluster, "bob").await;
     cluster.grant("ann", "/data", Access::Write).await;
     let key = default_key(&ann).await;
     assert_eq!(default_key(&ann).await, key);
-    let (id, resolved) = (&key.info.id, resolve(&endpoint, &key).await.unwrap());
+    let id = &key.info.id;
+    let resolved = resolve(&endpoint, &key).await.unwrap();
     let delegate = cluster.connect_as(resolved.token.reveal()).await;
     delegate.create_dir("/data/dir").await.unwrap();
     bob.revoke_s3_key(id).await.unwrap_err();
@@ -307,7 +311,9 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
         .metadata()
         .with_state(|state| state.s3_key(id));
     let debug = format!("{key:?} {resolved:?} {record:?} {delegate:?}");
-    let (mut dumped, mut backed_up, mut stored) = (Vec::new(), Vec::new(), Vec::new());
+    let mut dumped = Vec::new();
+    let mut backed_up = Vec::new();
+    let mut stored = Vec::new();
     let admin = cluster.admin();
     let mut dump = admin.dump(None, None).await.unwrap();
     while let Some(bytes) = dump.next().await.unwrap() {
@@ -325,7 +331,8 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
     let sealed = record.unwrap().unwrap().sealed;
     assert!(stored.windows(sealed.len()).any(|part| part == sealed));
 
-    let (secret, token) = (key.secret.reveal(), resolved.token.reveal());
+    let secret = key.secret.reveal();
+    let token = resolved.token.reveal();
     let byte_at = |index: usize| u8::from_str_radix(&secret[2 * index..][..2], 16).unwrap();
     let secret_bytes = Vec::from_iter((0..secret.len() / 2).map(byte_at));
     let token_body = token.parse::<BearerToken>().unwrap().body;

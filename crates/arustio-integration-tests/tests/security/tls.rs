@@ -33,7 +33,8 @@ const CHILD_VARIABLE: &str = "TLS_TEST_CHILD";
 
 /// Returns a well-formed access token that names `ca`.
 fn user_token(ca: CaFingerprint) -> String {
-    let (kind, body) = (TokenKind::User, vec![7; 40]);
+    let kind = TokenKind::User;
+    let body = vec![7; 40];
     BearerToken { kind, ca, body }.reveal()
 }
 
@@ -118,7 +119,8 @@ async fn an_impostor_at_one_address_does_not_hide_the_real_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a2_a_token_of_another_cluster_or_a_truncated_token_is_not_sent() {
-    let (server, other) = (start(|_| ()).await, start(|_| ()).await);
+    let server = start(|_| ()).await;
+    let other = start(|_| ()).await;
     let foreign = user_token(tls_of(&other).fingerprint());
     let error = connect(with_token(&server.address(), &foreign)).await;
     assert_rejected(&error.unwrap_err(), &["another cluster"]);
@@ -160,7 +162,8 @@ async fn a1_plaintext_from_another_host_is_rejected() {
     if !is_in_network_namespace("security::tls::a1_plaintext_from_another_host_is_rejected").await {
         return;
     }
-    let (advertised, remote) = ("192.0.2.1:17411", "192.0.2.2:17411");
+    let advertised = "192.0.2.1:17411";
+    let remote = "192.0.2.2:17411";
     let _server = start(|config| {
         config.server.listen = "0.0.0.0:17411".to_owned();
         config.server.advertise = Some(advertised.to_owned());

@@ -251,7 +251,8 @@ async fn a7_only_administrators_reach_the_admin_rpcs() {
     for (name, is_admin) in [("ann", false), ("ops", true)] {
         let token = cluster.add_user(name, is_admin, &[]).await;
         let admin = Admin::new(&cluster.config_as(&token)).unwrap();
-        let (grantee, path) = ("ann".parse().unwrap(), p("/data"));
+        let grantee = "ann".parse().unwrap();
+        let path = p("/data");
         for result in [
             admin.group().await.map(drop),
             admin.snapshot().await.map(drop),
@@ -318,7 +319,8 @@ async fn a7_a_request_is_rejected_before_its_body_and_checked_again_if_the_body_
         let token = cluster.add_user(name, is_admin, &[]).await;
         channel(&cluster, 0, &cluster.config_as(&token))
     };
-    let (user, admin) = (connect("ann", false).await, connect("ops", true).await);
+    let user = connect("ann", false).await;
+    let admin = connect("ops", true).await;
     for (channel, path) in [(&user, SNAPSHOT), (&admin, "/arustio.admin.v1.Admin/New")] {
         let (_never, release) = oneshot::channel();
         let result = send_delayed(channel.clone(), path, release).await;

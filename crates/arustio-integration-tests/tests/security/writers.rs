@@ -61,10 +61,8 @@ async fn a12_an_expired_credential_disturbs_neither_an_upload_nor_an_open_file()
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
     cluster.put("old", "0123456789");
     let token = user(&cluster, "writer", "/data", Access::Write).await;
-    let (raw, mount) = (
-        raw_client(&cluster.config_as(&token)),
-        mount_id(&admin, "/data").await,
-    );
+    let raw = raw_client(&cluster.config_as(&token));
+    let mount = mount_id(&admin, "/data").await;
     let opened = raw
         .query(Query::OpenMount { mount }, Consistency::Linearizable)
         .await;
@@ -179,10 +177,8 @@ async fn a12_a_writer_reads_cached_files_while_sts_is_down() {
 async fn a12_a_writer_gets_the_credential_of_the_mount_only_if_the_store_has_no_sts() {
     let (cluster, admin) = TestCluster::mounted().await;
     let token = user(&cluster, "writer", "/data", Access::Write).await;
-    let (raw, mount) = (
-        raw_client(&cluster.config_as(&token)),
-        mount_id(&admin, "/data").await,
-    );
+    let raw = raw_client(&cluster.config_as(&token));
+    let mount = mount_id(&admin, "/data").await;
     assert!(has_mount_secret(
         &raw.issue_credential(mount, None).await.unwrap().secrets
     ));

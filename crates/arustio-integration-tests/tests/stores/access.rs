@@ -27,7 +27,8 @@ async fn check_grants(store: &Fixture, secret: &str, signature: &str) {
         cluster.grant(name, "/data", access).await;
         token
     };
-    let (odd_key, odd_path) = ("dir/a %2F+?#é", "/data/dir/a %2F+?#é");
+    let odd_key = "dir/a %2F+?#é";
+    let odd_path = "/data/dir/a %2F+?#é";
     store.put(odd_key, "small").await;
     store.put("dir/large", large_content(1)).await;
 
@@ -59,7 +60,8 @@ async fn check_grants(store: &Fixture, secret: &str, signature: &str) {
     assert_eq!(store.emulator.object_names().len(), 2);
 
     // A modified client cannot get the secret either.
-    let (config, entropy) = (cluster.config_as(&token), Arc::new(Entropy::from_os()));
+    let config = cluster.config_as(&token);
+    let entropy = Arc::new(Entropy::from_os());
     let raw = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
     let status = reader.metadata(odd_path).await.unwrap();
     let mount = status.mount.unwrap();

@@ -55,9 +55,11 @@ async fn azurite_passes_the_conformance_suite_and_the_probe() {
 #[tokio::test]
 async fn concurrent_uploads_to_one_blob_never_mix_their_blocks() {
     let azurite = Emulator::azurite();
-    let (ufs, key) = (open(&request(&azurite, "az://test")), UfsKey::new("k"));
+    let ufs = open(&request(&azurite, "az://test"));
+    let key = UfsKey::new("k");
     let begin = |id| ufs.begin_upload(&key, UfsUploadOptions::new(WriteId::new(id), DEADLINE));
-    let (first, second) = (begin(1).await.unwrap(), begin(2).await.unwrap());
+    let first = begin(1).await.unwrap();
+    let second = begin(2).await.unwrap();
     for number in [1, 2] {
         first.put_part(number, "a".into(), DEADLINE).await.unwrap();
         second.put_part(number, "b".into(), DEADLINE).await.unwrap();
@@ -83,7 +85,8 @@ async fn concurrent_uploads_to_one_blob_never_mix_their_blocks() {
 async fn a_copy_of_several_blocks_keeps_the_data_and_the_headers() {
     let azurite = Emulator::azurite();
     let ufs = open(&request(&azurite, "az://test"));
-    let (source, target) = (UfsKey::new("source"), UfsKey::new(" target "));
+    let source = UfsKey::new("source");
+    let target = UfsKey::new(" target ");
     let metadata = [
         ("city", "Köln"),
         ("with-dash", "1"),
@@ -134,7 +137,8 @@ async fn a_copy_of_several_blocks_keeps_the_data_and_the_headers() {
 async fn a_signed_url_reads_one_blob_and_cannot_write() {
     let azurite = Emulator::azurite();
     let owner = request(&azurite, "az://test/mount");
-    let (key, other) = (UfsKey::new("a b/é"), UfsKey::new("other"));
+    let key = UfsKey::new("a b/é");
+    let other = UfsKey::new("other");
     let version = open(&owner)
         .write(&key, "data".into(), replace())
         .await
@@ -153,7 +157,8 @@ async fn a_signed_url_reads_one_blob_and_cannot_write() {
         .presign(&source, SystemClock.now(), 10 * DEADLINE)
         .await
         .unwrap();
-    let (url, endpoint) = (signed.url.clone(), azurite.endpoint());
+    let url = signed.url.clone();
+    let endpoint = azurite.endpoint();
     let without_key = |extra: Option<(&str, &str)>| {
         let options = [("account", "devstoreaccount1"), ("endpoint", &endpoint)];
         let options = options.into_iter().chain(extra);
@@ -184,7 +189,8 @@ async fn a_signed_url_reads_one_blob_and_cannot_write() {
 #[tokio::test]
 async fn rejected_credentials_are_not_reported_as_a_missing_permission() {
     let azurite = Emulator::azurite();
-    let (endpoint, owner) = (azurite.endpoint(), request(&azurite, "az://test"));
+    let endpoint = azurite.endpoint();
+    let owner = request(&azurite, "az://test");
     let source = Source {
         key: UfsKey::new("k"),
         version: ObjectVersion::new("1"),
@@ -223,7 +229,8 @@ async fn a_missing_container_is_reported_with_its_name() {
 async fn a_resumed_upload_survives_a_write_that_discards_its_blocks() {
     let azurite = Emulator::azurite();
     let ufs = open(&request(&azurite, "az://test"));
-    let (key, id) = (UfsKey::new("k"), WriteId::new(2));
+    let key = UfsKey::new("k");
+    let id = WriteId::new(2);
     let begin = |id| ufs.begin_upload(&key, UfsUploadOptions::new(id, DEADLINE));
     let started = begin(id).await.unwrap();
     started.detach().await.unwrap();
@@ -368,7 +375,8 @@ async fn listings_are_in_byte_order_wherever_a_page_ends() {
 async fn a_file_cannot_be_created_in_place_of_a_directory_blob() {
     let azurite = Emulator::azurite();
     azurite.put_blob("a", &[DIRECTORY]);
-    let (ufs, key) = (open(&request(&azurite, "az://test")), UfsKey::new("a"));
+    let ufs = open(&request(&azurite, "az://test"));
+    let key = UfsKey::new("a");
     let options = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), DEADLINE);
     let error = ufs.write(&key, "data".into(), options).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{error}");
@@ -377,7 +385,8 @@ async fn a_file_cannot_be_created_in_place_of_a_directory_blob() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_directory_blobs_of_other_programs_are_directories() {
     let store = Fixture::start(Emulator::azurite(), |_| ()).await;
-    let (fs, azurite) = (&store.fs, &store.emulator);
+    let fs = &store.fs;
+    let azurite = &store.emulator;
     for name in ["empty", "moved", "moved/empty", "removed", "removed/empty"] {
         azurite.put_blob(name, &[DIRECTORY]);
     }

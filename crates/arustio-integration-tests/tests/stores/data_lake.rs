@@ -66,7 +66,8 @@ async fn listings_are_in_byte_order_from_any_start() {
 async fn a_file_and_a_directory_never_replace_each_other() {
     let lake = Emulator::data_lake();
     let ufs = open(&request(&lake, "az://test"));
-    let (file, nested) = (UfsKey::new("file"), UfsKey::new("dir/file"));
+    let file = UfsKey::new("file");
+    let nested = UfsKey::new("dir/file");
     for key in [&file, &nested] {
         ufs.write(key, "data".into(), replace()).await.unwrap();
     }
@@ -136,7 +137,8 @@ async fn p2_the_name_of_a_directory_can_be_reused_before_its_objects_have_moved(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_its_files() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
-    let (fs, lake) = (&store.fs, &store.emulator);
+    let fs = &store.fs;
+    let lake = &store.emulator;
     lake.put_blob("a/s/f", &["x-ms-meta-rejected_deletes:4"]);
     let options = RenameOptions::new().objects(ObjectsMove::ByServer);
     let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
@@ -156,7 +158,8 @@ async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_it
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u4_undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blocks_it() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
-    let (fs, lake) = (&store.fs, &store.emulator);
+    let fs = &store.fs;
+    let lake = &store.emulator;
     lake.put_blob("a/f", &["x-ms-meta-rejected_deletes:100"]);
     let options = RenameOptions::new().objects(ObjectsMove::ByServer);
     let renamed = fs.rename_with(&p("/data/a"), &p("/data/b"), options).await;
@@ -174,7 +177,8 @@ async fn u4_undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blo
 async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediately() {
     for objects in [ObjectsMove::BeforeReturn, ObjectsMove::ByServer] {
         let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
-        let (fs, lease) = (&store.fs, ["x-ms-meta-rejected_deletes:100"]);
+        let fs = &store.fs;
+        let lease = ["x-ms-meta-rejected_deletes:100"];
         for name in ["a/s/f", "a/s/g"] {
             store.emulator.put_blob(name, &lease);
         }
@@ -192,7 +196,8 @@ async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediate
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u4_a_recursive_delete_ends_if_the_store_rejects_the_deletion_of_a_directory() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
-    let (fs, lease) = (&store.fs, "x-ms-meta-rejected_deletes:100");
+    let fs = &store.fs;
+    let lease = "x-ms-meta-rejected_deletes:100";
     (store.emulator).put_blob("a", &[lease, "x-ms-meta-hdi_isfolder:true"]);
     store.emulator.put_blob("a/kept", &[lease]);
     store.emulator.put_blob("a/deleted", &[]);

@@ -64,7 +64,8 @@ impl Fixture {
     /// Writes an object directly to the store.
     pub(crate) async fn put(&self, key: &str, data: impl Into<Bytes>) {
         let options = UfsWriteOptions::new(WriteMode::Replace, WriteId::new(1), HANG_TIMEOUT);
-        let (key, data) = (UfsKey::new(key), data.into());
+        let key = UfsKey::new(key);
+        let data = data.into();
         self.store.write(&key, data.into(), options).await.unwrap();
     }
 }

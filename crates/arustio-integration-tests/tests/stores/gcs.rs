@@ -105,7 +105,8 @@ async fn a_client_writes_a_large_file_without_temporary_objects() {
     writer.write(data.clone()).await.unwrap();
     assert_eq!(stored_object_count(&emulator), 0);
     writer.commit().await.unwrap();
-    let (store, key) = (open(&emulator, &emulator.uri(), None), UfsKey::new("large"));
+    let store = open(&emulator, &emulator.uri(), None);
+    let key = UfsKey::new("large");
     let read = store.read_bytes(&key, UfsReadOptions::default()).await;
     assert!(read.unwrap() == data);
 }

@@ -40,7 +40,8 @@ fn write_file(path: &Path, bytes: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cp_and_mirror_work_between_stores_of_different_types() {
-    let (azure, gcs) = (Emulator::azurite(), Emulator::fake_gcs());
+    let azure = Emulator::azurite();
+    let gcs = Emulator::fake_gcs();
     let (_cluster, fs) = TestCluster::mounted().await;
     for (emulator, path) in [(&azure, "/az"), (&gcs, "/gs")] {
         let request = mount_request(emulator, path, &emulator.uri());

@@ -55,7 +55,8 @@ async fn race_between_clusters(store: &Fixture) {
 }
 
 async fn race_with_an_external_writer(store: &Fixture) {
-    let (fs, path) = (&store.fs, "/data/external");
+    let fs = &store.fs;
+    let path = "/data/external";
     fs.write(path, "old").await.unwrap();
     let options = CreateOptions::new().precondition(Precondition::Any);
     let writer = start_writing(fs, path, options, large_content(1)).await;
@@ -104,7 +105,8 @@ async fn upload_through_the_s3_endpoint(store: &Fixture) {
         complete.header("if-none-match", "*").send().await
     };
 
-    let (id, late_id) = (create().await, create().await);
+    let id = create().await;
+    let late_id = create().await;
     let late_part = add(&late_id, "1", b"late").await;
     let data = large_content(1).slice(..5 << 20);
     let last = add(&id, "7", b"end").await;
@@ -160,7 +162,8 @@ async fn p1_a_name_that_the_store_rejects_leaves_nothing_pending() {
             let path = format!("/data/{name}");
             let parents = RenameOptions::new().parents(true);
             for source in ["/data/dir/file", "/data/dir"] {
-                let (source, target) = (p(source), p(&path));
+                let source = p(source);
+                let target = p(&path);
                 let renamed = fs.rename_with(&source, &target, parents.clone()).await;
                 assert_fails(renamed, ErrorKind::InvalidArgument);
                 assert_eq!(fs.read_to_string("/data/dir/file").await.unwrap(), "data");

@@ -60,10 +60,8 @@ fn release(dir: &Path, free_bytes: u64) -> io::Result<bool> {
 /// not exist and there is enough free space. Creates nothing on a file system that does not support
 /// `fallocate`.
 fn reserve(dir: &Path, free_bytes: u64) -> io::Result<()> {
-    let (path, size) = (
-        dir.join(FILE_NAME),
-        MAX_RESERVE_BYTES.min(free_bytes / FREE_SPACE_DIVISOR),
-    );
+    let path = dir.join(FILE_NAME);
+    let size = MAX_RESERVE_BYTES.min(free_bytes / FREE_SPACE_DIVISOR);
     if size == 0 || free_bytes < MAX_RESERVE_BYTES || path.exists() {
         return Ok(());
     }

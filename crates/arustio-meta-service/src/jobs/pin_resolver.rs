@@ -79,10 +79,13 @@ async fn resolve(
         return Err(format!("unexpected response {response:?}").into());
     };
     publisher.update_quotas(|| store.with_state(Namespace::cache_quotas))?;
-    let (store, stop_walk, now) = (Arc::clone(store), stop.clone(), SystemClock.now());
+    let store = Arc::clone(store);
+    let stop_walk = stop.clone();
+    let now = SystemClock.now();
     let walk = move || {
         let started = Instant::now();
-        let (mut contents, mut pins) = (Vec::new(), Vec::new());
+        let mut contents = Vec::new();
+        let mut pins = Vec::new();
         for pin in statuses.into_iter().map(|status| status.pin) {
             if !pin.is_expired(now) {
                 let files = PinnedFiles::collect(&store, &pin, &stop_walk)?;
@@ -171,7 +174,8 @@ impl PinnedFiles {
     /// of the others in bytes. Older files come first, so that new ones never displace them.
     fn select(mut self, pin: &Pin, contents: &mut Vec<ContentId>) -> u64 {
         self.files.sort_unstable();
-        let (mut files, mut bytes) = (0, 0);
+        let mut files = 0;
+        let mut bytes = 0;
         for (_, content, size) in self.files {
             if files < pin.files && size <= pin.bytes - bytes {
                 (files, bytes) = (files + 1, bytes + size);

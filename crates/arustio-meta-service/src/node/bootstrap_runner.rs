@@ -88,7 +88,8 @@ impl Bootstrap<'_> {
             joined: joined.is_some(),
             started: false,
         };
-        let (data, to_record) = (Arc::clone(self.data), owner.clone());
+        let data = Arc::clone(self.data);
+        let to_record = owner.clone();
         blocking(move || data.set_owner(&to_record)).await?;
         let BootstrapRecord {
             cluster,

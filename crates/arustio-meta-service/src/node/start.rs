@@ -125,7 +125,8 @@ impl MetadataNodeStarter {
 
     /// Starts the metadata node, then maintains its membership entry until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
-        let (deferred, failure) = (Arc::clone(&self.deferred), self.failure.clone());
+        let deferred = Arc::clone(&self.deferred);
+        let failure = self.failure.clone();
         let introduction = Arc::clone(&self.introduction);
         let joined_with_token = self.settings.members.joined_with_token;
         let mut bootstrap_runner = Bootstrap {
@@ -173,11 +174,14 @@ impl MetadataNodeStarter {
             state: tuning,
             ..
         } = self.settings.metadata;
-        let (engine, data, raft) = (self.engine, self.data, self.raft);
+        let engine = self.engine;
+        let data = self.data;
+        let raft = self.raft;
         let raft_transport = Arc::new(transport.clone());
         let store = blocking(move || {
             let (log, state) = open_engines(&engine, &tuning, &owner, &data)?;
-            let (cluster, incarnation) = (identity.cluster, identity.incarnation);
+            let cluster = identity.cluster;
+            let incarnation = identity.incarnation;
             let namespace = Namespace::open(Arc::clone(&state), cluster, incarnation);
             let namespace =
                 engine.apply_limits(namespace.map_err(FatalError::Apply).map_err(fatal_error)?);

@@ -219,7 +219,8 @@ fn requests(
     first: wire::MessagesRequest,
 ) -> impl Stream<Item = wire::MessagesRequest> + Send + 'static {
     stream::unfold(Some(first), move |first| {
-        let (inner, link) = (Arc::clone(&inner), Arc::clone(&link));
+        let inner = Arc::clone(&inner);
+        let link = Arc::clone(&link);
         async move {
             if let Some(first) = first {
                 return Some((first, None));

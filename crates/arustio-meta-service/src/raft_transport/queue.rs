@@ -55,7 +55,8 @@ impl Queue {
     pub(super) async fn next_batch(&self) -> Vec<Bytes> {
         self.wait_for_message().await;
         let mut inner = self.inner.lock();
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_LIMITS.0
             && batch.len() < BATCH_LIMITS.1
             && let Some(message) = inner.messages.pop_front()

@@ -217,7 +217,8 @@ fn scan_partial_files(
 /// Reads `reader` to the end and returns its length and CRC32C.
 pub(super) fn checksum(mut reader: impl io::Read) -> io::Result<(u64, u32)> {
     let mut buffer = vec![0; CHECKSUM_BUFFER_SIZE];
-    let (mut bytes, mut crc32c) = (0, 0);
+    let mut bytes = 0;
+    let mut crc32c = 0;
     loop {
         let read = reader.read(&mut buffer)?;
         if read == 0 {
@@ -322,7 +323,8 @@ impl IncomingSnapshot {
     /// incomplete.
     pub(crate) fn finish(self) -> Result<PathBuf, Failure> {
         if self.file_index < self.files.len() {
-            let (file_index, files) = (self.file_index, self.files.len());
+            let file_index = self.file_index;
+            let files = self.files.len();
             return Err(invalid_snapshot(format!(
                 "the stream ended after {file_index} of {files} files"
             )));

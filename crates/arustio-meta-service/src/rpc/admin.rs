@@ -165,7 +165,8 @@ impl AdminService for AdminHandler {
         request: Request<wire::BackUpStateRequest>,
     ) -> Result<Response<Self::BackUpStateStream>, Status> {
         let (caller, request) = Caller::take(request)?;
-        let (target, work) = (member_target(request.member), self.back_up(request));
+        let target = member_target(request.member);
+        let work = self.back_up(request);
         let work = self.audit.run(&caller, "metadata.backup", target, work);
         handle_request(&self.metrics, "back_up_state", work).await
     }
@@ -177,7 +178,8 @@ impl AdminService for AdminHandler {
         request: Request<wire::DumpStateRequest>,
     ) -> Result<Response<Self::DumpStateStream>, Status> {
         let (caller, request) = Caller::take(request)?;
-        let (target, work) = (request.path.clone(), self.dump(request));
+        let target = request.path.clone();
+        let work = self.dump(request);
         let work = self.audit.run(&caller, "metadata.dump", target, work);
         handle_request(&self.metrics, "dump_state", work).await
     }

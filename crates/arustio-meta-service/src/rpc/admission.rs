@@ -228,7 +228,8 @@ impl Revalidation {
             return Ok(());
         }
         self.checked_at = Instant::now();
-        let (admission, caller) = (&self.admission, &self.authenticated.caller);
+        let admission = &self.admission;
+        let caller = &self.authenticated.caller;
         let valid = admission.authenticator.revalidate(&self.authenticated);
         valid
             .and_then(|()| admission.authorize(self.rpc, caller))

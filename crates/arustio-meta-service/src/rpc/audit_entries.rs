@@ -2,7 +2,7 @@
 
 use arustio_proto::failure::Failure;
 use arustio_service::auth::audit;
-use arustio_service::auth::audit::{Audit, PendingRecord, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, PendingRecord, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
@@ -43,11 +43,11 @@ impl<'a> CommandRecord<'a> {
     /// Records the result, unless the command had no effect and the client will send it again.
     pub(super) fn finish(mut self, result: Result<&Outcome, &Failure>) {
         let outcome = match result {
-            Ok(outcome) if outcome.is_denied() => Some(audit::Outcome::Denied),
+            Ok(outcome) if outcome.is_denied() => Some(AuditOutcome::Denied),
             Ok(Outcome::NeedsSync { .. } | Outcome::Pending(_)) => None,
             Ok(Outcome::Rejected(rejection)) => Some(rejection.kind.into()),
             Ok(Outcome::Superseded | Outcome::SessionExpired) => Some(ErrorKind::Conflict.into()),
-            Ok(_) => Some(audit::Outcome::Ok),
+            Ok(_) => Some(AuditOutcome::Ok),
             Err(failure) if failure.not_leader => None,
             Err(failure) if failure.undecided => Some(ErrorKind::Unknown.into()),
             Err(failure) => Some(failure.kind.into()),
@@ -56,7 +56,7 @@ impl<'a> CommandRecord<'a> {
         if let Ok(Outcome::Committed(status)) = result {
             self.record.target = status.path.to_string();
         }
-        let is_recorded = |outcome: &_| !self.is_upkeep || *outcome == audit::Outcome::Denied;
+        let is_recorded = |outcome: &_| !self.is_upkeep || *outcome == AuditOutcome::Denied;
         let outcome = outcome.filter(is_recorded);
         self.record.finish(outcome);
     }
@@ -197,7 +197,7 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
             caller,
             "credential.mount",
             path,
-            audit::Outcome::Ok,
+            AuditOutcome::Ok,
         );
     }
     if !response.is_denied() {
@@ -219,7 +219,7 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
         Query::ClusterView | Query::Nodes => ("node.list", String::new()),
         Query::Identity => ("identity", String::new()),
     };
-    audit.record(caller, action, &target, audit::Outcome::Denied);
+    audit.record(caller, action, &target, AuditOutcome::Denied);
 }
 
 fn pending(operation: PendingOp) -> String {

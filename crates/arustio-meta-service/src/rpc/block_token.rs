@@ -8,7 +8,7 @@ use arustio_auth::block_token::BlockClaims;
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::block_token_service_server::BlockTokenService;
-use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
 use arustio_service::metrics::Metrics;
@@ -78,8 +78,13 @@ impl BlockTokenHandler {
             }
         }
         let privilege = Privilege::of(&claims.permissions).min(Privilege::Read);
-        self.audit
-            .record_as(privilege, caller, "block_token.issue", &target, Outcome::Ok);
+        self.audit.record_as(
+            privilege,
+            caller,
+            "block_token.issue",
+            &target,
+            AuditOutcome::Ok,
+        );
         Ok(response)
     }
 }

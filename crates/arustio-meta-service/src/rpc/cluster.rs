@@ -67,7 +67,8 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
-        let (caller, peer) = (Caller::of(&request)?.clone(), Peer::of(&request)?);
+        let caller = Caller::of(&request)?.clone();
+        let peer = Peer::of(&request)?;
         let request = request.into_inner();
         let (privilege, target) = match &request.role {
             Some(RequestedRole::MemberAddress(address)) => {
@@ -87,7 +88,8 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::RenewCertificateRequest>,
     ) -> Result<Response<wire::BlockCredentials>, Status> {
-        let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
+        let caller = Caller::of(&request)?;
+        let peer = Peer::of(&request)?;
         let target = peer
             .block_instance
             .or(peer.s3_instance)
@@ -108,8 +110,10 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::IssueS3CertificateRequest>,
     ) -> Result<Response<wire::BlockCredentials>, Status> {
-        let (caller, request) = (Caller::of(&request)?, request.get_ref());
-        let (action, target) = ("cluster.s3_certificate", request.names.join(","));
+        let caller = Caller::of(&request)?;
+        let request = request.get_ref();
+        let action = "cluster.s3_certificate";
+        let target = request.names.join(",");
         let work = async { self.certify_s3_names(request) };
         let work = self
             .audit
@@ -121,7 +125,8 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::CreateJoinTokenRequest>,
     ) -> Result<Response<wire::CreateJoinTokenResponse>, Status> {
-        let (caller, request) = (Caller::of(&request)?, request.get_ref());
+        let caller = Caller::of(&request)?;
+        let request = request.get_ref();
         let roles = [
             request.metadata.then_some(JoinRole::Metadata),
             request.block.then_some(JoinRole::Block),
@@ -140,7 +145,8 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::RotateKeyRequest>,
     ) -> Result<Response<wire::RotateKeyResponse>, Status> {
-        let (caller, work) = (Caller::of(&request)?, self.unless_stopped(self.rotate()));
+        let caller = Caller::of(&request)?;
+        let work = self.unless_stopped(self.rotate());
         let work = self
             .audit
             .run(caller, "cluster.rotate_key", String::new(), work);
@@ -163,7 +169,8 @@ impl ClusterService for ClusterHandler {
         &self,
         request: Request<wire::UpdateKeysRequest>,
     ) -> Result<Response<wire::UpdateKeysResponse>, Status> {
-        let (caller, peer) = (Caller::of(&request)?, Peer::of(&request)?);
+        let caller = Caller::of(&request)?;
+        let peer = Peer::of(&request)?;
         let request = request.get_ref();
         let step = wire::Step::try_from(request.step).map_or("unknown", |step| step.as_str_name());
         let step = step.trim_start_matches("STEP_").to_lowercase();
@@ -186,7 +193,8 @@ impl ClusterHandler {
         }
         let node = self.node.get_or_unavailable()?;
         let verify = |role| {
-            let (ring, ca) = (node.key_store.ring(), self.tls.fingerprint());
+            let ring = node.key_store.ring();
+            let ca = self.tls.fingerprint();
             join_token::verify(&ring, ca, &request.token, role, SystemClock.now()).map_err(failure)
         };
         let instance = request.instance.map(u128::from).filter(|id| *id != 0);

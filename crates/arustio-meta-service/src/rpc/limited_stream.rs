@@ -158,7 +158,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn authentication_resumes_a_paused_connection() {
-        let (mut connection, started) = (connection().await, Instant::now());
+        let mut connection = connection().await;
+        let started = Instant::now();
         let authentication = Arc::clone(&connection.slot.authentication);
         let reading = tokio::spawn(async move { copy(&mut connection, &mut sink()).await });
         sleep(AUTHENTICATION_TIMEOUT / 2).await;

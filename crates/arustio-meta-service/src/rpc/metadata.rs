@@ -21,7 +21,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
 use arustio_service::auth::audit;
-use arustio_service::auth::audit::{Audit, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::metrics::Metrics;
@@ -123,11 +123,12 @@ impl MetadataService for MetadataHandler {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
             let below: Vec<InodeId> = request.below.into_iter().map(InodeId::new).collect();
-            let (principal, ticket) = (&caller.principal, request.ticket);
+            let principal = &caller.principal;
+            let ticket = request.ticket;
             let released = node.release_sync_lock(principal, ticket, request.completed, &below)?;
             if released.denied {
                 let target = format!("ticket {ticket}");
-                (self.audit).record(&caller, "sync.unlock", &target, audit::Outcome::Denied);
+                (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
             }
             released.result?;
             Ok(wire::EndSyncResponse {})
@@ -470,7 +471,7 @@ impl MetadataNode {
         let checked = self.acquire_sync_lock(&caller.principal, &request, self.now())?;
         if checked.denied {
             let target = format!("inode {}", request.target.dir);
-            audit.record(caller, "sync.lock", &target, audit::Outcome::Denied);
+            audit.record(caller, "sync.lock", &target, AuditOutcome::Denied);
         }
         let lock_result = checked.result?;
         Ok(wire::BeginSyncResponse {

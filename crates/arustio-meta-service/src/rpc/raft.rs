@@ -241,7 +241,8 @@ impl RaftHandler {
             parts,
             removed: false,
         };
-        let (node, stop) = (Arc::clone(&self.node), self.stop.clone());
+        let node = Arc::clone(&self.node);
+        let stop = self.stop.clone();
         let tls = Arc::clone(&self.tls);
         let transfer = async move {
             let check_sender = move || check_key(&tls, peer);

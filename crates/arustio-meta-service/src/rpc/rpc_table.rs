@@ -210,7 +210,9 @@ mod tests {
             let code = text.lines().filter_map(|line| line.split("//").next());
             let words = code.flat_map(|line| line.split([' ', '(', ')', ';', '{']));
             let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-            let (mut package, mut service, mut method) = ("", "", "");
+            let mut package = "";
+            let mut service = "";
+            let mut method = "";
             for pair in words.windows(2) {
                 match pair[0] {
                     "package" => package = pair[1],

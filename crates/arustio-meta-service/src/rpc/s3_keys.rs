@@ -12,7 +12,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::s3_key_service_server::S3KeyService;
 use arustio_service::auth::audit;
-use arustio_service::auth::audit::{Audit, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::error::failure;
@@ -88,7 +88,8 @@ impl S3KeyService for S3KeyHandler {
     ) -> Result<Response<wire::ListS3KeysResponse>, Status> {
         let work = async {
             let manager = self.manager(Caller::of(&request)?).await?;
-            let (message, store) = (request.get_ref(), &manager.node.store);
+            let message = request.get_ref();
+            let store = &manager.node.store;
             let keys = if message.all_users {
                 self.require_admin(&manager, "s3_key.list", "all users")?;
                 store.with_state(|state| state.s3_keys_after(&message.after, LIST_PAGE_SIZE))
@@ -155,7 +156,8 @@ impl S3KeyHandler {
     }
 
     async fn manager<'a>(&'a self, caller: &'a Caller) -> Result<Manager<'a>, Failure> {
-        let (node, principal) = (self.current_node().await?, &caller.principal);
+        let node = self.current_node().await?;
+        let principal = &caller.principal;
         let name = match principal.authority {
             Authority::System => SYSTEM_USER.to_owned(),
             Authority::User if principal.user != SYSTEM_USER => principal.user.clone(),
@@ -290,7 +292,8 @@ impl S3KeyHandler {
             }
             // Another user's key gets the same response as a missing one.
             Some(key) => {
-                let (target, denied) = (audit_target(&key), audit::Outcome::Denied);
+                let target = audit_target(&key);
+                let denied = AuditOutcome::Denied;
                 self.audit.record(manager.caller, REVOKE, &target, denied);
             }
             None => {}
@@ -304,7 +307,8 @@ impl S3KeyHandler {
         caller: &Caller,
         id: &str,
     ) -> Result<Option<wire::S3KeyResolution>, Failure> {
-        let (node, now) = (self.current_node().await?, self.clock.now());
+        let node = self.current_node().await?;
+        let now = self.clock.now();
         // Unseal under the state's lock, as in `reveal_default`.
         let found = node.store.with_state(|state| {
             let key = state.s3_key(id).map_err(failure)?;
@@ -340,7 +344,7 @@ impl S3KeyHandler {
         key: &S3KeyRecord,
     ) {
         let target = audit_target(key);
-        (self.audit).record_as(privilege, caller, action, &target, audit::Outcome::Ok);
+        (self.audit).record_as(privilege, caller, action, &target, AuditOutcome::Ok);
     }
 
     /// Applies an authorized change to `key`, and records it in the audit log.
@@ -352,7 +356,8 @@ impl S3KeyHandler {
         change: S3KeyChange,
     ) -> Result<(), Failure> {
         let work = propose(manager.node, self.clock.now(), change);
-        let (privilege, target) = (manager.privilege, audit_target(key));
+        let privilege = manager.privilege;
+        let target = audit_target(key);
         let audited = (self.audit).run_as(privilege, manager.caller, action, target, work);
         audited.await
     }

@@ -13,7 +13,7 @@ use arustio_proto::convert::store_access::decode_objects;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::store_access_service_server::StoreAccessService;
-use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::metrics::Metrics;
@@ -87,7 +87,8 @@ impl StoreAccessService for StoreAccessHandler {
             let allowed = granted_mount(node, &permissions, request.mount, Access::Read)
                 .and_then(|mount| mount.check_serves_readers(&node.recovery_stores));
             if let Err(rejection) = allowed {
-                let (target, outcome) = (request.path.as_str(), rejection.kind.into());
+                let target = request.path.as_str();
+                let outcome = rejection.kind.into();
                 self.audit.record(&caller, REFRESH, target, outcome);
                 return Ok(Some(Err(rejection)).into());
             }
@@ -114,8 +115,8 @@ impl StoreAccessService for StoreAccessHandler {
             }
             let issued = self.credential(mount, rejected_serial).await;
             let (action, outcome) = match &issued {
-                Ok((_, WriteAccess::Temporary)) => (ISSUE_CREDENTIAL, Outcome::Ok),
-                Ok(_) => ("credential.mount", Outcome::Ok),
+                Ok((_, WriteAccess::Temporary)) => (ISSUE_CREDENTIAL, AuditOutcome::Ok),
+                Ok(_) => ("credential.mount", AuditOutcome::Ok),
                 Err(rejection) => (ISSUE_CREDENTIAL, rejection.kind.into()),
             };
             let privilege = Privilege::of(&permissions).min(Privilege::Write);
@@ -155,10 +156,8 @@ impl StoreAccessHandler {
         &self,
         request: &Request<T>,
     ) -> Result<(&MetadataNode, Caller, Permissions), Failure> {
-        let (node, caller) = (
-            self.node.get_or_unavailable()?,
-            Caller::of(request)?.clone(),
-        );
+        let node = self.node.get_or_unavailable()?;
+        let caller = Caller::of(request)?.clone();
         require_leader(&node.store)?;
         let permissions = node.permissions(&caller.principal);
         let permissions = unless_stopped(&self.stop, &node.store, permissions).await?;
@@ -190,14 +189,18 @@ impl StoreAccessHandler {
         let signed = sign.await;
         let outcome = signed
             .as_ref()
-            .map_or_else(|error| error.kind.into(), |_| Outcome::Ok);
+            .map_or_else(|error| error.kind.into(), |_| AuditOutcome::Ok);
         let target = match file {
             Some(path) => path.to_string(),
             None => format!("{} in mount {mount}", source.key),
         };
         // A key without a file is recorded as a denial, whose share of the log is limited.
-        let is_stale = outcome == Outcome::Failed(ErrorKind::Stale);
-        let outcome = if is_stale { Outcome::Denied } else { outcome };
+        let is_stale = outcome == AuditOutcome::Failed(ErrorKind::Stale);
+        let outcome = if is_stale {
+            AuditOutcome::Denied
+        } else {
+            outcome
+        };
         // Only a user with a grant on the mount gets its issuer.
         let privilege = issuer.as_ref().map_or(Privilege::None, |_| Privilege::Read);
         self.audit

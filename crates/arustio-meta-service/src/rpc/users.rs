@@ -14,7 +14,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::user_service_server::UserService;
 use arustio_service::auth::audit;
-use arustio_service::auth::audit::{Audit, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::error::failure;
@@ -166,7 +166,7 @@ impl UserService for UserHandler {
             let header = request.metadata().get("authorization");
             let token = header.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
             let login = (console.0)(caller, token, is_admin);
-            let outcome = audit::Outcome::of(&login);
+            let outcome = AuditOutcome::of(&login);
             self.audit.record(caller, "console.login", "", outcome);
             login
         };

@@ -91,7 +91,8 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
         return Ok(ExitCode::SUCCESS);
     }
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
-    let (is_init, remembered) = (loaded.is_init_requested(), loaded.to_remember()?);
+    let is_init = loaded.is_init_requested();
+    let remembered = loaded.to_remember()?;
     let mut checked = loaded.config.validate()?;
     checked.remembered = remembered;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
@@ -150,7 +151,8 @@ async fn serve(checked: CheckedServer, is_init: bool) -> Result<ExitCode, Server
 async fn run_until_failure(server: &mut Server, is_init: bool) -> Result<ExitCode, ServerError> {
     server.ready().await?;
     let instructions = is_init.then(|| join_token::instructions(server));
-    let (ready, instructions) = (server.ready_line(), instructions.unwrap_or_default());
+    let ready = server.ready_line();
+    let instructions = instructions.unwrap_or_default();
     print_stdout(&format!("{ready}\n{instructions}"))?;
     let error = server.failed().await;
     tracing::error!("{error}; shutting down because this error is fatal");

@@ -137,7 +137,8 @@ impl ConsoleService {
             lifetime_millis: lifetime_millis.try_into().unwrap_or(u64::MAX),
             ..CreateConsoleLoginResponse::default()
         };
-        let (ip, port) = (self.listening.ip(), self.listening.port());
+        let ip = self.listening.ip();
+        let port = self.listening.port();
         let is_local_caller = caller.peer.ip().to_canonical().is_loopback();
         let origin = if let Some(url) = &self.config.public_url {
             url.trim_end_matches('/').to_owned()

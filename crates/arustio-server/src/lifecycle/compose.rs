@@ -99,7 +99,8 @@ impl Server {
             .map(|(listeners, address)| listeners.endpoints(checked.advertised_frames(address)));
         let advertised = checked.advertised(addresses.grpc);
         // Health checks must succeed while the server waits to join or scans its cache.
-        let (metrics, readiness) = (Metrics::new(), Arc::<Readiness>::default());
+        let metrics = Metrics::new();
+        let readiness = Arc::<Readiness>::default();
         let served_console = Arc::new(OnceLock::new());
         let http_state = HttpState {
             console: Arc::clone(&served_console),

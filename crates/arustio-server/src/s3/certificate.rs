@@ -129,7 +129,8 @@ impl ServingCertificate {
         let is_fresh = obtained.is_some_and(|at| at <= now && now.since(at) < RENEWAL_AGE);
         let certificate = match &self.source {
             Source::Files { chain, key } => {
-                let (chain, key) = (chain.clone(), key.clone());
+                let chain = chain.clone();
+                let key = key.clone();
                 let loaded = blocking(move || Ok::<_, ServerError>(load(&chain, &key)));
                 let invalid = |reason| Failure::new(ErrorKind::InvalidArgument, reason);
                 loaded.await.map_err(failure)?.map_err(invalid)?
@@ -166,7 +167,8 @@ impl ResolvesServerCert for ServingCertificate {
 
 impl Issuer {
     async fn issue(&self, now: Timestamp) -> Result<Arc<CertifiedKey>, Failure> {
-        let (key, names) = (S3TlsKey::generate().map_err(failure)?, self.all_names());
+        let key = S3TlsKey::generate().map_err(failure)?;
+        let names = self.all_names();
         let (leaf, ca) = match self.tls.as_ref().and_then(|tls| tls.authority()) {
             Some(ca) => {
                 let leaf = ca.issue_for_s3_clients(&names, key.public_key(), now);
@@ -235,7 +237,8 @@ pub(crate) fn load(chain_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKe
     let key = key.map_err(|error| unusable(key_file, "unencrypted private key", error))?;
     let certificate = CertifiedKey::from_der(chain, key, &provider());
     certificate.map(Arc::new).map_err(|error| {
-        let (chain, key) = (chain_file.display(), key_file.display());
+        let chain = chain_file.display();
+        let key = key_file.display();
         format!("{chain} does not start with a certificate for the key in {key} ({error})")
     })
 }

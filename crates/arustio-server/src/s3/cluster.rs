@@ -153,7 +153,8 @@ impl ClusterLink {
     }
 
     fn servers(&self) -> Vec<String> {
-        let (configured, learned) = (&self.configured_servers, self.learned_servers.borrow());
+        let configured = &self.configured_servers;
+        let learned = self.learned_servers.borrow();
         let others = learned.iter().filter(|other| !configured.contains(other));
         configured.iter().chain(others).cloned().collect()
     }

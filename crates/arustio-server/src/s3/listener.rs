@@ -123,7 +123,8 @@ impl Listener {
         let io = TokioIo::new(&mut stream);
         let served = if is_allowed {
             let service = service_fn(|request| {
-                let (endpoint, peer) = (self.endpoint.clone(), peer.clone());
+                let endpoint = self.endpoint.clone();
+                let peer = peer.clone();
                 async move { Ok::<_, Infallible>(endpoint.handle(request, peer).await) }
             });
             let mut connection = pin!(http.serve_connection(io, service));

@@ -46,7 +46,8 @@ impl S3Metrics {
             key_lookups: Counter::default(),
         };
         // A family without any series is not exported.
-        let (operation, status) = ("GetObject", 200);
+        let operation = "GetObject";
+        let status = 200;
         drop(
             s3.requests
                 .get_or_create(&RequestLabels { operation, status }),
@@ -89,7 +90,8 @@ impl S3Metrics {
 
     /// Counts a completed request.
     pub(crate) fn record(&self, record: &RequestRecord) {
-        let (operation, status) = (record.operation, record.status);
+        let operation = record.operation;
+        let status = record.status;
         let labels = RequestLabels { operation, status };
         self.requests.get_or_create(&labels).inc();
         let latency = self.latency.get_or_create(&[("operation", operation)]);

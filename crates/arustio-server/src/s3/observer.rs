@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use arustio_s3::{Observer, RequestRecord};
-use arustio_service::auth::audit::{Audit, Outcome, Privilege};
+use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
@@ -20,7 +20,8 @@ pub(super) struct RequestObserver {
 impl RequestObserver {
     /// Records that a connection from another host was rejected because it does not use TLS.
     pub(super) fn record_plaintext(&self, peer: SocketAddr) {
-        let (caller, reason) = (Caller::anonymous(peer), "TLS is required");
+        let caller = Caller::anonymous(peer);
+        let reason = "TLS is required";
         self.audit.record_denial(&caller, "s3.connect", "", reason);
     }
 }
@@ -36,15 +37,16 @@ impl Observer for RequestObserver {
         let disconnected = (record.status == 499).then_some("ClientDisconnected");
         let code = record.error_code.as_deref().or(disconnected);
         let outcome = match record.status {
-            401 | 403 => Outcome::Denied,
+            401 | 403 => AuditOutcome::Denied,
             // The store may have applied a change whose response was lost.
-            499.. if record.is_mutation => Outcome::Failed(ErrorKind::Unknown),
+            499.. if record.is_mutation => AuditOutcome::Failed(ErrorKind::Unknown),
             // The record has the S3 error code instead of this kind.
-            400.. => Outcome::Failed(ErrorKind::Internal),
-            _ => Outcome::Ok,
+            400.. => AuditOutcome::Failed(ErrorKind::Internal),
+            _ => AuditOutcome::Ok,
         };
         let privilege = privilege(record.operation, outcome, code);
-        let (action, target) = (format!("s3.{}", record.operation), &record.target);
+        let action = format!("s3.{}", record.operation);
+        let target = &record.target;
         self.audit
             .record_with_error(privilege, &caller, &action, target, outcome, code);
     }
@@ -54,11 +56,13 @@ impl Observer for RequestObserver {
 ///
 /// A delete of a missing key succeeds without changing anything, so it proves no write grant. The
 /// metadata server records the changes themselves with the writer's privilege.
-fn privilege(operation: &str, outcome: Outcome, error_code: Option<&str>) -> Privilege {
+fn privilege(operation: &str, outcome: AuditOutcome, error_code: Option<&str>) -> Privilege {
     match (operation, outcome, error_code) {
         ("ListBuckets", ..) => Privilege::None,
-        ("PutObject" | "CopyObject" | "CreateMultipartUpload", Outcome::Ok, _) => Privilege::Write,
-        (_, Outcome::Ok, _) | (_, _, Some("NoSuchKey")) => Privilege::Read,
+        ("PutObject" | "CopyObject" | "CreateMultipartUpload", AuditOutcome::Ok, _) => {
+            Privilege::Write
+        }
+        (_, AuditOutcome::Ok, _) | (_, _, Some("NoSuchKey")) => Privilege::Read,
         _ => Privilege::None,
     }
 }
@@ -69,14 +73,14 @@ mod tests {
 
     #[test]
     fn a_record_has_only_the_privilege_that_its_result_proves() {
-        let failed = Outcome::Failed(ErrorKind::Internal);
+        let failed = AuditOutcome::Failed(ErrorKind::Internal);
         for (operation, outcome, code, expected) in [
-            ("PutObject", Outcome::Ok, None, Privilege::Write),
+            ("PutObject", AuditOutcome::Ok, None, Privilege::Write),
             ("PutObject", failed, Some("BadDigest"), Privilege::None),
-            ("DeleteObject", Outcome::Ok, None, Privilege::Read),
+            ("DeleteObject", AuditOutcome::Ok, None, Privilege::Read),
             ("HeadObject", failed, Some("NoSuchKey"), Privilege::Read),
             ("HeadObject", failed, Some("NoSuchBucket"), Privilege::None),
-            ("ListBuckets", Outcome::Ok, None, Privilege::None),
+            ("ListBuckets", AuditOutcome::Ok, None, Privilege::None),
         ] {
             assert_eq!(privilege(operation, outcome, code), expected, "{operation}");
         }

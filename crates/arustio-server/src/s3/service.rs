@@ -60,7 +60,8 @@ impl S3Service {
         settings: &ServerConfig,
         dependencies: S3Dependencies,
     ) -> Result<Self, ServerError> {
-        let (cluster, metrics) = (Arc::new(dependencies.cluster), dependencies.metrics);
+        let cluster = Arc::new(dependencies.cluster);
+        let metrics = dependencies.metrics;
         let certificate = ServingCertificate::new(
             settings,
             local_address(&socket)?,
@@ -163,7 +164,8 @@ fn accounts(
     metrics: &S3Metrics,
     is_private: bool,
 ) -> Arc<AccountCache> {
-    let (resolver, connector) = (Arc::clone(cluster), Arc::clone(cluster));
+    let resolver = Arc::clone(cluster);
+    let connector = Arc::clone(cluster);
     let lookups = metrics.key_lookups.clone();
     Arc::new(AccountCache::new(
         settings.s3.active_keys,

@@ -95,7 +95,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_fails_only_once_the_peer_stops_reading() {
         let timeout = Duration::from_secs(10);
-        let ((near, mut far), started) = (duplex(1), Instant::now());
+        let (near, mut far) = duplex(1);
+        let started = Instant::now();
         let mut near = StallLimit::new(near, timeout);
         let (written, ()) = tokio::join!(near.write_all(&[0; 100]), async {
             for _ in 0..4 {

@@ -54,7 +54,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// The result of an audited action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AuditOutcome {
     /// The action succeeded.
     Ok,
     /// The caller was not authenticated or lacks the permission.
@@ -63,7 +63,7 @@ pub enum Outcome {
     Failed(ErrorKind),
 }
 
-impl Outcome {
+impl AuditOutcome {
     /// Returns the outcome of a request with this result.
     pub fn of<T>(result: &Result<T, Failure>) -> Self {
         match result {
@@ -74,7 +74,7 @@ impl Outcome {
     }
 }
 
-impl From<ErrorKind> for Outcome {
+impl From<ErrorKind> for AuditOutcome {
     fn from(kind: ErrorKind) -> Self {
         match kind {
             ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => Self::Denied,
@@ -158,7 +158,7 @@ impl Audit {
 
     /// Records an action that any user could cause, without waiting. `action` and `target` must
     /// contain no secret.
-    pub fn record(&self, caller: &Caller, action: &str, target: &str, outcome: Outcome) {
+    pub fn record(&self, caller: &Caller, action: &str, target: &str, outcome: AuditOutcome) {
         self.record_as(Privilege::None, caller, action, target, outcome);
     }
 
@@ -170,7 +170,7 @@ impl Audit {
         caller: &Caller,
         action: &str,
         target: &str,
-        outcome: Outcome,
+        outcome: AuditOutcome,
     ) {
         self.record_with_error(privilege, caller, action, target, outcome, None);
     }
@@ -183,14 +183,14 @@ impl Audit {
         caller: &Caller,
         action: &str,
         target: &str,
-        outcome: Outcome,
+        outcome: AuditOutcome,
         error: Option<&str>,
     ) {
         let (outcome, kind) = match outcome {
-            Outcome::Ok => ("ok", None),
-            Outcome::Denied => (DENIED, None),
-            Outcome::Failed(ErrorKind::Unknown) => ("unknown", None),
-            Outcome::Failed(kind) => ("failed", Some(kind.name())),
+            AuditOutcome::Ok => ("ok", None),
+            AuditOutcome::Denied => (DENIED, None),
+            AuditOutcome::Failed(ErrorKind::Unknown) => ("unknown", None),
+            AuditOutcome::Failed(kind) => ("failed", Some(kind.name())),
         };
         let error = error.or(kind);
         self.push(privilege, caller, action, target, outcome, error);
@@ -222,7 +222,7 @@ impl Audit {
             caller,
             action,
             target,
-            outcome: Some(Outcome::Failed(ErrorKind::Unknown)),
+            outcome: Some(AuditOutcome::Failed(ErrorKind::Unknown)),
         }
     }
 
@@ -252,7 +252,7 @@ impl Audit {
         async move {
             let record = self.start(privilege, caller, action, target);
             let result = work.await;
-            record.finish(Some(Outcome::of(&result)));
+            record.finish(Some(AuditOutcome::of(&result)));
             result
         }
     }
@@ -339,12 +339,12 @@ pub struct PendingRecord<'a> {
     action: &'a str,
     /// What the action applies to, such as a path or a user name.
     pub target: String,
-    outcome: Option<Outcome>,
+    outcome: Option<AuditOutcome>,
 }
 
 impl PendingRecord<'_> {
     /// Records the action with `outcome`, or discards the record if that is `None`.
-    pub fn finish(mut self, outcome: Option<Outcome>) {
+    pub fn finish(mut self, outcome: Option<AuditOutcome>) {
         self.outcome = outcome;
     }
 }
@@ -374,7 +374,8 @@ pub struct AuditWriter {
 impl AuditWriter {
     /// Writes records until `stop` is cancelled and the queue is empty.
     pub async fn run(mut self, stop: CancellationToken) {
-        let (mut reported, mut reported_at) = (0, Instant::now());
+        let mut reported = 0;
+        let mut reported_at = Instant::now();
         let mut was_dropping = false;
         loop {
             let mut records = Vec::new();

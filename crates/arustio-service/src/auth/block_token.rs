@@ -220,14 +220,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a10_leader_changes_and_node_restarts_never_extend_a_token() {
-        let (old, node) = (leader(), TokenVerifier::default());
+        let old = leader();
+        let node = TokenVerifier::default();
         advance(Duration::from_secs(3_600)).await;
-        let (token, expires) = (issue(&old), Instant::now() + LIFETIME);
+        let token = issue(&old);
+        let expires = Instant::now() + LIFETIME;
         heartbeat(&node, &old);
         assert_eq!(expiry(&node, &token).await, Ok(expires));
 
         // The new leader's clock is an hour behind the old one's.
-        let (new, restarted) = (leader(), TokenVerifier::default());
+        let new = leader();
+        let restarted = TokenVerifier::default();
         heartbeat(&node, &new);
         heartbeat(&restarted, &new);
         assert_eq!(expiry(&node, &token).await, Ok(expires));
@@ -243,7 +246,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_token_of_a_new_leader_causes_a_heartbeat() {
-        let (leader, node) = (leader(), TokenVerifier::default());
+        let leader = leader();
+        let node = TokenVerifier::default();
         let token = issue(&leader);
         let heartbeats = async {
             node.heartbeat_needed().await;
@@ -254,7 +258,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tokens_of_a_retired_key_are_rejected() {
-        let (leader, node) = (leader(), TokenVerifier::default());
+        let leader = leader();
+        let node = TokenVerifier::default();
         let token = issue(&leader);
         let mut rotating = ring(2);
         rotating.accepted.push(ring(1).current);

@@ -349,7 +349,8 @@ impl Certificates {
     fn issued(&self) -> Option<Arc<Issued>> {
         let issuer = self.issuer.as_ref()?;
         let mut current = issuer.current.lock();
-        let (ring, now) = (issuer.keys.ring(), issuer.clock.now());
+        let ring = issuer.keys.ring();
+        let now = issuer.clock.now();
         let is_outdated = now < current.at || now.since(current.at) >= RENEWAL_AGE;
         if is_outdated || !Arc::ptr_eq(&ring, &current.ring) {
             match Issued::new(&issuer.cluster_ca, ring, &issuer.clock) {

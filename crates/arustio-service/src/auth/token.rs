@@ -216,7 +216,8 @@ impl Token {
     }
 
     fn write_files(&self, directory: &Directory, paths: &[PathBuf]) -> Result<(), ServerError> {
-        let (dir, mode) = (directory.path.as_path(), directory.file_mode);
+        let dir = directory.path.as_path();
+        let mode = directory.file_mode;
         let created = directory.create();
         created.map_err(ServerError::io("create the directory", dir))?;
         check_token_dir(dir).map_err(ServerError::io("use the directory", dir))?;
@@ -361,7 +362,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let session = home.path().join("session");
         fs::create_dir(&session).unwrap();
-        let (preferred, fallback) = (session.join("arustio"), home.path().join("fallback"));
+        let preferred = session.join("arustio");
+        let fallback = home.path().join("fallback");
         let token = Arc::new(write(&[&preferred, &fallback]).unwrap());
         let stop = CancellationToken::new();
         let task = tokio::spawn(Arc::clone(&token).maintain_files(stop.clone()));

@@ -393,7 +393,8 @@ mod tests {
         // The addresses are different hosts, or are in the user's own /64 network.
         for pattern in ["2001:db8:N::1", "2001:db8::N:1"] {
             let limiter = &mut ConnectionLimiter::new("test", usize::MAX);
-            let (mut flood, mut user) = (Vec::new(), Vec::new());
+            let mut flood = Vec::new();
+            let mut user = Vec::new();
             for index in 1..MAX_ANONYMOUS_CONNECTIONS + 100 {
                 let address = pattern.replace('N', &format!("{index:x}"));
                 flood.push(admit(limiter, &address).await.unwrap());

@@ -363,7 +363,8 @@ impl Plan {
         }
         text.push_str("[cluster]\n");
         let Some(member) = node.member else {
-            let (servers, token) = (self.metadata(), node.join_token_path());
+            let servers = self.metadata();
+            let token = node.join_token_path();
             return text + &format!("join = {servers:?}\ntoken_file = {token:?}\n");
         };
         if self.members().count() > 1 || member > 1 {

@@ -22,13 +22,15 @@ impl TestCluster {
 
     /// Gives `name` (a user, or `group:NAME`) access to the mount at `path`.
     pub async fn grant(&self, name: &str, path: &str, access: Access) {
-        let (grantee, path) = (name.parse().unwrap(), p(path));
+        let grantee = name.parse().unwrap();
+        let path = p(path);
         self.admin().grant(&grantee, &path, access).await.unwrap();
     }
 
     /// Removes the grant of `name` on the mount at `path`.
     pub async fn revoke(&self, name: &str, path: &str) {
-        let (grantee, path) = (name.parse().unwrap(), p(path));
+        let grantee = name.parse().unwrap();
+        let path = p(path);
         self.admin().revoke(&grantee, &path).await.unwrap();
     }
 

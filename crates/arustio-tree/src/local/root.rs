@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn deletion_does_not_follow_a_link_that_replaced_a_directory() {
-        let (top, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let top = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         std::fs::write(outside.path().join("f"), "x").unwrap();
         let root = LocalRoot::open(top.path()).unwrap();
         std::os::unix::fs::symlink(outside.path(), top.path().join("d")).unwrap();

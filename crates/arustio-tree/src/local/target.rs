@@ -164,7 +164,8 @@ impl LocalTarget {
         match self {
             Self::File { file, .. } => file.write(chunk).await,
             Self::Stream { file, path } => {
-                let (file, path) = (Arc::clone(file), path.clone());
+                let file = Arc::clone(file);
+                let path = path.clone();
                 let write = move || {
                     let written = (&*file).write_all(&chunk);
                     written.map_err(|error| local_error("write", &path, &error))
@@ -281,7 +282,8 @@ impl LocalFile {
         &self,
         work: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<()> {
-        let (file, target) = (Arc::clone(&self.file), self.target.clone());
+        let file = Arc::clone(&self.file);
+        let target = self.target.clone();
         blocking(move || work(&file).map_err(|error| local_error("write", &target, &error))).await
     }
 
@@ -303,7 +305,8 @@ fn create_with_temporary_name<T>(
     // Truncate long names so that the suffix still fits.
     let head: String = name.chars().take(40).collect();
     loop {
-        let (process, counter) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let process = std::process::id();
+        let counter = NEXT.fetch_add(1, Ordering::Relaxed);
         let temporary = format!(".{head}.{process}-{counter}.arustio-part");
         let temporary = target.with_file_name(temporary);
         match create(&temporary) {
@@ -382,7 +385,8 @@ mod tests {
     async fn publish_new_never_replaces_an_existing_file() {
         let dir = tempfile::tempdir().unwrap();
         let target = dir.path().join("f");
-        let (first, second) = (partial_file(&target).await, partial_file(&target).await);
+        let first = partial_file(&target).await;
+        let second = partial_file(&target).await;
         first.publish_new().await.unwrap();
         let error = second.publish_new().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);

@@ -228,7 +228,8 @@ mod tests {
         symlink("nowhere", top.join("dangling")).unwrap();
         symlink("..", top.join("a/up")).unwrap();
         symlink("a.b", top.join("link")).unwrap();
-        let (mut seen, mut errors) = (Vec::new(), Vec::new());
+        let mut seen = Vec::new();
+        let mut errors = Vec::new();
         for entry in LocalWalk::new(top.to_owned(), Scope::All) {
             match entry {
                 Ok(entry) => seen.push((entry.path, entry.kind == TreeKind::Directory)),

@@ -81,7 +81,8 @@ fn table(list: &ClientList) -> Vec<String> {
 }
 
 fn row(client: &ReportedClient) -> [String; 13] {
-    let (usage, store) = (&client.usage, client.usage.ufs_total());
+    let usage = &client.usage;
+    let store = client.usage.ufs_total();
     let mut state = if client.is_active {
         "connected".to_owned()
     } else {

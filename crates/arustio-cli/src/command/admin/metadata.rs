@@ -163,7 +163,8 @@ fn print_json(out: &mut Output, verification: &Verification) -> Result<(), FsErr
 }
 
 fn check_json(check: &MemberCheck) -> Value {
-    let (member, address) = (check.id.get(), &check.address);
+    let member = check.id.get();
+    let address = &check.address;
     match &check.report {
         Err(error) => json!({
             "member": member,

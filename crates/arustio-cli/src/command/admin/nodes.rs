@@ -179,7 +179,10 @@ fn capacity(nodes: &BlockNodes) -> Vec<String> {
         "NODE", "TIER", "CAPACITY", "USED", "USE%", "BLOCKS", "HELD", "HIT%", "WRITABLE",
     ];
     let mut rows = vec![header.map(str::to_owned)];
-    let (mut total, mut used, mut blocks, mut pinned) = (0u64, 0u64, 0u64, 0u64);
+    let mut total = 0u64;
+    let mut used = 0u64;
+    let mut blocks = 0u64;
+    let mut pinned = 0u64;
     for (node, tier) in tiers(nodes) {
         total = total.saturating_add(tier.capacity);
         used = used.saturating_add(tier.used);

@@ -95,7 +95,8 @@ pub(super) async fn run(
 
 /// Runs `arustio admin grant`, and prints the consequences of the grant.
 pub(super) async fn grant(admin: &Admin, out: &mut Output, args: GrantArgs) -> Result<(), FsError> {
-    let (grantee, path) = (parse_grantee(&args.name)?, fs_path(&args.path)?);
+    let grantee = parse_grantee(&args.name)?;
+    let path = fs_path(&args.path)?;
     let access = match (args.access, args.fill) {
         (GrantLevel::Read, false) => Access::Read,
         (GrantLevel::Read, true) => Access::ReadFill,
@@ -156,7 +157,8 @@ pub(super) async fn revoke(
     name: &str,
     path: &OsStr,
 ) -> Result<(), FsError> {
-    let (grantee, path) = (parse_grantee(name)?, fs_path(path)?);
+    let grantee = parse_grantee(name)?;
+    let path = fs_path(path)?;
     admin.revoke(&grantee, &path).await?;
     let object = json!({"name": name, "path": path.as_str(), "revoked": true});
     let text =
@@ -180,7 +182,8 @@ pub(crate) fn grant_json(grant: &Grant) -> Value {
 pub(crate) fn grant_table(grants: &[Grant]) -> Vec<String> {
     let mut rows = vec![["NAME", "PATH", "ACCESS"].map(str::to_owned)];
     rows.extend(grants.iter().map(|grant| {
-        let (name, path) = (grant.grantee.to_string(), grant.path.as_str());
+        let name = grant.grantee.to_string();
+        let path = grant.path.as_str();
         [printable(&name), printable(path), grant.access.to_string()]
     }));
     columns(&rows)

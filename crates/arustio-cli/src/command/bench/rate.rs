@@ -54,7 +54,8 @@ impl ScheduledStart {
 impl Schedule {
     /// Starts a schedule of `requests` requests at `rate` per second, beginning now.
     pub(super) fn start(rate: u64, requests: u64, clock: &dyn WallClock) -> Self {
-        let (started, due) = (Instant::now(), Arc::new(Semaphore::new(0)));
+        let started = Instant::now();
+        let due = Arc::new(Semaphore::new(0));
         let pacer_due = Arc::clone(&due);
         Self {
             started,

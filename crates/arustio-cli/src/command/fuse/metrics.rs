@@ -118,7 +118,8 @@ fn respond(path: &str, registry: &Registry) -> Response<String> {
 
 impl Collector for MountMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (usage, mount) = (self.client.traffic(), self.mount.stats());
+        let usage = self.client.traffic();
+        let mount = self.mount.stats();
         encode_traffic(&mut encoder, &usage)?;
         for (name, help, value) in [
             (
@@ -204,14 +205,13 @@ fn encode_traffic(encoder: &mut DescriptorEncoder<'_>, usage: &ClientUsage) -> f
             series.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
         }
     }
-    let (name, help) = ("arustio_fuse_ufs_request_seconds", "Store request latency");
+    let name = "arustio_fuse_ufs_request_seconds";
+    let help = "Store request latency";
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
     let bounds = UFS_LATENCY_BOUNDS_MILLIS.map(|millis| millis as f64 / 1e3);
     let bounds = bounds.into_iter().chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(usage.ufs_latency).collect();
-    let (sum, count) = (
-        usage.ufs_latency_micros as f64 / 1e6,
-        usage.ufs_latency.iter().sum(),
-    );
+    let sum = usage.ufs_latency_micros as f64 / 1e6;
+    let count = usage.ufs_latency.iter().sum();
     metric.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }

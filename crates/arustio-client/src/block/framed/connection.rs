@@ -283,7 +283,8 @@ impl Connection {
         buffers: &BufferPool,
         auth: &NodeAuth,
     ) -> io::Result<(NodeToken, Result<Self, ConnectError>)> {
-        let (descriptors, buffers) = (ReceivedFds::default(), buffers.clone());
+        let descriptors = ReceivedFds::default();
+        let buffers = buffers.clone();
         let with_token = |token: &NodeToken| Hello {
             token: token.secret().to_vec(),
             ..hello.clone()
@@ -329,7 +330,8 @@ impl Connection {
                 let (read, write) = socket.into_split();
                 let receiver =
                     FrameReceiver::new(FdReader::new(read, descriptors.clone()), buffers);
-                let (write, hello) = (WriteHalf::Unix(write), with_token(&token));
+                let write = WriteHalf::Unix(write);
+                let hello = with_token(&token);
                 let opened = Self::handshake(receiver, write, descriptors, hello).await;
                 Ok((token, opened))
             }
@@ -427,7 +429,8 @@ impl Connection {
             token: token.secret().to_vec(),
             ..renewal.hello.clone()
         };
-        let (shared, payload) = (&self.shared, Bytes::from(hello.encode()));
+        let shared = &self.shared;
+        let payload = Bytes::from(hello.encode());
         let id = shared.next_request_id.fetch_add(1, Ordering::Relaxed);
         let header = Header::request(FrameOperation::Hello, id).with_payload(&payload);
         // If the connection is closed, the request that follows fails too.

@@ -139,10 +139,8 @@ async fn responses_are_matched_by_request_id_in_any_order() {
     let client = client();
     let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        let (first, second) = (
-            peer.receiver.next_request().await,
-            peer.receiver.next_request().await,
-        );
+        let first = peer.receiver.next_request().await;
+        let second = peer.receiver.next_request().await;
         peer.send_part(&second, second.offset, b"second", false)
             .await;
         peer.send_part(&first, first.offset, b"fir", true).await;

@@ -169,7 +169,8 @@ fn read(index: u64, range: Range<u64>) -> BlockRead {
 #[tokio::test]
 async fn descriptor_is_requested_once_and_reused_for_later_reads() {
     for (file, offset) in [(on_disk(), 4096), (sealed(), 0)] {
-        let (node, client) = (Node::start(), client(8));
+        let node = Node::start();
+        let client = client(8);
         let info = node.info();
         let server_side = async {
             let mut peer = node.accept().await;
@@ -207,7 +208,8 @@ async fn descriptor_is_requested_once_and_reused_for_later_reads() {
 
 #[tokio::test]
 async fn concurrent_reads_of_a_block_share_one_descriptor_request() {
-    let (node, client) = (Node::start(), client(8));
+    let node = Node::start();
+    let client = client(8);
     let info = node.info();
     // The fake node responds only to the descriptor request, so a socket read would time out.
     let server_side = async {
@@ -227,7 +229,8 @@ async fn evicted_block_is_released_when_its_last_reader_drops_it() {
         bytes: ByteSize(LENGTH),
         ..LocalConfig::default()
     };
-    let (node, client) = (Node::start(), client_with(one_block_config));
+    let node = Node::start();
+    let client = client_with(one_block_config);
     let info = node.info();
     let server_side = async {
         let mut peer = node.accept().await;
@@ -263,7 +266,8 @@ async fn evicted_block_is_released_when_its_last_reader_drops_it() {
 
 #[tokio::test]
 async fn sequential_reads_prefetch_the_next_descriptor() {
-    let (node, client) = (Node::start(), client(8));
+    let node = Node::start();
+    let client = client(8);
     let info = node.info();
     let server_side = async {
         let mut peer = node.accept().await;
@@ -297,7 +301,8 @@ async fn sequential_reads_prefetch_the_next_descriptor() {
 
 #[tokio::test]
 async fn descriptor_for_a_canceled_request_is_released() {
-    let (node, client) = (Node::start(), client(8));
+    let node = Node::start();
+    let client = client(8);
     let info = node.info();
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let (canceled_tx, canceled_rx) = tokio::sync::oneshot::channel::<()>();
@@ -341,7 +346,8 @@ async fn file_that_does_not_match_the_block_is_rejected_and_released() {
         (sealed(), |header| header.index += 1),
     ];
     for (file, corrupt_header) in cases {
-        let (node, client) = (Node::start(), client(8));
+        let node = Node::start();
+        let client = client(8);
         let info = node.info();
         let server_side = async {
             let mut peer = node.accept().await;
@@ -363,7 +369,8 @@ async fn file_that_does_not_match_the_block_is_rejected_and_released() {
 
 #[tokio::test]
 async fn response_without_its_descriptor_closes_the_connection() {
-    let (node, client) = (Node::start(), client(8));
+    let node = Node::start();
+    let client = client(8);
     let info = node.info();
     let server_side = async {
         // The client retries on a new connection, which misbehaves in the same way.
@@ -407,7 +414,8 @@ async fn writable_memfd_is_read_instead_of_mapped() {
 
 #[tokio::test]
 async fn truncated_file_fails_the_read_and_is_evicted() {
-    let (node, client) = (Node::start(), client(8));
+    let node = Node::start();
+    let client = client(8);
     let info = node.info();
     let file = on_disk();
     let server_side = async {
@@ -433,7 +441,8 @@ async fn truncated_file_fails_the_read_and_is_evicted() {
 
 #[test]
 fn missing_blocks_and_node_errors_start_a_backoff() {
-    let (mut fd_cache, node) = (FdCache::new(8, 1 << 20), NodeId::new(1));
+    let mut fd_cache = FdCache::new(8, 1 << 20);
+    let node = NodeId::new(1);
     let now = Instant::now();
     let later = now + Duration::from_secs(2);
     let should_request = |fd_cache: &mut FdCache, key, now| {
@@ -472,7 +481,8 @@ fn missing_blocks_and_node_errors_start_a_backoff() {
 fn fd_cache_evicts_in_lru_order_at_its_descriptor_and_byte_limits() {
     let file = || CachedBlock::from_shared_file(shared_file(on_disk()));
     let mapped = || CachedBlock::Mapped(Bytes::from_static(b"x"));
-    let (mut fd_cache, node) = (FdCache::new(3, 100), NodeId::new(1));
+    let mut fd_cache = FdCache::new(3, 100);
+    let node = NodeId::new(1);
     let is_cached = |fd_cache: &mut FdCache, index| {
         let lookup = fd_cache.lookup(key(index), node, false, Instant::now());
         matches!(lookup, Lookup::Hit(_))

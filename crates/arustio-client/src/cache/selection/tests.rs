@@ -35,7 +35,9 @@ fn ids(nodes: &[&NodeInfo]) -> Vec<NodeId> {
 
 #[test]
 fn r4_failing_node_is_avoided_with_backoff_and_probed_once() {
-    let (view, selector, start) = (view(), NodeSelector::default(), Instant::now());
+    let view = view();
+    let selector = NodeSelector::default();
+    let start = Instant::now();
     let key = key();
     let choose = |at| selector.choose(&view, &key, at).unwrap().id;
     let first = choose(start);
@@ -54,7 +56,8 @@ fn r4_failing_node_is_avoided_with_backoff_and_probed_once() {
 
 #[test]
 fn concurrent_failures_count_as_one() {
-    let (selector, start) = (NodeSelector::default(), Instant::now());
+    let selector = NodeSelector::default();
+    let start = Instant::now();
     let node = NodeId::new(1);
     for _ in 0..8 {
         selector.record_failure(node, start);
@@ -73,7 +76,8 @@ fn concurrent_failures_count_as_one() {
 
 #[test]
 fn abandoned_probe_is_retried_after_the_probe_timeout() {
-    let (selector, start) = (NodeSelector::default(), Instant::now());
+    let selector = NodeSelector::default();
+    let start = Instant::now();
     let node = NodeId::new(1);
     selector.record_failure(node, start);
     let probe = start + ms(500);
@@ -84,7 +88,8 @@ fn abandoned_probe_is_retried_after_the_probe_timeout() {
 
 #[test]
 fn consecutive_lost_hedges_start_a_backoff_and_a_success_resets_the_count() {
-    let (selector, start) = (NodeSelector::default(), Instant::now());
+    let selector = NodeSelector::default();
+    let start = Instant::now();
     let node = NodeId::new(1);
     selector.record_lost_hedge(node, start);
     selector.record_lost_hedge(node, start);
@@ -104,7 +109,9 @@ fn consecutive_lost_hedges_start_a_backoff_and_a_success_resets_the_count() {
 
 #[test]
 fn replicas_are_the_first_nodes_that_are_not_avoided() {
-    let (view, selector, now) = (view(), NodeSelector::default(), Instant::now());
+    let view = view();
+    let selector = NodeSelector::default();
+    let now = Instant::now();
     let key = key();
     let ranked = ids(&placement::ranked(&view, &key));
     assert_eq!(
@@ -130,7 +137,9 @@ fn replicas_are_the_first_nodes_that_are_not_avoided() {
 
 #[test]
 fn draining_node_is_a_fallback_for_the_blocks_it_owned() {
-    let (mut view, selector, now) = (view(), NodeSelector::default(), Instant::now());
+    let mut view = view();
+    let selector = NodeSelector::default();
+    let now = Instant::now();
     let key = key();
     let drained = placement::owner(&view, &key).unwrap().id;
     for node in &mut view.nodes {
@@ -155,8 +164,11 @@ fn draining_node_is_a_fallback_for_the_blocks_it_owned() {
 
 #[test]
 fn o4_an_unreachable_node_is_logged_once_a_minute_and_listed_until_it_responds() {
-    let (selector, node, start) = (NodeSelector::default(), NodeId::new(1), Instant::now());
-    let (address, cause) = ("node:7412".to_owned(), "refused".to_owned());
+    let selector = NodeSelector::default();
+    let node = NodeId::new(1);
+    let start = Instant::now();
+    let address = "node:7412".to_owned();
+    let cause = "refused".to_owned();
     let error = NodeError::Unreachable { address, cause };
     assert!(selector.record_error(node, &error, start));
     assert_eq!(selector.unreachable_nodes(start), [node]);

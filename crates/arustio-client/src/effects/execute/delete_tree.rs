@@ -190,8 +190,10 @@ impl EffectExecutor {
     fn cached_extent(&self, file: &DetachedFile, incarnation: Incarnation) -> Option<BlockExtent> {
         let derived = |source: &Source| {
             let mount = &self.mounted.entry;
-            let (key, identity) = (&source.key, &source.version.identity);
-            let (id, generation) = (self.mounted.id(), mount.generation);
+            let key = &source.key;
+            let identity = &source.version.identity;
+            let id = self.mounted.id();
+            let generation = mount.generation;
             ContentId::derived(incarnation, id, generation, key, identity, file.size)
         };
         let content = file.content.or_else(|| file.source.as_ref().map(derived));
@@ -203,7 +205,8 @@ impl EffectExecutor {
     /// and the cluster's incarnation (an ID that changes when the cluster is restored from a
     /// backup).
     async fn list_detached(&self, root: InodeId) -> Result<(Vec<DetachedFile>, Incarnation)> {
-        let (mut all_files, mut after) = (Vec::new(), None);
+        let mut all_files = Vec::new();
+        let mut after = None;
         loop {
             let query = Query::Detached {
                 root,
@@ -235,7 +238,8 @@ impl EffectExecutor {
         sources: &[Source],
         rejected: &mut RejectedDeletes,
     ) -> StepResult {
-        let (mut retry, rejected_before) = (self.retry.clone(), rejected.clone());
+        let mut retry = self.retry.clone();
+        let rejected_before = rejected.clone();
         loop {
             match self.delete_all(sources.to_vec(), rejected).await {
                 Err(StopReason::Failed(error)) if retry.backoff(&error).await => {

@@ -61,7 +61,8 @@ impl EffectExecutor {
     /// Copies the object to its new key and records the copy in the metadata service, with retries
     /// during an outage. Returns the old object if the caller still has to delete it.
     pub(super) async fn rename(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
-        let (mut retry, mut resumed) = (self.retry.clone(), self.origin.taken_over);
+        let mut retry = self.retry.clone();
+        let mut resumed = self.origin.taken_over;
         loop {
             match self.try_rename(params, resumed).await {
                 Err(StopReason::Failed(error)) if retry.backoff(&error).await => resumed = true,
@@ -197,7 +198,8 @@ impl EffectExecutor {
     /// sender died or the store's response was lost.
     async fn abort_uploads(&self, params: &RenameParams<'_>) -> Result<()> {
         let max_age = self.runner.max_upload_age(params.recorded_at).await?;
-        let (mounted, to) = (&self.mounted, params.to);
+        let mounted = &self.mounted;
+        let to = params.to;
         self.runner
             .abort_uploads(mounted, to, &[], max_age, self.session)
             .await
@@ -206,7 +208,8 @@ impl EffectExecutor {
     /// Expands a directory rename into one effect per object, in batches, and executes those. An
     /// object that cannot be moved stays pending and does not block the others.
     pub(super) async fn rename_tree(&self) -> StepResult {
-        let (effect, mut first_result) = (self.effect, Ok(()));
+        let effect = self.effect;
+        let mut first_result = Ok(());
         loop {
             let effects = match self.record(Command::ExpandRename { effect }).await? {
                 Outcome::Renamed { effects } => effects,

@@ -35,7 +35,8 @@ pub(super) async fn stage_copy(
     to: &UfsKey,
     write_id: WriteId,
 ) -> Result<Option<Box<dyn Upload>>> {
-    let (ufs, capabilities) = (&mounted.ufs, mounted.ufs.capabilities());
+    let ufs = &mounted.ufs;
+    let capabilities = mounted.ufs.capabilities();
     if !capabilities.copies_through_client {
         return Ok(None);
     }

@@ -349,7 +349,8 @@ impl Loader<'_> {
         let mut splitter = BlockSplitter::new(range.start, alignment);
         let fill_buffer = self.fetcher.read_path.config.fill_buffer.get();
         let mut coalescer = FillCoalescer::new(fill_buffer, COALESCE_DELAY);
-        let (mut sending, mut sent) = (JoinSet::new(), Vec::new());
+        let mut sending = JoinSet::new();
+        let mut sent = Vec::new();
         while let Some(bytes) = self.next(&mut source).await? {
             for block_piece in splitter.push(bytes) {
                 let end = task_end(tasks, block_piece.offset);
@@ -401,7 +402,8 @@ impl Loader<'_> {
         let range = offset..offset + write.len();
         let permit = self.job.reserve_buffer(write.len()).await?;
         let cache = Arc::clone(&self.job.read_path.cache);
-        let (node, replica_nodes) = (task.node.clone(), task.replica_nodes.clone());
+        let node = task.node.clone();
+        let replica_nodes = task.replica_nodes.clone();
         let lease = task.lease.as_ref().map(|lease| lease.id);
         sending.spawn(async move {
             let replica_writes = replica_nodes

@@ -53,7 +53,8 @@ const ORACLE: usize = 1;
 type Checked<T = ()> = Result<T, String>;
 
 pub(super) fn run(run: &Run) -> Checked {
-    let (mount, oracle) = (run.mount("mount"), run.cluster.path("oracle"));
+    let mount = run.mount("mount");
+    let oracle = run.cluster.path("oracle");
     fs::create_dir(&oracle).unwrap();
     let model = Model {
         passthrough: run.config.passthrough,
@@ -320,12 +321,14 @@ impl<'a> Worker<'a> {
     }
 
     fn open(&mut self, entry: &Entry, flags: OFlags) -> Checked<Option<Handle>> {
-        let (model, mode) = (self.model, self.random_mode());
+        let model = self.model;
+        let mode = self.random_mode();
         self.opened += 1;
         let label = format!("h{}.{}", self.thread, self.opened);
         let _entry = entry.lock();
         let _file = model.lock_file_at(entry);
-        let (mut files, mut inodes) = (Vec::new(), [0; 2]);
+        let mut files = Vec::new();
+        let mut inodes = [0; 2];
         let what = format!("{label} = open {entry:?} {flags:?}");
         let opened = self.both(&what, |side| {
             let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -442,7 +445,8 @@ impl<'a> Worker<'a> {
     fn use_handle(&mut self) -> Checked {
         let index = self.rng.random_range(0..self.handles.len());
         let handle = self.handles.remove(index);
-        let (files, label) = (&handle.files, &handle.label);
+        let files = &handle.files;
+        let label = &handle.label;
         let writable = handle.flags.contains(OFlags::RDWR);
         let lock_file = || self.model.lock_file(handle.inodes[ORACLE]);
         match self.rng.random_range(0..40) {
@@ -469,7 +473,8 @@ impl<'a> Worker<'a> {
             }
             12 if writable && !handle.flags.contains(OFlags::APPEND) => self.map(&handle)?,
             13..15 => {
-                let (_file, mode) = (lock_file(), self.random_mode());
+                let _file = lock_file();
+                let mode = self.random_mode();
                 let what = format!("fchmod {label} {:o}", mode.bits());
                 self.both(&what, |side| sys::fchmod(&files[side], mode))?;
             }
@@ -521,7 +526,8 @@ impl<'a> Worker<'a> {
         entries.dedup_by_key(|entry| (entry.dir, entry.name.clone()));
         let _entries: Vec<_> = entries.into_iter().map(Entry::lock).collect();
         self.both(&format!("rename {from:?} {to:?} {flags:?}"), |side| {
-            let (from_dir, to_dir) = (self.model.dir(from, side), self.model.dir(to, side));
+            let from_dir = self.model.dir(from, side);
+            let to_dir = self.model.dir(to, side);
             sys::renameat_with(from_dir, &from.name, to_dir, &to.name, flags)
         })?;
         Ok(())
@@ -538,7 +544,8 @@ impl<'a> Worker<'a> {
         let (old_parent, old_name) = &tree[moved];
         let what = format!("move dir{moved} from dir{old_parent}/{old_name} to dir{parent}/{name}");
         let renamed = self.both(&what, |side| {
-            let (from, to) = (&dirs[*old_parent][side], &dirs[parent][side]);
+            let from = &dirs[*old_parent][side];
+            let to = &dirs[parent][side];
             sys::renameat_with(from, old_name, to, &name, RenameFlags::NOREPLACE)
         })?;
         if renamed.is_some() {
@@ -570,14 +577,16 @@ impl<'a> Worker<'a> {
                 sys::symlinkat(&target, dir(side), &entry.name)
             })?;
         } else {
-            let (what, mode) = (format!("mkdir {entry:?}"), Mode::from(0o755));
+            let what = format!("mkdir {entry:?}");
+            let mode = Mode::from(0o755);
             self.both(&what, |side| sys::mkdirat(dir(side), &entry.name, mode))?;
         }
         Ok(())
     }
 
     fn chmod(&mut self, entry: &Entry) -> Checked {
-        let (model, mode) = (self.model, self.random_mode());
+        let model = self.model;
+        let mode = self.random_mode();
         let _entry = entry.lock();
         let _file = model.lock_file_at(entry);
         // Symlinks always dangle, so `chmod` and `truncate` never reach a file that is not locked.
@@ -588,7 +597,8 @@ impl<'a> Worker<'a> {
     }
 
     fn truncate(&mut self, entry: &Entry) -> Checked {
-        let (model, length) = (self.model, self.rng.random_range(0..300));
+        let model = self.model;
+        let length = self.rng.random_range(0..300);
         let _entry = entry.lock();
         let _file = model.lock_file_at(entry);
         self.both(&format!("truncate {entry:?} {length}"), |side| {
@@ -603,7 +613,8 @@ impl<'a> Worker<'a> {
     fn stat_by_path(&self, entry: &Entry) -> Checked {
         let model = self.model;
         let tree = model.tree.read();
-        let (mut path, mut dir) = (PathBuf::from(&entry.name), entry.dir);
+        let mut path = PathBuf::from(&entry.name);
+        let mut dir = entry.dir;
         while dir != 0 {
             path = Path::new(&tree[dir].1).join(path);
             dir = tree[dir].0;

@@ -30,7 +30,8 @@ impl Snapshot {
     fn walk(&mut self, dir: &Path, prefix: &str) -> io::Result<()> {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let (path, metadata) = (entry.path(), entry.metadata()?);
+            let path = entry.path();
+            let metadata = entry.metadata()?;
             let name = format!("{prefix}{}", entry.file_name().display());
             let entry = if metadata.is_dir() {
                 self.walk(&path, &format!("{name}/"))?;
@@ -74,9 +75,11 @@ impl Snapshot {
     /// Returns the first difference from `expected` as an error. `label` names this snapshot.
     pub(super) fn check(&self, label: &str, expected: &Self) -> Result<(), String> {
         for path in self.0.keys().chain(expected.0.keys()) {
-            let (found, wanted) = (self.0.get(path), expected.0.get(path));
+            let found = self.0.get(path);
+            let wanted = expected.0.get(path);
             if found != wanted {
-                let (found, wanted) = (describe(found), describe(wanted));
+                let found = describe(found);
+                let wanted = describe(wanted);
                 return Err(format!("{path} in {label} is {found}, expected {wanted}"));
             }
         }

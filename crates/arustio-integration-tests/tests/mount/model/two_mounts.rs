@@ -170,7 +170,8 @@ impl<'a> Round<'a> {
             _ => Target::new(0, format!("new{generation}")),
         };
         let dir = rng.random_range(0..DIRS.len());
-        let (log, rotated) = (Target::new(dir, "log"), Target::new(dir, "rotated"));
+        let log = Target::new(dir, "log");
+        let rotated = Target::new(dir, "rotated");
         let replaced = Target::new(dir, "replaced");
         let large = Target::new(0, "shared-large");
         let edited = match rng.random_range(0..8) {
@@ -208,7 +209,8 @@ impl<'a> Round<'a> {
     }
 
     fn open(&self, mount: usize, target: &Target, flags: OFlags) -> io::Result<File> {
-        let (dir, flags) = (&self.dirs[mount][target.dir], flags | OFlags::CLOEXEC);
+        let dir = &self.dirs[mount][target.dir];
+        let flags = flags | OFlags::CLOEXEC;
         loop {
             match sys::openat(dir, &target.name, flags, 0o644.into()) {
                 // A reader has closed the file, but its `RELEASE` is late.
@@ -219,7 +221,8 @@ impl<'a> Round<'a> {
     }
 
     fn unexpected(&self, what: &str, target: &Target, error: &io::Error) -> String {
-        let (label, history) = (target.label(), self.history.lock());
+        let label = target.label();
+        let history = self.history.lock();
         let writes = history.describe_writes(&label, u64::MAX);
         format!("{what} of {label} failed: {error}\n{writes}")
     }
@@ -390,7 +393,8 @@ impl<'a> Round<'a> {
     fn read(&self, mount: usize, target: &Target) -> Checked {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
-        let (start, mut bytes) = (self.tick(), Vec::new());
+        let start = self.tick();
+        let mut bytes = Vec::new();
         let file = self.open(mount, target, OFlags::RDONLY);
         let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
             Ok(_) => vec![decode(&bytes)],

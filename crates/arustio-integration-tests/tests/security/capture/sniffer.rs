@@ -30,12 +30,14 @@ pub(super) struct Flow {
 impl Sniffer {
     /// Starts to capture. Requires `CAP_NET_RAW` in the namespace.
     pub(super) fn start() -> Self {
-        let (family, kind) = (AddressFamily::PACKET, SocketType::DGRAM);
+        let family = AddressFamily::PACKET;
+        let kind = SocketType::DGRAM;
         let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(eth::IP));
         let socket = socket.unwrap();
         sockopt::set_socket_recv_buffer_size(&socket, BUFFER_BYTES).unwrap();
         Self(thread::spawn(move || {
-            let (mut packets, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
+            let mut packets = Vec::new();
+            let mut buffer = vec![0; 1 << 20];
             loop {
                 let receive = || rustix::net::recv(&socket, &mut buffer[..], RecvFlags::empty());
                 let (len, _) = retry_on_intr(receive).unwrap();
@@ -63,20 +65,23 @@ impl Sniffer {
 /// Returns the flows in IPv4 packets (RFC 791 and RFC 9293), which may be reordered or repeated.
 fn reassemble(packets: &[Vec<u8>]) -> Vec<Flow> {
     let number = |bytes: &[u8], at: usize| u32::from_be_bytes(*bytes[at..].first_chunk().unwrap());
-    let (mut flows, mut segments) = (Vec::new(), Vec::new());
+    let mut flows = Vec::new();
+    let mut segments = Vec::new();
     // The index and the initial sequence number of the latest flow between two addresses.
     let mut latest = HashMap::new();
     for packet in packets {
         let transport = &packet[usize::from(packet[0] & 15) * 4..];
         let ports = number(transport, 0);
         let address = |at, port| SocketAddr::from((Ipv4Addr::from(number(packet, at)), port));
-        let (from, to) = (address(12, (ports >> 16) as u16), address(16, ports as u16));
+        let from = address(12, (ports >> 16) as u16);
+        let to = address(16, ports as u16);
         if packet[9] != TCP {
             let bytes = transport.to_vec();
             flows.push(Flow { from, to, bytes });
             continue;
         }
-        let (sequence, flags) = (number(transport, 4), transport[13]);
+        let sequence = number(transport, 4);
+        let flags = transport[13];
         let payload = &transport[usize::from(transport[12] >> 4) * 4..];
         if flags & SYN != 0 {
             latest.insert((from, to), (flows.len(), sequence));
@@ -120,7 +125,8 @@ impl Flow {
         const CHANGE_CIPHER_SPEC: u8 = 20;
         const HANDSHAKE: u8 = 22;
         const ENCRYPTED: u8 = 23;
-        let (mut rest, mut allowed) = (&self.bytes[..], &[HANDSHAKE][..]);
+        let mut rest = &self.bytes[..];
+        let mut allowed = &[HANDSHAKE][..];
         while let [kind, 3, _, high, low, body @ ..] = rest {
             if !allowed.contains(kind) {
                 return false;

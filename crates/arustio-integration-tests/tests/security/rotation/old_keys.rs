@@ -104,7 +104,8 @@ async fn a4_a_rotation_names_the_member_whose_key_is_far_ahead() {
 #[tokio::test]
 async fn a4_a_rotation_fails_if_a_key_is_planted_while_it_runs() {
     let (cluster, thief) = cluster_with_thief().await;
-    let (admin, member) = (cluster.admin(), &cluster.servers[0]);
+    let admin = cluster.admin();
+    let member = &cluster.servers[0];
     let channel = member_channel(&thief, member);
     let check = || send(channel.clone(), step_request(member, Step::Check));
     check().await.unwrap();
@@ -164,7 +165,8 @@ async fn n9_a_member_of_another_incarnation_cannot_update_the_keys() {
 async fn a4_a_removed_member_can_act_as_a_member_until_the_key_is_rotated() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let removed = cluster.servers.remove(cluster.follower().await);
-    let (admin, id) = (cluster.admin(), removed.metadata().identity().member);
+    let admin = cluster.admin();
+    let id = removed.metadata().identity().member;
     admin.change(&GroupChange::Remove { id }).await.unwrap();
     let who_am_i = async |channel| {
         let mut users = UserServiceClient::new(channel);

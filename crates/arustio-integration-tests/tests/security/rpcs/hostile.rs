@@ -103,7 +103,8 @@ impl RawClient {
 
     /// Opens a session that outlasts the test.
     pub(crate) async fn open_session(&self) -> Result<SessionId, Failure> {
-        let (nonce, ttl) = (rand::random(), 5 * HANG_TIMEOUT);
+        let nonce = rand::random();
+        let ttl = 5 * HANG_TIMEOUT;
         let command = Command::OpenSession { nonce, ttl };
         match self.propose(SessionId::default(), 0, &command).await? {
             Outcome::SessionOpened { session } => Ok(session),

@@ -89,7 +89,8 @@ impl Matrix {
         let root = cluster.client().await;
         for name in ["a", "b"] {
             cluster.put(&format!("{name}/file"), name);
-            let (path, uri) = (format!("/{name}"), format!("s3://test-bucket/{name}"));
+            let path = format!("/{name}");
+            let uri = format!("s3://test-bucket/{name}");
             cluster.mount(&root, &path, &uri).await.unwrap();
         }
         let mut tokens = Vec::new();
@@ -166,7 +167,8 @@ impl Matrix {
             }))
             .await
         };
-        let (leader, follower) = (self.cluster.leader().await, self.cluster.follower().await);
+        let leader = self.cluster.leader().await;
+        let follower = self.cluster.follower().await;
         for (route, index) in [("the leader", leader), ("a follower", follower)] {
             let expected = expected.replace(' ', "");
             assert_eq!(expected.len(), CALLERS.len(), "{rpc}");
@@ -237,7 +239,8 @@ pub(super) fn collect_rpcs(path: &Path, rpcs: &mut BTreeSet<String>) {
     let code = text.lines().filter_map(|line| line.split("//").next());
     let words = code.flat_map(|line| line.split([' ', '\t', '(', ';', '{']));
     let words: Vec<_> = words.filter(|word| !word.is_empty()).collect();
-    let (mut package, mut service) = ("", "");
+    let mut package = "";
+    let mut service = "";
     for pair in words.windows(2) {
         match pair[0] {
             "package" => package = pair[1].trim_start_matches("arustio."),

@@ -21,7 +21,8 @@ const JOIN: &str = "cluster.v1.Cluster/Join";
 #[tokio::test(flavor = "multi_thread")]
 async fn a7_an_s3_server_may_only_resolve_keys_and_get_certificates_until_it_is_removed() {
     let cluster = TestCluster::start().await;
-    let (admin, address) = (cluster.admin(), cluster.servers[0].address());
+    let admin = cluster.admin();
+    let address = cluster.servers[0].address();
     let key = LeafKey::generate().unwrap();
     let mut as_block_node = join_request(&cluster, 7, &key).await;
     let mut join = as_block_node.clone();

@@ -67,7 +67,8 @@ async fn certificates_renew_themselves() {
     let trust = Trust::from_fingerprint(server.fingerprint());
     let trust = trust.with_clock(Arc::<ManualClock>::clone(&clock));
     // These are obtained once, as a running server does.
-    let (grpc, frames) = (server.grpc_config(), server.frames_config());
+    let grpc = server.grpc_config();
+    let frames = server.frames_config();
     let member = server.member_credentials();
     let current = async || {
         let member = member.trust().unwrap();
@@ -112,7 +113,8 @@ impl ExternalCa {
     /// Writes the three files for a new certificate with `names`, and returns that certificate.
     pub(super) fn write(&self, dir: &Path, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-        let (params, key) = (CertificateParams::new(names), KeyPair::generate().unwrap());
+        let params = CertificateParams::new(names);
+        let key = KeyPair::generate().unwrap();
         let leaf = params.unwrap().signed_by(&key, &self.0).unwrap();
         for (name, text) in [
             ("ca.crt", pem("CERTIFICATE", self.0.der())),
@@ -133,7 +135,8 @@ pub(super) fn use_files(config: &mut ServerConfig, dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_from_files_are_served_and_reloaded() {
-    let (ca, names) = (ExternalCa::new(), [METADATA_NAME, BLOCK_NAME]);
+    let ca = ExternalCa::new();
+    let names = [METADATA_NAME, BLOCK_NAME];
     let [dir, node_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let first = ca.write(dir.path(), &names);
     let server = start(|config| use_files(config, dir.path())).await;
@@ -172,9 +175,11 @@ async fn certificates_from_files_are_served_and_reloaded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unusable_certificate_files_are_reported_at_startup() {
-    let (ca, names) = (ExternalCa::new(), [METADATA_NAME, BLOCK_NAME]);
+    let ca = ExternalCa::new();
+    let names = [METADATA_NAME, BLOCK_NAME];
     let [dir, other_dir] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (dir, other_dir) = (dir.path(), other_dir.path());
+    let dir = dir.path();
+    let other_dir = other_dir.path();
     let assert_fails = async |roles: &[Role], expected: [&str; 2]| {
         let mut server = TestServer::new(|config| {
             config.server.role = roles.to_vec();

@@ -175,7 +175,8 @@ impl Recorder {
                 let Ok(outbound) = TcpStream::connect(&target).await else {
                     continue;
                 };
-                let (inbound, outbound) = (inbound.into_split(), outbound.into_split());
+                let inbound = inbound.into_split();
+                let outbound = outbound.into_split();
                 for (from, to) in [(inbound.0, outbound.1), (outbound.0, inbound.1)] {
                     let capture = Capture::default();
                     shared.lock().push(Arc::clone(&capture));

@@ -42,7 +42,8 @@ fn presenting(server: &TestServer, identity: Identity) -> Credentials {
 #[tokio::test(flavor = "multi_thread")]
 async fn a2_only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
     let server = start(|_| ()).await;
-    let (tls, now) = (tls_of(&server), SystemClock.now());
+    let tls = tls_of(&server);
+    let now = SystemClock.now();
     let cluster_ca = tls.authority().unwrap();
     let member_ca = CertificateAuthority::member(&tls.keys().unwrap().ring().current);
     let wrong_key = CertificateAuthority::member(&key_ring(2).current);
@@ -118,7 +119,8 @@ async fn a2_a_retired_key_opens_no_connection_and_loses_its_open_connections() {
     };
     keys.replace(rotated(vec![old.current.clone()]));
     let new = keys.ring();
-    let (with_old_key, with_new_key) = (member_of(&old.current), member_of(&new.current));
+    let with_old_key = member_of(&old.current);
+    let with_new_key = member_of(&new.current);
     hello(&server, &with_old_key).await.unwrap();
     let open = async |credentials: &Credentials| {
         let stream = TcpStream::connect(server.address()).await.unwrap();
@@ -130,11 +132,13 @@ async fn a2_a_retired_key_opens_no_connection_and_loses_its_open_connections() {
         stream.read_u8().await.unwrap();
         stream
     };
-    let (mut current, mut retired) = (open(&with_new_key).await, open(&with_old_key).await);
+    let mut current = open(&with_new_key).await;
+    let mut retired = open(&with_old_key).await;
     keys.replace(rotated(Vec::new()));
     hello(&server, &with_old_key).await.unwrap_err();
     hello(&server, &with_new_key).await.unwrap();
-    let (mut one, mut other) = (Vec::new(), Vec::new());
+    let mut one = Vec::new();
+    let mut other = Vec::new();
     let retired_closes_first = async {
         tokio::select! {
             biased;

@@ -58,7 +58,8 @@ async fn discover(config: &IssuerConfig) -> Result<String, String> {
 }
 
 async fn get(config: &IssuerConfig, url: &str) -> Result<Bytes, String> {
-    let (config, parsed) = (config.clone(), issuer_url(url)?);
+    let config = config.clone();
+    let parsed = issuer_url(url)?;
     let response = async {
         let request = tokio::task::spawn_blocking(move || request(&config, parsed)).await??;
         let response = request.send().await?;

@@ -60,7 +60,8 @@ async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
     let live_nodes = live_nodes(metadata).await?;
     let (active_clients, cache_unreachable_clients) = with_ledger(metadata, |ledger| {
         ledger.retain_mounts(&mount_ids);
-        let (clients, now) = (&mut ledger.clients, Instant::now());
+        let clients = &mut ledger.clients;
+        let now = Instant::now();
         clients.expire(now);
         (
             clients.active_by_kind(now),

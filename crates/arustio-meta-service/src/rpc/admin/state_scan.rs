@@ -90,7 +90,8 @@ impl StateScanner {
             stop: stop.clone(),
             rate: self.rate,
         };
-        let (store, state) = (Arc::clone(&node.store), Arc::clone(&node.state));
+        let store = Arc::clone(&node.store);
+        let state = Arc::clone(&node.state);
         let job_watch = Arc::clone(&watch);
         self.tasks.spawn("state scan", async move {
             let result = scan_copy(store, state, &job_watch, &sink, job).await;
@@ -114,7 +115,8 @@ fn response_stream<T: Send + 'static>(
     stop: CancellationToken,
 ) -> ResponseStream<T> {
     let next = move |receiver: Option<mpsc::Receiver<Result<T, Status>>>| {
-        let (watch, stop) = (Arc::clone(&watch), stop.clone());
+        let watch = Arc::clone(&watch);
+        let stop = stop.clone();
         async move {
             let mut receiver = receiver?;
             let item = tokio::select! {
@@ -143,7 +145,8 @@ async fn scan_copy<T: Clone + Send + 'static>(
         reason = sink.cancelled() => return Err(reason),
     };
     let copy = map_store_result(&store, copied)?;
-    let (job_watch, job_sink) = (Arc::clone(watch), sink.clone());
+    let job_watch = Arc::clone(watch);
+    let job_sink = sink.clone();
     let work = blocking(move || {
         // The engine is closed before `copy` is dropped, which deletes the directory.
         let engine = state.open_copy(copy.dir.path()).map_err(failure)?;
@@ -243,7 +246,8 @@ impl<T> ChunkWriter<'_, T> {
 
     fn send_chunk(&mut self, last: bool) -> io::Result<()> {
         let bytes = std::mem::take(&mut self.buffer);
-        let (offset, length) = (self.position, bytes.len());
+        let offset = self.position;
+        let length = bytes.len();
         self.position += length as u64;
         self.crc32c = crc32c::crc32c_append(self.crc32c, &bytes);
         let chunk = SnapshotData {

@@ -121,7 +121,8 @@ impl ClusterHandler {
                 // A stale read on this member must not find a credential under the old key.
                 catch_up(node).await?;
             }
-            let (keys, tls) = (Arc::clone(&node.key_store), Arc::clone(&self.tls));
+            let keys = Arc::clone(&node.key_store);
+            let tls = Arc::clone(&self.tls);
             let check_sender =
                 move || sender.map_or(Ok(()), |peer| tls.recheck(peer).require_member());
             stored = blocking(move || keys.apply(step, key, check_sender)).await?;
@@ -248,7 +249,8 @@ async fn reseal_credentials(node: &MetadataNode) -> Result<u64, Failure> {
 
 /// Reseals the credential of `mount`. Returns `false` if it has none that can be decrypted.
 async fn reseal(node: &MetadataNode, mount: &MountEntry) -> Result<bool, Failure> {
-    let (store, path) = (&node.store, &mount.spec.path);
+    let store = &node.store;
+    let path = &mount.spec.path;
     let _sealing = node.sealing.read().await;
     let old = store.with_state(|state| state.sealed_credential(mount.id));
     let old = old.map_err(failure)?;

@@ -99,11 +99,9 @@ async fn slow_reader_does_not_cause_a_receive_timeout() {
 
 #[tokio::test]
 async fn connection_at_its_limit_does_not_block_other_connections() {
-    let (total, one, other) = (
-        BufferedBytes::default(),
-        BufferedBytes::default(),
-        BufferedBytes::default(),
-    );
+    let total = BufferedBytes::default();
+    let one = BufferedBytes::default();
+    let other = BufferedBytes::default();
     let mut open_streams = Vec::new();
     let limit = MAX_BUFFERED_BYTES_PER_CONNECTION as usize;
     let chunk = message(limit)[..limit / 4].to_vec();
@@ -197,7 +195,8 @@ proptest! {
             *offset += length + PREFIX_LEN;
             Some(*offset)
         }));
-        let (mut partial, mut offset) = (PartialMessage::default(), 0);
+        let mut partial = PartialMessage::default();
+        let mut offset = 0;
         for cut in cuts {
             let next = (offset + cut).min(stream.len());
             partial.advance(&stream[offset..next]);

@@ -151,7 +151,8 @@ fn only_live_nodes_flag_a_client_and_its_state_expires() {
     cut_off.unreachable_nodes = vec![4, 5];
     ledger.record("ann", &Permissions::Admin, cut_off, start);
     ledger.record("bob", &Permissions::Admin, report(2, 1, 1, 0), start);
-    let (clients, live) = (&mut ledger.clients, BTreeSet::from([4]));
+    let clients = &mut ledger.clients;
+    let live = BTreeSet::from([4]);
     let first = clients.list(&live, start).clients.remove(0);
     assert_eq!((&*first.user, first.read_bytes_per_second), ("ann", 10));
     assert_eq!(first.unreachable_nodes, [4]);

@@ -83,11 +83,12 @@ fn user(name: &str) -> Caller {
 async fn each_record_is_one_bounded_json_line() {
     let (log, writer) = Fixture::open();
     log.audit
-        .record(&user("ann"), "mkdir", "/a\nb", Outcome::Ok);
+        .record(&user("ann"), "mkdir", "/a\nb", AuditOutcome::Ok);
     let long = "\u{1}".repeat(100_000);
     log.audit.record_denial(&user(&long), &long, &long, &long);
     let wide = format!("a{}", "€".repeat(10_000));
-    log.audit.record(&user("ann"), "mkdir", &wide, Outcome::Ok);
+    log.audit
+        .record(&user("ann"), "mkdir", &wide, AuditOutcome::Ok);
     drop(
         log.audit
             .start(Privilege::Write, &user("ann"), "delete", "/a".to_owned()),
@@ -114,7 +115,7 @@ async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
             &user("ann"),
             "mkdir",
             &target,
-            Outcome::Ok,
+            AuditOutcome::Ok,
         );
     }
     drain(writer).await;
@@ -130,15 +131,26 @@ async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
 #[tokio::test]
 async fn a8_a_flood_of_denials_displaces_no_other_record_and_its_losses_are_counted() {
     let (log, writer) = Fixture::open();
-    log.audit
-        .record_as(Privilege::Write, &user("ann"), "mkdir", "/1", Outcome::Ok);
+    log.audit.record_as(
+        Privilege::Write,
+        &user("ann"),
+        "mkdir",
+        "/1",
+        AuditOutcome::Ok,
+    );
     for caller in [user(""), user("mallory")] {
         for _ in 0..MAX_QUEUED_RECORDS {
-            log.audit.record(&caller, "query", "/", Outcome::Denied);
+            log.audit
+                .record(&caller, "query", "/", AuditOutcome::Denied);
         }
     }
-    log.audit
-        .record_as(Privilege::Write, &user("ann"), "mkdir", "/2", Outcome::Ok);
+    log.audit.record_as(
+        Privilege::Write,
+        &user("ann"),
+        "mkdir",
+        "/2",
+        AuditOutcome::Ok,
+    );
     drain(writer).await;
     let expected = ["audit.log", "audit.log.denials", "audit.log.denials.1"];
     assert_eq!(log.files(), expected);
@@ -164,13 +176,13 @@ async fn a8_a_flood_displaces_no_record_of_a_higher_privilege() {
         let record_higher = |target| {
             for privilege in &higher {
                 log.audit
-                    .record_as(*privilege, &user("ann"), "action", target, Outcome::Ok);
+                    .record_as(*privilege, &user("ann"), "action", target, AuditOutcome::Ok);
             }
         };
         record_higher("before");
         for _ in 0..MAX_QUEUED_RECORDS {
             log.audit
-                .record_as(flood, &user("mallory"), "action", "/", Outcome::Ok);
+                .record_as(flood, &user("mallory"), "action", "/", AuditOutcome::Ok);
         }
         record_higher("after");
         drain(writer).await;

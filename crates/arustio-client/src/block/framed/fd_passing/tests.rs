@@ -140,7 +140,8 @@ fn complete_block() -> NodeWrite {
 
 #[tokio::test]
 async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
-    let (node, client) = (Node::start().await, client());
+    let node = Node::start().await;
+    let client = client();
     let info = node.info();
     let server_side = async {
         let mut peer = node.accept_local(body::FILES).await;
@@ -177,7 +178,8 @@ async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
 
 #[tokio::test]
 async fn partial_small_and_remote_writes_are_sent_as_payloads() {
-    let (node, client) = (Node::start().await, client());
+    let node = Node::start().await;
+    let client = client();
     let mut remote_node = node.info();
     remote_node.data.host = Some("another".to_owned());
     let cases = [
@@ -205,7 +207,8 @@ async fn partial_small_and_remote_writes_are_sent_as_payloads() {
 
 #[tokio::test]
 async fn falls_back_to_a_payload_if_the_node_does_not_support_files() {
-    let (node, client) = (Node::start().await, client());
+    let node = Node::start().await;
+    let client = client();
     let info = node.info();
     let server_side = async {
         let local = node.accept_local(0).await;
@@ -226,7 +229,8 @@ async fn falls_back_to_a_payload_if_the_node_does_not_support_files() {
 
 #[tokio::test]
 async fn falls_back_to_a_payload_if_the_file_is_rejected_or_the_socket_is_down() {
-    let (node, client) = (Node::start().await, client());
+    let node = Node::start().await;
+    let client = client();
     let info = node.info();
     let mut unreachable_node = node.info();
     unreachable_node.data.socket = Some("/no/listener/here".to_owned());

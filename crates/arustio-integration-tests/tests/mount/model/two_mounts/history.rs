@@ -83,7 +83,8 @@ pub(super) fn decode(bytes: &[u8]) -> Content {
             _ => None,
         }
     };
-    let (mut content, mut previous) = (Content::new(), None);
+    let mut content = Content::new();
+    let mut previous = None;
     for cell in bytes.chunks(CELL_BYTES) {
         match content.last_mut() {
             Some((_, count)) if previous == Some(cell) => *count += 1,
@@ -212,7 +213,8 @@ fn check_content<'a>(
     by_id: &HashMap<u64, &'a Write>,
 ) -> Result<Vec<&'a Write>, String> {
     let mut writes: Vec<&Write> = Vec::new();
-    let (mut position, mut base_cells) = (0, 0);
+    let mut position = 0;
+    let mut base_cells = 0;
     for &(cell, count) in content {
         match cell {
             Cell::Garbage => return Err(format!("corrupt: cell {position} is not a record")),
