@@ -14,9 +14,10 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
+use crate::entry::{TreeEntry, TreeKind, is_below};
 use crate::local::{LocalSource, LocalTarget, create_directory, create_link, link as local_link};
 use crate::modes::DirectoryModes;
-use crate::place::{TreeEntry, TreeKind, TreePath, is_below};
+use crate::place::TreePath;
 use crate::plan::{PlannedCopy, TreeTarget, copy_error};
 use crate::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 

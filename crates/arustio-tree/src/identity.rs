@@ -17,11 +17,12 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
+use crate::entry::{TreeEntry, TreeKind};
 use crate::local::local_error;
 use crate::name_list::NameList;
 use crate::overlap::OverlapCheck;
 use crate::pattern::Filter;
-use crate::place::{StoreLocator, TreeEntry, TreeKind, TreePath, read_mount_table};
+use crate::place::{StoreLocator, TreePath, read_mount_table};
 use crate::plan::copy_error;
 
 /// The number of source directories that are looked up concurrently before the deletions.

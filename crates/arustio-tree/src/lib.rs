@@ -5,9 +5,9 @@
 //! memory use is bounded however wide or deep the tree is. It processes many small files
 //! concurrently, and leaves limiting the requests per store to `arustio-ufs`.
 //!
-//! [`place`] defines sources and targets, [`plan`] maps each source to its target, and [`copy`]
-//! executes the copy. [`mirror`] copies only what differs, [`local`] reads and writes the local
-//! disk, and [`pattern`] matches glob patterns.
+//! [`place`] defines sources and targets, and [`entry`] their entries. [`plan`] maps each source to
+//! its target, and [`copy`] executes the copy. [`mirror`] copies only what differs, [`local`] reads
+//! and writes the local disk, and [`pattern`] matches glob patterns.
 //!
 //! The crate supports only Linux.
 
@@ -15,6 +15,7 @@
 #![warn(unnameable_types)]
 
 pub mod copy;
+pub mod entry;
 mod identity;
 pub mod local;
 pub mod mirror;

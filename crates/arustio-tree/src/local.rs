@@ -27,8 +27,8 @@ pub(crate) use source::LocalSource;
 pub(crate) use target::{LocalTarget, create_directory, create_link};
 use walk::LocalWalk;
 
+use crate::entry::{Scope, TreeEntry};
 use crate::pattern::Filter;
-use crate::place::{Scope, TreeEntry};
 
 /// The number of entries that the walk thread sends in one batch.
 const WALK_BATCH_ENTRIES: usize = 256;

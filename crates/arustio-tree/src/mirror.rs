@@ -26,16 +26,14 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
 use crate::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
+use crate::entry::{Scope, TreeEntry, TreeKind, ancestors, is_below};
 use crate::identity::{FollowedLinks, SideIdentity, check_unchanged};
 use crate::local::LocalRoot;
 use crate::mirror_state::ComparisonState;
 use crate::modes::DirectoryModes;
 use crate::overlap::OverlapCheck;
 use crate::pattern::Filter;
-use crate::place::{
-    Scope, StoreLocator, TreeEntry, TreeKind, TreePath, ancestors, copy_into_itself_error,
-    empty_walk, is_below,
-};
+use crate::place::{StoreLocator, TreePath, copy_into_itself_error, empty_walk};
 use crate::plan::copy_error;
 use crate::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 

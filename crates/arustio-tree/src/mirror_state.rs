@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
+use crate::entry::{TreeEntry, TreeKind, is_below};
 use crate::name_list::NameList;
-use crate::place::{TreeEntry, TreeKind, is_below};
 
 /// The results of a comparison. Entries of both sides must be recorded in walk order.
 #[derive(Debug)]

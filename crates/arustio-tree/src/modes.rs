@@ -17,9 +17,10 @@ use arustio_types::meta::command::AttributeChange;
 use futures::stream;
 use parking_lot::Mutex;
 
+use crate::entry::{TreeEntry, TreeKind, is_below};
 use crate::local::create_directory;
 use crate::name_list::NameList;
-use crate::place::{TreeEntry, TreeKind, TreePath, is_below};
+use crate::place::TreePath;
 use crate::{JobOutcome, TreeRunner, TreeSummary};
 
 /// The mode that the namespace gives a directory unless another one is set.

@@ -4,7 +4,7 @@
 //! remaining suffix is stored (prefix compression). The list has a size limit. Paths beyond it are
 //! only counted, and have to be handled by a later run.
 
-use crate::place::{TreeKind, is_below};
+use crate::entry::{TreeKind, is_below};
 
 /// The maximum encoded size of a list, in bytes. A typical path takes 10 to 40 bytes.
 const MAX_LIST_BYTES: usize = 64 << 20;

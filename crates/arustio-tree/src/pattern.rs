@@ -6,7 +6,7 @@ use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use glob::{MatchOptions, Pattern};
 
-use crate::place::ancestors;
+use crate::entry::ancestors;
 
 const OPTIONS: MatchOptions = MatchOptions {
     case_sensitive: true,

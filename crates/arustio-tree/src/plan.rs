@@ -19,7 +19,8 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 
 use crate::TreeRunner;
-use crate::place::{StoreLocator, TreeEntry, TreeKind, TreePath, copy_into_itself_error};
+use crate::entry::{TreeEntry, TreeKind};
+use crate::place::{StoreLocator, TreePath, copy_into_itself_error};
 
 /// The destination of a copy or rename.
 #[derive(Debug, Clone)]

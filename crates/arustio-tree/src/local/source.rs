@@ -11,7 +11,7 @@ use arustio_types::ErrorKind;
 use bytes::Bytes;
 
 use super::{blocking, local_error};
-use crate::place::{TreeEntry, TreeKind};
+use crate::entry::{TreeEntry, TreeKind};
 
 /// The maximum size of one read, in bytes.
 const READ_CHUNK_BYTES: usize = 1 << 20;

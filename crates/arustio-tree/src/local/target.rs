@@ -19,7 +19,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::{blocking, local_error};
-use crate::place::TreeEntry;
+use crate::entry::TreeEntry;
 
 /// The path that refers to the process's standard output.
 const STANDARD_OUTPUT: &str = "/dev/stdout";
@@ -341,7 +341,7 @@ impl Drop for LocalFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::place::TreeKind;
+    use crate::entry::TreeKind;
 
     fn entry_count(dir: &Path) -> usize {
         fs::read_dir(dir).unwrap().count()

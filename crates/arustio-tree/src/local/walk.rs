@@ -18,8 +18,8 @@ use rustix::fs::{AtFlags, CWD};
 
 use super::root::mount_id;
 use super::{link_target, local_error, not_utf8};
+use crate::entry::{Scope, TreeEntry, TreeKind};
 use crate::pattern::Filter;
-use crate::place::{Scope, TreeEntry, TreeKind};
 
 /// A depth-first iterator over the entries below a local directory.
 #[derive(Debug)]
