@@ -43,7 +43,8 @@ enum Suite {
     /// Run csi-sanity against the CSI driver, without a cluster (needs root)
     Csi(python::TestCsi),
     /// Run third-party programs on a FUSE mount: fsx, pjdfstest, fio, git, sqlite and more
-    MountSuite(Forwarded),
+    #[command(name = "mount-suite")]
+    Mount(Forwarded),
     /// Run the integration tests under heavy CPU and disk load
     Busy,
 }
@@ -60,7 +61,7 @@ impl Test {
             Some(Suite::Monitoring(suite)) => suite.run(),
             Some(Suite::Chart(suite)) => suite.run(),
             Some(Suite::Csi(suite)) => suite.run(),
-            Some(Suite::MountSuite(args)) => programs::mount_suite(args),
+            Some(Suite::Mount(args)) => programs::mount_suite(args),
             Some(Suite::Busy) => busy::run(rust_tests(&[])?),
         }?;
         println!("test: passed in {}", human_time(start.elapsed()));
