@@ -5,8 +5,6 @@
 //! from an Arustio service. It usually means that the server is unreachable or the response was
 //! lost, so it maps to [`ErrorKind::Unavailable`] and the caller retries with the same request ID.
 
-use std::fmt;
-
 use arustio_types::error::root_cause;
 use arustio_types::{Classify, ErrorKind, FsPath, NodeId};
 use bytes::Bytes;
@@ -16,7 +14,8 @@ use tonic::{Code, Status};
 use crate::common::v1::ErrorDetail;
 
 /// An error returned by a remote Arustio service or by the gRPC transport.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{message}")]
 pub struct Failure {
     /// The error category, which determines how the caller should react.
     pub kind: ErrorKind,
@@ -81,12 +80,6 @@ impl Failure {
     pub fn undecided(mut self) -> Self {
         self.undecided = true;
         self
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

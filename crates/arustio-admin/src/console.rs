@@ -1,6 +1,5 @@
 //! Login URLs for the web console.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_client::Result;
@@ -12,8 +11,9 @@ use crate::Admin;
 
 /// A one-time URL for the web console, as returned by [`Admin::console_login`]. `Debug` omits the
 /// URL.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 #[non_exhaustive]
+#[debug("ConsoleLogin {{ lifetime: {lifetime:?}, .. }}")]
 pub struct ConsoleLogin {
     /// The URL. It is a secret until it has been used or has expired.
     pub url: String,
@@ -25,14 +25,6 @@ pub struct ConsoleLogin {
     /// The server's host, if that is another host and its console listens only on loopback. The URL
     /// then needs a tunnel.
     pub tunnel_host: Option<String>,
-}
-
-impl fmt::Debug for ConsoleLogin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsoleLogin")
-            .field("lifetime", &self.lifetime)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Admin {

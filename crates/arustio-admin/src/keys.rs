@@ -1,6 +1,5 @@
 //! Join tokens, and rotation of the cluster key from which they are derived.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_client::Result;
@@ -28,8 +27,9 @@ pub enum JoinRoles {
 }
 
 /// A join token, as returned by [`Admin::create_join_token`]. `Debug` omits the token.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 #[non_exhaustive]
+#[debug("IssuedJoinToken {{ expires: {expires:?}, .. }}")]
 pub struct IssuedJoinToken {
     /// The token, which is a secret.
     pub token: String,
@@ -37,14 +37,6 @@ pub struct IssuedJoinToken {
     pub expires: Timestamp,
     /// The address (`host:port`) of a metadata server to join.
     pub address: String,
-}
-
-impl fmt::Debug for IssuedJoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IssuedJoinToken")
-            .field("expires", &self.expires)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The result of [`Admin::rotate_key`].

@@ -3,7 +3,6 @@
 //! A change is retried only if it was certainly not applied, because a late retry could undo
 //! another administrator's change. Dropping a future does not cancel its change.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_client::internal::identity::{decode_grants, invalid_response};
@@ -76,7 +75,8 @@ impl NewUser {
 
 /// A new access token. The cluster stores only its hash, so it cannot be retrieved again. `Debug`
 /// omits the secret.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("IssuedToken(expires {expires:?})")]
 pub struct IssuedToken {
     text: String,
     /// When the token expires, or `None` if it never does.
@@ -94,12 +94,6 @@ impl IssuedToken {
             text: token.text,
             expires: token.expires.map(Timestamp::from_millis),
         }
-    }
-}
-
-impl fmt::Debug for IssuedToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "IssuedToken(expires {:?})", self.expires)
     }
 }
 

@@ -4,8 +4,6 @@
 //! Servers store only the SHA-256 of the body. A slow password hash is unnecessary, because the
 //! secret cannot be guessed.
 
-use std::fmt;
-
 use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use ring::digest::{SHA256, digest};
 use subtle::ConstantTimeEq as _;
@@ -14,7 +12,8 @@ use subtle::ConstantTimeEq as _;
 pub const ACCESS_TOKEN_BYTES: usize = 40;
 
 /// What identifies an access token without revealing it.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("TokenDigest({id:016x})")]
 pub struct TokenDigest {
     /// The token's ID, which is not a secret.
     pub id: u64,
@@ -49,12 +48,6 @@ impl TokenDigest {
     /// Compares the hash with a `stored` one in constant time.
     pub fn matches(&self, stored: &[u8; 32]) -> bool {
         self.hash.ct_eq(stored).into()
-    }
-}
-
-impl fmt::Debug for TokenDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TokenDigest({:016x})", self.id)
     }
 }
 

@@ -6,7 +6,6 @@
 mod console;
 mod s3;
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_types::token::{BLOCK_NAME, CaFingerprint, METADATA_NAME, S3_NAME};
@@ -63,6 +62,8 @@ impl Classify for IssueError {
 }
 
 /// A CA with its private key.
+#[derive(derive_more::Debug)]
+#[debug("CertificateAuthority({fingerprint})")]
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: CertificateDer<'static>,
@@ -191,12 +192,6 @@ impl CertificateAuthority {
     }
 }
 
-impl fmt::Debug for CertificateAuthority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "CertificateAuthority({})", self.fingerprint)
-    }
-}
-
 /// Returns the ID of the data directory to which a block node's certificate was issued, or `None` if
 /// it names none. It does not verify the certificate.
 pub fn block_instance(certificate: &CertificateDer<'_>) -> Option<u128> {
@@ -220,6 +215,8 @@ fn instance_under(certificate: &CertificateDer<'_>, role_name: &str) -> Option<u
 }
 
 /// The Ed25519 private key of a server's certificate.
+#[derive(derive_more::Debug)]
+#[debug("LeafKey {{ .. }}")]
 pub struct LeafKey(KeyPair);
 
 impl LeafKey {
@@ -250,12 +247,6 @@ impl LeafKey {
     /// Returns the public key as a DER-encoded `SubjectPublicKeyInfo`.
     pub fn public_key(&self) -> Vec<u8> {
         self.0.subject_public_key_info()
-    }
-}
-
-impl fmt::Debug for LeafKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeafKey").finish_non_exhaustive()
     }
 }
 

@@ -3,15 +3,14 @@
 //! Each use has its own key, derived with HKDF-SHA-256 (RFC 5869), so that a signature or
 //! ciphertext for one purpose is never valid for another.
 
-use std::fmt;
-
 use ring::hkdf::{HKDF_SHA256, Salt};
 
 /// The length of a cluster key and of every derived key, in bytes.
 pub const KEY_LEN: usize = 32;
 
 /// The secret that all metadata servers of a cluster share.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClusterKey {{ .. }}")]
 pub struct ClusterKey([u8; KEY_LEN]);
 
 /// What a derived key is used for.
@@ -56,15 +55,10 @@ impl ClusterKey {
     }
 }
 
-impl fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterKey").finish_non_exhaustive()
-    }
-}
-
 /// The keys of a cluster. Everything is signed with `current`, and verified with any of
 /// [`all`](Self::all), so that servers can switch to a new key one at a time.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("KeyRing {{ .. }}")]
 pub struct KeyRing {
     /// The seed of the cluster CA's private key. It is derived from the cluster's first key and
     /// survives rotation, because every token names that CA.
@@ -88,12 +82,6 @@ impl KeyRing {
     /// Returns the current key, followed by the other accepted keys.
     pub fn all(&self) -> impl Iterator<Item = &ClusterKey> {
         std::iter::once(&self.current).chain(&self.accepted)
-    }
-}
-
-impl fmt::Debug for KeyRing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyRing").finish_non_exhaustive()
     }
 }
 

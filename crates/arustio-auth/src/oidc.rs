@@ -9,7 +9,6 @@ mod provider;
 mod tests;
 
 use std::collections::HashSet;
-use std::fmt;
 use std::time::Duration;
 
 use arustio_types::unit::format_duration;
@@ -164,6 +163,8 @@ impl IssuerKeys {
 }
 
 /// A JWT whose signature has not been checked.
+#[derive(derive_more::Debug)]
+#[debug("UnverifiedJwt({issuer:?})")]
 pub struct UnverifiedJwt<'a> {
     text: &'a str,
     algorithm: Algorithm,
@@ -267,12 +268,6 @@ impl<'a> UnverifiedJwt<'a> {
             }
         }
         Err(error)
-    }
-}
-
-impl fmt::Debug for UnverifiedJwt<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "UnverifiedJwt({:?})", self.issuer)
     }
 }
 

@@ -16,7 +16,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use crate::keys::{ClusterKey, KEY_LEN, KeyRing};
 
@@ -26,7 +25,8 @@ const HEADER: &str = "arustio key ring 1";
 pub const MAX_GENERATION_JUMP: u64 = 1 << 20;
 
 /// A cluster key with its position in the order of keys. `Debug` omits the key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Debug)]
+#[debug("VersionedKey({generation})")]
 pub struct VersionedKey {
     /// 1 for the cluster's first key. Each rotation uses a higher generation.
     pub generation: u64,
@@ -60,7 +60,8 @@ pub enum RotationError {
 }
 
 /// The keys that a metadata server stores. `Debug` omits the secrets.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("StoredKeys({current:?}, {accepted:?})")]
 pub struct StoredKeys {
     ca_seed: [u8; KEY_LEN],
     current: VersionedKey,
@@ -160,18 +161,6 @@ impl StoredKeys {
         }
         self.accepted.remove(&self.current);
         Ok(())
-    }
-}
-
-impl fmt::Debug for VersionedKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "VersionedKey({})", self.generation)
-    }
-}
-
-impl fmt::Debug for StoredKeys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StoredKeys({:?}, {:?})", self.current, self.accepted)
     }
 }
 

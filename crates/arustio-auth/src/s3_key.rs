@@ -3,8 +3,6 @@
 //! The secret and the token consist of separate random bits, so the key's user, who knows the secret,
 //! learns nothing about the token. The body of the token is the key's ID followed by 256 such bits.
 
-use std::fmt;
-
 use arustio_types::meta::s3_keys::{S3_KEY_ID_LEN, is_s3_key_id};
 use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use base64::Engine as _;
@@ -28,7 +26,8 @@ pub fn key_id(random: [u8; S3_KEY_ID_BYTES]) -> String {
 
 /// The random bytes of a key's secret and delegation token. They must come from a secure random
 /// number generator. `Debug` omits them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("S3KeySecrets {{ .. }}")]
 pub struct S3KeySecrets(pub [u8; SECRET_BYTES + TOKEN_BYTES]);
 
 impl S3KeySecrets {
@@ -54,14 +53,9 @@ impl S3KeySecrets {
     }
 }
 
-impl fmt::Debug for S3KeySecrets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3KeySecrets").finish_non_exhaustive()
-    }
-}
-
 /// What identifies a delegation token without revealing it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("DelegationDigest({key_id})")]
 pub struct DelegationDigest {
     /// The ID of the token's key.
     pub key_id: String,
@@ -82,12 +76,6 @@ impl DelegationDigest {
     /// Compares the hash with a `stored` one in constant time.
     pub fn matches(&self, stored: &[u8; 32]) -> bool {
         self.hash.ct_eq(stored).into()
-    }
-}
-
-impl fmt::Debug for DelegationDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "DelegationDigest({})", self.key_id)
     }
 }
 

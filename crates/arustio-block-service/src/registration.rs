@@ -4,7 +4,6 @@
 //! finds the leader by trying each metadata server and following leader hints. The node serves its
 //! cached blocks the whole time, because an unregistered node does no harm.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,6 +53,8 @@ const STARTUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 type RegistrationError = (String, Failure);
 
 /// Where a block node sends its heartbeats, and how often.
+#[derive(derive_more::Debug)]
+#[debug("HeartbeatTarget {{ .. }}")]
 pub struct HeartbeatTarget {
     /// Returns the current addresses of the metadata servers, with the most likely leader first.
     pub servers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
@@ -63,12 +64,6 @@ pub struct HeartbeatTarget {
     pub learned_servers: watch::Sender<Vec<String>>,
     /// The interval between heartbeats.
     pub interval: Duration,
-}
-
-impl fmt::Debug for HeartbeatTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HeartbeatTarget").finish_non_exhaustive()
-    }
 }
 
 /// Registers a block node and sends its heartbeats.

@@ -8,9 +8,8 @@
 //!
 //! Locking, capacity limits and the decision when to evict are left to the tiers.
 
-use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::Range;
 
 use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, EvictionHint};
@@ -35,7 +34,11 @@ pub struct EvictionMap<E> {
 }
 
 /// A mutable handle to an entry of an [`EvictionMap`], which can also update its eviction state.
+#[derive(derive_more::Deref, derive_more::DerefMut, derive_more::Debug)]
+#[debug("EvictionEntry({entry:?})")]
 pub struct EvictionEntry<'a, E> {
+    #[deref(forward)]
+    #[deref_mut(forward)]
     entry: &'a mut E,
     slot: Slot,
     policy: &'a mut S3Fifo,
@@ -287,26 +290,6 @@ impl<E> EvictionEntry<'_, E> {
     /// Releases one pin on the entry.
     pub fn unpin(&mut self) {
         self.policy.unpin(self.slot);
-    }
-}
-
-impl<E> Deref for EvictionEntry<'_, E> {
-    type Target = E;
-
-    fn deref(&self) -> &E {
-        self.entry
-    }
-}
-
-impl<E> DerefMut for EvictionEntry<'_, E> {
-    fn deref_mut(&mut self) -> &mut E {
-        self.entry
-    }
-}
-
-impl<E: fmt::Debug> fmt::Debug for EvictionEntry<'_, E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("EvictionEntry").field(&self.entry).finish()
     }
 }
 

@@ -17,7 +17,6 @@
 //!
 //! This module does not handle durability. It passes evicted dirty blocks to the caller.
 
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -55,6 +54,8 @@ const ENTRY_COST: u64 = 320;
 const RUN_COST: u64 = 192;
 
 /// An in-memory block cache with an exact memory limit.
+#[derive(derive_more::Debug)]
+#[debug("MemoryTier {{ capacity: {}, used: {}, .. }}", budget.capacity(), budget.used())]
 pub struct MemoryTier {
     state: Arc<Mutex<State>>,
     budget: Arc<Budget>,
@@ -90,15 +91,6 @@ struct Entry {
     /// Whether a client has marked the block as expected to be read, with the eviction hint
     /// [`EvictionHint::Wanted`].
     wanted: bool,
-}
-
-impl fmt::Debug for MemoryTier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryTier")
-            .field("capacity", &self.budget.capacity())
-            .field("used", &self.budget.used())
-            .finish_non_exhaustive()
-    }
 }
 
 /// A block with chunks that are not on disk yet.
@@ -721,15 +713,11 @@ fn copy(run: &CachedRun, reserved: Reservation) -> CachedRun {
     }
 }
 
+#[derive(derive_more::AsRef)]
 struct BudgetedBytes {
+    #[as_ref([u8])]
     bytes: Box<[u8]>,
     _reserved: Reservation,
-}
-
-impl AsRef<[u8]> for BudgetedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 #[cfg(test)]

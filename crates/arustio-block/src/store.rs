@@ -224,6 +224,8 @@ pub enum SharedRange {
 ///
 /// The bytes were verified when this process first wrote or checked the file. The block is not
 /// evicted until this value is dropped.
+#[derive(derive_more::Debug)]
+#[debug("BorrowedFile {{ offset: {offset:?}, range: {range:?}, .. }}")]
 pub struct SharedFile {
     /// The open file. Use positional reads, because its file offset is shared.
     pub file: Arc<File>,
@@ -247,15 +249,6 @@ impl SharedFile {
     /// before the block is released.
     pub fn into_parts(self) -> (Arc<File>, BlockPin) {
         (self.file, self.pin)
-    }
-}
-
-impl fmt::Debug for SharedFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BorrowedFile")
-            .field("offset", &self.offset)
-            .field("range", &self.range)
-            .finish_non_exhaustive()
     }
 }
 

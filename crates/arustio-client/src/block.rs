@@ -206,6 +206,8 @@ pub(crate) fn send_to_sink(sink: &PartSink, part: BlockPart) -> u64 {
 ///
 /// The node retains the block until this value is dropped. The bytes stay readable for as long as
 /// the file is open.
+#[derive(derive_more::Debug)]
+#[debug("BlockLoan {{ offset: {offset:?}, length: {length:?}, .. }}")]
 pub struct SharedBlockFile {
     /// The file that contains the block. Its cursor is shared, so use positional reads.
     pub file: File,
@@ -217,15 +219,6 @@ pub struct SharedBlockFile {
     pub checksum: Checksum,
     /// Releases the block at the node when dropped.
     pub(crate) release_guard: Box<dyn Send + Sync>,
-}
-
-impl fmt::Debug for SharedBlockFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlockLoan")
-            .field("offset", &self.offset)
-            .field("length", &self.length)
-            .finish_non_exhaustive()
-    }
 }
 
 /// A request to read a byte range of a block.

@@ -175,32 +175,16 @@ pub(crate) fn env_var(name: &str) -> Option<String> {
 }
 
 /// The text of a token. It is redacted when it is formatted or serialized.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize, derive_more::Debug, derive_more::From)]
 #[serde(transparent)]
+#[debug("<redacted>")]
+#[from(String, &str)]
 pub struct SecretToken(String);
 
 impl SecretToken {
     /// Returns the text, which is a secret.
     pub fn reveal(&self) -> &str {
         &self.0
-    }
-}
-
-impl From<String> for SecretToken {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
-impl From<&str> for SecretToken {
-    fn from(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl std::fmt::Debug for SecretToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("<redacted>")
     }
 }
 

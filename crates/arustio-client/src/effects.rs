@@ -93,6 +93,8 @@ impl WaitPolicy {
 
 /// Executes [`Effect`](arustio_types::meta::effect::Effect)s, and completes the intents and effects
 /// that other clients left unfinished.
+#[derive(derive_more::Debug)]
+#[debug("EffectRunner {{ running: {running:?}, .. }}")]
 pub(crate) struct EffectRunner {
     metadata: Arc<dyn MetadataClient>,
     sessions: Sessions,
@@ -109,14 +111,6 @@ pub(crate) struct EffectRunner {
     waits: WaitPolicy,
     /// Limits background cleanup: one permit per abandoned intent or effect that is being retried.
     cleanup_permits: Arc<Semaphore>,
-}
-
-impl std::fmt::Debug for EffectRunner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("EffectRunner")
-            .field("running", &self.running)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The intents and effects that tasks of this client are working on. Those tasks wait for each

@@ -218,6 +218,8 @@ impl From<QueryResponse> for PageResponse {
 }
 
 /// A page of a directory listing whose entries have not been decoded yet.
+#[derive(derive_more::Debug)]
+#[debug("UndecodedPage {{ next: {next:?}, .. }}")]
 pub struct UndecodedPage {
     /// The name after which the next page starts, or `None` if this is the last page.
     pub next: Option<String>,
@@ -234,15 +236,9 @@ impl UndecodedPage {
     }
 }
 
-impl fmt::Debug for UndecodedPage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UndecodedPage")
-            .field("next", &self.next)
-            .finish_non_exhaustive()
-    }
-}
-
 /// A block token, and what it allows.
+#[derive(derive_more::Debug)]
+#[debug("IssuedBlockToken {{ lifetime: {lifetime:?}, .. }}")]
 pub struct IssuedBlockToken {
     /// The signed token. Omitted from `Debug` output.
     pub secret: Bytes,
@@ -250,14 +246,6 @@ pub struct IssuedBlockToken {
     pub permissions: Permissions,
     /// How long the token is valid after it was requested.
     pub lifetime: Duration,
-}
-
-impl fmt::Debug for IssuedBlockToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("IssuedBlockToken")
-            .field("lifetime", &self.lifetime)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The ID of a cluster and its incarnation, which changes with each restore from a backup.

@@ -9,7 +9,6 @@ mod get;
 mod list;
 mod multipart;
 
-use std::fmt;
 use std::ops::Range;
 
 use arustio_types::meta::{FileStatus, Guard};
@@ -78,7 +77,8 @@ const TEMPORARY_PREFIX: &str = ".arustio-upload-";
 /// assert_eq!(store.get_range(&key, 0..5).await?, "0.031");
 /// # Ok(()) }
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Display)]
+#[display("ArustioStore({root})")]
 pub struct ArustioStore {
     client: Client,
     root: FsPath,
@@ -218,12 +218,6 @@ impl ArustioStore {
             Err(error) if !is_absent(&error) => Err(write_error(&key, error)),
             _ => Ok(key),
         }
-    }
-}
-
-impl fmt::Display for ArustioStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ArustioStore({})", self.root)
     }
 }
 

@@ -136,6 +136,8 @@ fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
 
 /// Writes files to their store, and records the start (the intent) and the commit of each write in
 /// the namespace.
+#[derive(derive_more::Debug)]
+#[debug("WritePath {{ metadata: {metadata:?}, .. }}")]
 pub(crate) struct WritePath {
     namespace: Arc<NamespaceOps>,
     metadata: Arc<dyn MetadataClient>,
@@ -164,14 +166,6 @@ pub(crate) struct WriteDependencies {
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,
-}
-
-impl std::fmt::Debug for WritePath {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WritePath")
-            .field("metadata", &self.metadata)
-            .finish_non_exhaustive()
-    }
 }
 
 impl WritePath {

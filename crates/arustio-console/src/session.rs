@@ -1,6 +1,5 @@
 //! A user of the console, and the clients that call the cluster as that user.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_admin::Admin;
@@ -12,6 +11,8 @@ use tokio::time::timeout;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An authenticated user, to be passed to [`Console::create_login`](crate::Console::create_login).
+#[derive(derive_more::Debug)]
+#[debug("ConsoleUser {{ name: {name:?}, .. }}")]
 pub struct ConsoleUser {
     /// The user's name, as grants spell it.
     pub name: String,
@@ -21,14 +22,6 @@ pub struct ConsoleUser {
     pub admin: Admin,
     /// Returns the builder of a file system client with the user's credentials.
     pub client_builder: Box<dyn Fn() -> Builder + Send + Sync>,
-}
-
-impl fmt::Debug for ConsoleUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsoleUser")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
-    }
 }
 
 /// A user who has logged in.

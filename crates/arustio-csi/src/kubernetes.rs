@@ -1,6 +1,5 @@
 //! A minimal client of the Kubernetes API, which authenticates as the pod's service account.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +24,8 @@ pub(crate) struct Api {
 }
 
 /// A failed request to the API server.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{message}")]
 pub(crate) struct ApiError {
     /// The HTTP status, or `None` if there was no valid response.
     pub(crate) status: Option<u16>,
@@ -118,12 +118,6 @@ impl Api {
             Err(error) if status.is_success() => Err(error.into()),
             Err(_) => Ok((status, Value::Null)),
         }
-    }
-}
-
-impl fmt::Display for ApiError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

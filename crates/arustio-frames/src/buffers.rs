@@ -13,7 +13,6 @@
 //! their class are allocated without the pool. The total size of idle buffers is bounded; callers
 //! must bound the buffers in use.
 
-use std::fmt;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -35,6 +34,8 @@ const CLASS_COUNT: usize = (MAX_CLASS_SIZE.ilog2() - MIN_CLASS_SIZE.ilog2() + 1)
 #[derive(Debug, Clone)]
 pub struct BufferPool(Arc<PoolInner>);
 
+#[derive(derive_more::Debug)]
+#[debug("PoolInner {{ max_idle_bytes: {max_idle_bytes}, idle: {} }}", idle.lock().bytes)]
 struct PoolInner {
     /// Limit on the total size of the idle buffers.
     max_idle_bytes: usize,
@@ -46,15 +47,6 @@ struct IdleBuffers {
     bytes: usize,
     /// One stack of idle buffers per size class, with the most recently used on top.
     classes: [Vec<Vec<u8>>; CLASS_COUNT],
-}
-
-impl fmt::Debug for PoolInner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PoolInner")
-            .field("max_idle_bytes", &self.max_idle_bytes)
-            .field("idle", &self.idle.lock().bytes)
-            .finish()
-    }
 }
 
 impl Default for BufferPool {

@@ -44,6 +44,8 @@ pub fn split_tls(socket: TcpStream, session: impl Into<Connection>) -> (TlsReade
 ///
 /// A connection that closes without a TLS `close_notify` also reads as the end of the stream. Frames
 /// have explicit lengths, so the receiver detects a truncated one.
+#[derive(derive_more::Debug)]
+#[debug("TlsReader({half:?})")]
 pub struct TlsReader {
     half: tcp::OwnedReadHalf,
     session: Arc<Mutex<Connection>>,
@@ -51,12 +53,6 @@ pub struct TlsReader {
     ciphertext: Box<[u8]>,
     /// The part of `ciphertext` that rustls has not consumed yet.
     unread: Range<usize>,
-}
-
-impl std::fmt::Debug for TlsReader {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("TlsReader").field(&self.half).finish()
-    }
 }
 
 impl TlsReader {

@@ -183,28 +183,18 @@ impl MountConfig {
 }
 
 /// The error of [`Mount::start`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
 pub enum MountError {
     /// The path is not a directory of the namespace, or the metadata service is unavailable.
     Namespace(FsError),
     /// The cache directory cannot be used.
+    #[display(
+        "cannot use the cache directory {}: {_1}; choose another one with `-o cache_dir=`",
+        _0.display()
+    )]
     CacheDir(PathBuf, io::Error),
     /// The kernel or `fusermount3` rejected the mount.
     Kernel(io::Error),
-}
-
-impl std::fmt::Display for MountError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Namespace(error) => write!(f, "{error}"),
-            Self::CacheDir(dir, error) => write!(
-                f,
-                "cannot use the cache directory {}: {error}; choose another one with `-o cache_dir=`",
-                dir.display()
-            ),
-            Self::Kernel(error) => write!(f, "{error}"),
-        }
-    }
 }
 
 impl std::error::Error for MountError {}

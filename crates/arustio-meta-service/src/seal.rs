@@ -6,7 +6,6 @@
 //! the state or a backup reveals only the credential's length.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use arustio_auth::keys::ClusterKey;
@@ -27,14 +26,10 @@ const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
 
 /// Encrypts (seals) mount credentials with the current cluster key, and decrypts (unseals) them with
 /// any key that is still accepted.
+#[derive(derive_more::Debug)]
+#[debug("Sealer {{ .. }}")]
 pub(crate) struct Sealer {
     keys: Arc<Keys>,
-}
-
-impl fmt::Debug for Sealer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer").finish_non_exhaustive()
-    }
 }
 
 /// An error from encrypting (sealing) or decrypting (unsealing) a mount's credential.

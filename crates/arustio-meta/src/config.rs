@@ -135,15 +135,8 @@ impl MetaConfig {
 }
 
 /// A [`MetaConfig`] that has passed [`MetaConfig::validate`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, derive_more::Deref)]
 pub struct CheckedMetaConfig(MetaConfig);
-
-impl std::ops::Deref for CheckedMetaConfig {
-    type Target = MetaConfig;
-    fn deref(&self) -> &MetaConfig {
-        &self.0
-    }
-}
 
 /// The error returned when a [`MetaConfig`] setting is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -317,6 +317,8 @@ type SyncResult = Option<Result<(), StateMachineError>>;
 
 /// Flushes or syncs the state machine's data to disk on a new background thread for each request,
 /// so that the consensus thread does not block.
+#[derive(derive_more::Debug)]
+#[debug("ThreadedPreparer {{ .. }}")]
 struct ThreadedPreparer<S: StateMachine> {
     machine: Arc<RwLock<S>>,
     inbox: Arc<Inbox<Input<S::Outcome>>>,
@@ -330,12 +332,6 @@ impl<S: StateMachine> ThreadedPreparer<S> {
             .spawn(work)
             .map(drop)
             .map_err(StateMachineError::Thread)
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for ThreadedPreparer<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ThreadedPreparer").finish_non_exhaustive()
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! These types have their own module because both the error types and [`crate::engine`] use them.
 
-use std::fmt;
-
 /// Identifies one of the two storage engines of a metadata server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EngineKind {
@@ -34,7 +32,8 @@ impl EngineKind {
 }
 
 /// A column family: a separate key space within a storage engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{}", self.name())]
 pub enum Family {
     /// Directory entries: maps a parent inode and a name to the child.
     Dentries,
@@ -108,12 +107,6 @@ impl Family {
     /// Returns the family with the given on-disk name, or `None` if there is none.
     pub fn from_name(name: &str) -> Option<Family> {
         Family::ALL.iter().copied().find(|f| f.name() == name)
-    }
-}
-
-impl fmt::Display for Family {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

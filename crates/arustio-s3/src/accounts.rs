@@ -5,7 +5,6 @@
 //! ID, so lookups are rate limited and unknown IDs are not cached. Only a request with a valid
 //! signature can evict a client.
 
-use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +49,8 @@ pub type ClientFactory = Box<dyn Fn(&ResolvedS3Key) -> Builder + Send + Sync>;
 type AccountSlot = Arc<OnceCell<Arc<Account>>>;
 
 /// The [`Accounts`] of a cluster. Its owner must call [`run`](Self::run).
+#[derive(derive_more::Debug)]
+#[debug("AccountCache {{ .. }}")]
 pub struct AccountCache {
     resolve: KeyResolver,
     builder: ClientFactory,
@@ -232,11 +233,5 @@ impl Accounts for AccountCache {
         state.keys.pop(access_key_id);
         let removed = state.accounts.pop(access_key_id);
         state.evicted.extend(removed.map(|(slot, _)| slot));
-    }
-}
-
-impl fmt::Debug for AccountCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccountCache").finish_non_exhaustive()
     }
 }

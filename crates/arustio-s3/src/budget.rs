@@ -60,15 +60,11 @@ impl Reservation {
     }
 }
 
+#[derive(derive_more::AsRef)]
 struct ReservedBytes {
+    #[as_ref([u8])]
     bytes: Bytes,
     _reservation: Reservation,
-}
-
-impl AsRef<[u8]> for ReservedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 #[cfg(test)]

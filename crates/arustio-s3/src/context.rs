@@ -1,6 +1,5 @@
 //! The state of one request, which the endpoint, the access check and the operation share.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
@@ -28,18 +27,13 @@ pub(crate) const UNRESERVED_BODY_BYTES: u64 = 64 << 10;
 pub(crate) type DataStream = BoxStream<'static, S3Result<Bytes>>;
 
 /// The other end of a connection.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("{address:?}")]
 pub struct S3Peer {
     /// The client's address.
     pub address: SocketAddr,
     /// Called for each request whose signature is valid, before its body is read.
     pub on_authenticated: Arc<dyn Fn() + Send + Sync>,
-}
-
-impl fmt::Debug for S3Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.address, f)
-    }
 }
 
 /// What all requests of an endpoint share.

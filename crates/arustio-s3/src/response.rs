@@ -1,6 +1,5 @@
 //! The body of a response, and the record of its request.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -24,6 +23,8 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 ///
 /// If reading the object fails, the body returns an error. The server must then abort the
 /// connection, so that the client does not take the data for complete.
+#[derive(derive_more::Debug)]
+#[debug("Body {{ .. }}")]
 pub struct Body {
     pub(crate) content: Content,
     /// `None` if the stream owns the recorder.
@@ -68,12 +69,6 @@ impl http_body::Body for Body {
             Content::Complete(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Content::Stream(_) => SizeHint::default(),
         }
-    }
-}
-
-impl fmt::Debug for Body {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Body").finish_non_exhaustive()
     }
 }
 

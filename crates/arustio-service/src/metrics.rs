@@ -25,18 +25,13 @@ use crate::status::CertificateWatch;
 pub type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 /// The metrics registry of one server. Clones share the same metrics.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Metrics {{ .. }}")]
 pub struct Metrics {
     registry: Arc<Mutex<Registry>>,
     requests: Family<Labels<2>, Counter>,
     latency: Family<Labels<1>, Histogram>,
     audit_dropped: Counter,
-}
-
-impl fmt::Debug for Metrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Metrics").finish_non_exhaustive()
-    }
 }
 
 impl Metrics {
@@ -155,13 +150,9 @@ pub struct MetricSample {
 pub type LabeledValues = Vec<(Option<Labels<1>>, u64)>;
 
 /// A collector that invokes a callback on every scrape.
+#[derive(derive_more::Debug)]
+#[debug("CallbackCollector")]
 struct CallbackCollector(Box<dyn Fn() -> Vec<MetricSample> + Send + Sync>);
-
-impl fmt::Debug for CallbackCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CallbackCollector")
-    }
-}
 
 impl Collector for CallbackCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -7,7 +7,6 @@
 mod reports;
 mod validity;
 
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
@@ -19,6 +18,8 @@ use rustls::sign::CertifiedKey;
 pub use self::reports::{ReceivedReports, StatusReporter};
 
 /// Collects the status of this server.
+#[derive(derive_more::Debug)]
+#[debug("StatusSource {{ .. }}")]
 pub struct StatusSource {
     /// The gRPC address that this server advertises.
     pub address: String,
@@ -61,14 +62,9 @@ impl StatusSource {
     }
 }
 
-impl fmt::Debug for StatusSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StatusSource").finish_non_exhaustive()
-    }
-}
-
 /// The certificates that a server presents. Clones share the same list.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("CertificateWatch {{ .. }}")]
 pub struct CertificateWatch(Arc<Mutex<Vec<WatchedCertificate>>>);
 
 struct WatchedCertificate {
@@ -125,11 +121,5 @@ impl WatchedCertificate {
             not_before_millis: not_before.millis(),
             not_after_millis: not_after.millis(),
         })
-    }
-}
-
-impl fmt::Debug for CertificateWatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateWatch").finish_non_exhaustive()
     }
 }

@@ -42,7 +42,8 @@ const MAX_CA_FILE_BYTES: usize = 1 << 20;
 type TrustProvider = Arc<dyn Fn() -> Trust + Send + Sync>;
 
 /// The settings from which [`Credentials`] are created. `Debug` omits the token.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, derive_more::Debug)]
+#[debug("CredentialSettings {{ .. }}")]
 pub struct CredentialSettings<'a> {
     /// An access token or an OIDC token. It takes precedence over `token_file`.
     pub token: Option<&'a str>,
@@ -52,12 +53,6 @@ pub struct CredentialSettings<'a> {
     pub ca: Option<&'a str>,
     /// The addresses of the metadata servers, whose local tokens are used if no token is set.
     pub addresses: &'a [String],
-}
-
-impl fmt::Debug for CredentialSettings<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CredentialSettings").finish_non_exhaustive()
-    }
 }
 
 /// The error for an unusable token or CA. Its message never contains the token.
@@ -82,7 +77,8 @@ impl Classify for CredentialsError {
 }
 
 /// How a client authenticates metadata servers and itself. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Credentials {{ .. }}")]
 pub struct Credentials(Source);
 
 #[derive(Clone, Default)]
@@ -108,7 +104,8 @@ struct LocalCredentials {
 }
 
 /// How one channel connects and authenticates.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("ChannelCredentials {{ tls: {:?}, .. }}", self.tls.is_some())]
 pub(crate) struct ChannelCredentials {
     /// The DNS name to verify and the CAs to trust, or `None` for plaintext.
     pub(crate) tls: Option<(&'static str, TrustProvider)>,
@@ -240,12 +237,6 @@ impl Credentials {
     }
 }
 
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").finish_non_exhaustive()
-    }
-}
-
 impl LocalCredentials {
     fn token_ca(&self) -> Option<CaFingerprint> {
         self.token_ca.get().copied().or_else(|| {
@@ -270,14 +261,6 @@ impl ChannelCredentials {
         if let Some(token) = &self.configured_token {
             token.header(Duration::ZERO);
         }
-    }
-}
-
-impl fmt::Debug for ChannelCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChannelCredentials")
-            .field("tls", &self.tls.is_some())
-            .finish_non_exhaustive()
     }
 }
 

@@ -208,6 +208,8 @@ struct JobOutcome {
 }
 
 /// Runs copy, mirror, rename, delete and attribute operations on whole trees of one [`FileSystem`].
+#[derive(derive_more::Debug)]
+#[debug("TreeRunner {{ fs: {fs:?}, at_once: {concurrency:?}, .. }}")]
 pub struct TreeRunner<'a> {
     fs: &'a dyn FileSystem,
     mounts: &'a dyn MountControl,
@@ -220,15 +222,6 @@ pub struct TreeRunner<'a> {
     /// Held while creating a local symbolic link or the parent directories of a local file, so that
     /// nothing is written through a link that another job creates concurrently.
     link_lock: Mutex<()>,
-}
-
-impl std::fmt::Debug for TreeRunner<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TreeRunner")
-            .field("fs", &self.fs)
-            .field("at_once", &self.concurrency)
-            .finish_non_exhaustive()
-    }
 }
 
 impl<'a> TreeRunner<'a> {

@@ -1,7 +1,6 @@
 //! The sources and targets of tree operations, which can be on the local disk or in the namespace.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use arustio_client::internal::mount_table::{SystemMount, join, system_mounts};
@@ -21,21 +20,13 @@ pub(crate) const MAX_MOUNT_CHAIN: usize = 4;
 
 /// The path of a source or target, either on the local disk or in the Arustio namespace. It need
 /// not exist.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum TreePath {
     /// A path on the local disk.
+    #[display("{}", _0.display())]
     Local(PathBuf),
     /// A path in the Arustio namespace.
     Namespace(FsPath),
-}
-
-impl fmt::Display for TreePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Local(path) => write!(f, "{}", path.display()),
-            Self::Namespace(path) => write!(f, "{path}"),
-        }
-    }
 }
 
 impl TreePath {

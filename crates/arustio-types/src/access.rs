@@ -4,29 +4,21 @@
 //! file could not be enforced against them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use crate::id::MountId;
 
 /// The level of access that a grant gives on one mount. Each level includes the lower ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub enum Access {
     /// Stat, list and read files, without a credential for the store.
+    #[display("read")]
     Read,
     /// Also fill the cache, which determines what other users read.
+    #[display("read --fill")]
     ReadFill,
     /// All file operations.
+    #[display("write")]
     Write,
-}
-
-impl fmt::Display for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Read => "read",
-            Self::ReadFill => "read --fill",
-            Self::Write => "write",
-        })
-    }
 }
 
 /// The effective access of one caller: the highest of its own grants and those of its groups.

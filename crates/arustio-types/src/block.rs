@@ -4,7 +4,6 @@
 //! bytes `[i*B, min((i+1)*B, len))`. The block size is part of the cache key, so changing a path's
 //! block size can never mix up blocks of different sizes.
 
-use std::fmt;
 use std::ops::Range;
 
 use crate::content::ContentId;
@@ -23,7 +22,8 @@ pub const CHUNK: u64 = 32 << 10;
 pub const FILE_WRITE_BYTES: usize = 128 << 10;
 
 /// The size of a cache block: a power of two from 64 KiB to 256 MiB.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("BlockSize({} B)", self.bytes())]
 pub struct BlockSize(u8);
 
 impl BlockSize {
@@ -74,14 +74,9 @@ impl Default for BlockSize {
     }
 }
 
-impl fmt::Debug for BlockSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BlockSize({} B)", self.bytes())
-    }
-}
-
 /// The cache key of a block. The bytes that a key identifies never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{content}-{}-{index}", self.size.log2())]
 pub struct BlockKey {
     /// The ID of the content (the bytes of one file version) that the block is part of.
     pub content: ContentId,
@@ -101,12 +96,6 @@ impl BlockKey {
     /// past the end.
     pub fn len_in(&self, length: u64) -> u64 {
         length.saturating_sub(self.start()).min(self.size.bytes())
-    }
-}
-
-impl fmt::Display for BlockKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{}", self.content, self.size.log2(), self.index)
     }
 }
 

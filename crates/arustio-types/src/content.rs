@@ -5,7 +5,6 @@
 //! the file is renamed or persisted, while the content id stays the same. Cached blocks therefore
 //! never need to be invalidated for correctness; they are evicted only to free space.
 
-use std::fmt;
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
@@ -108,7 +107,11 @@ impl ContentId {
 ///
 /// A key is deliberately not a path: stores can contain keys such as `a//b`, or a non-empty object
 /// named `dir/`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(
+    Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Display, derive_more::Debug,
+)]
+#[display("{_0}")]
+#[debug("{_0:?}")]
 pub struct UfsKey(Arc<str>);
 
 impl UfsKey {
@@ -123,24 +126,14 @@ impl UfsKey {
     }
 }
 
-impl fmt::Display for UfsKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for UfsKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &self.0)
-    }
-}
-
 /// An opaque string that identifies one version of an object, such as an ETag. It is the only
 /// version field that LIST, HEAD, GET and PUT all return.
 ///
 /// For S3, it is the strong ETag without quotes. For a local directory, it combines the device,
 /// inode, ctime, mtime and size. For the in-memory store, it is a random generation and a counter.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug)]
+#[display("{_0}")]
+#[debug("{_0:?}")]
 pub struct Identity(Arc<str>);
 
 impl Identity {
@@ -152,18 +145,6 @@ impl Identity {
     /// Returns the identity as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &self.0)
     }
 }
 

@@ -19,7 +19,9 @@ pub const MAX_TARGET: usize = 4095;
 /// An absolute, `/`-separated, UTF-8 path without empty, `.` or `..` components.
 ///
 /// Cheap to clone. The root is `/`; no other path ends in `/`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug)]
+#[display("{_0}")]
+#[debug("{_0:?}")]
 pub struct FsPath(Arc<str>);
 
 impl FsPath {
@@ -218,18 +220,6 @@ pub fn check_target(target: &str) -> Result<(), InvalidPath> {
     Err(InvalidPath::new(target, "", PathFault::Target))
 }
 
-impl fmt::Display for FsPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for FsPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &self.0)
-    }
-}
-
 impl FromStr for FsPath {
     type Err = InvalidPath;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -244,47 +234,38 @@ impl AsRef<str> for FsPath {
 }
 
 /// The reason why a path is invalid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub enum PathFault {
     /// The path does not start with `/`.
+    #[display("it must start with '/'")]
     Relative,
     /// The path is longer than [`MAX_PATH`] bytes.
+    #[display("it is longer than 4096 bytes")]
     TooLong,
     /// The path has an empty component, as in `/a//b`.
+    #[display("it has an empty component ('//')")]
     Empty,
     /// The path has a `.` component.
+    #[display("'.' is not allowed as a component")]
     Dot,
     /// The path has a `..` component.
+    #[display("'..' is not allowed as a component")]
     DotDot,
     /// A component is longer than [`MAX_NAME`] bytes.
+    #[display("a component is longer than 255 bytes")]
     NameTooLong,
     /// A component contains a NUL character.
+    #[display("a component contains a NUL character")]
     Nul,
     /// A name that should be a single component contains `/`.
+    #[display("a name cannot contain '/'")]
     Slash,
     /// The path is not valid UTF-8.
+    #[display("it is not valid UTF-8")]
     NotUtf8,
     /// A symbolic link's target is empty, is longer than [`MAX_TARGET`] bytes or contains NUL.
+    #[display("a link target must be 1 to 4095 bytes long and contain no NUL character")]
     Target,
-}
-
-impl fmt::Display for PathFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Relative => "it must start with '/'",
-            Self::TooLong => "it is longer than 4096 bytes",
-            Self::Empty => "it has an empty component ('//')",
-            Self::Dot => "'.' is not allowed as a component",
-            Self::DotDot => "'..' is not allowed as a component",
-            Self::NameTooLong => "a component is longer than 255 bytes",
-            Self::Nul => "a component contains a NUL character",
-            Self::Slash => "a name cannot contain '/'",
-            Self::NotUtf8 => "it is not valid UTF-8",
-            Self::Target => {
-                "a link target must be 1 to 4095 bytes long and contain no NUL character"
-            }
-        })
-    }
 }
 
 /// The error returned for an invalid path. It includes the offending component and the reason.

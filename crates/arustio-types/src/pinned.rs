@@ -4,14 +4,14 @@
 //! or a writer holds briefly.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use crate::{BlockKey, BlockSelector, BlockSize, ContentId, NodeId, placement};
 
 /// An immutable set of contents whose blocks are protected from eviction, each for one block size.
 /// It takes 16 bytes per content, and is cheap to clone.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("PinnedContents({} IDs)", self.ids.len())]
 pub struct PinnedContents {
     ids: Arc<Vec<ContentId>>,
     /// The set includes only the blocks of which this node is the primary owner.
@@ -91,11 +91,5 @@ impl PinnedContents {
     /// Returns the IDs in ascending order.
     pub fn as_slice(&self) -> &[ContentId] {
         &self.ids
-    }
-}
-
-impl fmt::Debug for PinnedContents {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PinnedContents({} IDs)", self.ids.len())
     }
 }

@@ -5,7 +5,6 @@
 //! fingerprint, a client verifies the server before it sends the token. The checksum (the first four
 //! bytes of the SHA-256 of everything before it) detects a token that was truncated or mistyped.
 
-use std::fmt;
 use std::str::FromStr;
 
 use sha2::{Digest as _, Sha256};
@@ -28,7 +27,8 @@ const MAX_TOKEN_BYTES: usize = 1024;
 const CHECKSUM_BYTES: usize = 4;
 
 /// The SHA-256 of a CA's public key (its DER-encoded `SubjectPublicKeyInfo`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("sha256:{}", hex::encode(self.0))]
 pub struct CaFingerprint(pub [u8; 32]);
 
 impl CaFingerprint {
@@ -40,12 +40,6 @@ impl CaFingerprint {
     /// Parses the 64 hexadecimal digits that follow `sha256:` in the text form.
     pub fn from_hex(digits: &str) -> Option<Self> {
         Some(Self(hex::decode(digits).ok()?.try_into().ok()?))
-    }
-}
-
-impl fmt::Display for CaFingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "sha256:{}", hex::encode(self.0))
     }
 }
 
@@ -77,7 +71,8 @@ impl TokenKind {
 }
 
 /// A parsed token. It has no `Display`, and `Debug` omits the body.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("BearerToken({}, {ca})", self.kind.name())]
 pub struct BearerToken {
     /// What the token authenticates.
     pub kind: TokenKind,
@@ -132,12 +127,6 @@ impl FromStr for BearerToken {
             })
         };
         parse().ok_or(InvalidToken::Damaged)
-    }
-}
-
-impl fmt::Debug for BearerToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BearerToken({}, {})", self.kind.name(), self.ca)
     }
 }
 

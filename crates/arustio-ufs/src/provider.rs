@@ -211,7 +211,8 @@ const IDENTITY_VARIABLES: [&str; 8] = [
 
 /// A snapshot of environment variables, captured by the application and passed to this crate. The
 /// `Debug` output omits the values.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Environment({} variables)", self.0.len())]
 pub struct Environment(Arc<BTreeMap<String, String>>);
 
 impl Environment {
@@ -239,11 +240,5 @@ impl Environment {
     pub fn get(&self, name: &str) -> Option<&str> {
         let value = self.0.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())
-    }
-}
-
-impl fmt::Debug for Environment {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Environment({} variables)", self.0.len())
     }
 }

@@ -1,6 +1,5 @@
 //! The source of presigned URLs for a store that is opened without credentials.
 
-use std::fmt;
 use std::sync::Arc;
 
 use arustio_types::Source;
@@ -12,7 +11,8 @@ use futures::future::BoxFuture;
 pub type SignFuture = BoxFuture<'static, Result<PresignedRead, Rejection>>;
 
 /// A callback that returns a presigned URL for one version of one object.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ReadSigner {{ .. }}")]
 pub struct ReadSigner(Arc<dyn Fn(Source, Option<PresignedRead>) -> SignFuture + Send + Sync>);
 
 impl ReadSigner {
@@ -27,11 +27,5 @@ impl ReadSigner {
     /// Returns a presigned URL for `source`, and a new one if `rejected` is the cached one.
     pub fn sign(&self, source: Source, rejected: Option<PresignedRead>) -> SignFuture {
         (self.0)(source, rejected)
-    }
-}
-
-impl fmt::Debug for ReadSigner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadSigner").finish_non_exhaustive()
     }
 }

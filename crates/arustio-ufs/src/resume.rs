@@ -74,6 +74,8 @@ pub struct PartInfo {
 /// A store accepts a part as soon as it has received that many bytes. The last chunk is therefore
 /// withheld until the source has ended, so that the source can still fail, for example on a
 /// checksum that follows the data.
+#[derive(derive_more::Debug)]
+#[debug("PartBody({length} bytes)")]
 pub struct PartBody {
     length: u64,
     source: BoxStream<'static, io::Result<Bytes>>,
@@ -133,12 +135,6 @@ impl PartBody {
             }
         }
         Ok(chunk)
-    }
-}
-
-impl fmt::Debug for PartBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PartBody({} bytes)", self.length)
     }
 }
 

@@ -4,7 +4,6 @@
 //! therefore reads the current secrets before each request, and they are refreshed when the store
 //! rejects them.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,7 +28,8 @@ pub type LoadSecrets =
 
 /// A shared handle to a mount's current secrets. Clones see the same updates, and the `Debug`
 /// output is redacted.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Secrets({} changes)", self.0.generation.load(Ordering::Relaxed))]
 pub struct Secrets(Arc<Inner>);
 
 struct Inner {
@@ -42,13 +42,6 @@ struct Inner {
     /// The time of the last fetch of the secrets, set only if that fetch returned no new ones. The
     /// mutex is held during a fetch, so that only one fetch runs at a time.
     last_unchanged_fetch: tokio::sync::Mutex<Option<Instant>>,
-}
-
-impl fmt::Debug for Secrets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let generation = self.0.generation.load(Ordering::Relaxed);
-        write!(f, "Secrets({generation} changes)")
-    }
 }
 
 impl Secrets {

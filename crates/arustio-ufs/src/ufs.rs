@@ -270,6 +270,8 @@ pub(crate) fn resolve_range(
 }
 
 /// The result of a read: the object's metadata and a stream of the requested bytes.
+#[derive(derive_more::Debug)]
+#[debug("ReadBody {{ entry: {entry:?}, range: {range:?}, .. }}")]
 pub struct ReadBody {
     /// The metadata of the object version being read.
     pub entry: ObjectEntry,
@@ -277,15 +279,6 @@ pub struct ReadBody {
     pub range: Range<u64>,
     /// The data, as a stream of consecutive chunks of any size.
     pub body: BoxStream<'static, Result<Bytes>>,
-}
-
-impl fmt::Debug for ReadBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadBody")
-            .field("entry", &self.entry)
-            .field("range", &self.range)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Options for [`UnderFileSystem::write`].

@@ -15,7 +15,9 @@ use crate::error::Result;
 use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
 /// The opaque ID that a store assigns to a multipart upload.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
+#[display("{_0}")]
+#[debug("{_0:?}")]
 pub struct UploadId(Arc<str>);
 
 impl UploadId {
@@ -27,18 +29,6 @@ impl UploadId {
     /// Returns the ID as a string.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for UploadId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for UploadId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", &self.0)
     }
 }
 

@@ -1,13 +1,13 @@
 //! The payload, precondition and result types shared by writes, multipart uploads and copies.
 
-use std::fmt;
 use std::sync::Arc;
 
 use arustio_types::{ObjectHeaders, ObjectVersion};
 use bytes::Bytes;
 
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Payload({} bytes)", self.len())]
 pub struct Payload(Arc<[Bytes]>);
 
 impl Payload {
@@ -34,12 +34,6 @@ impl Payload {
             [one] => one.clone(),
             many => many.concat().into(),
         }
-    }
-}
-
-impl fmt::Debug for Payload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Payload({} bytes)", self.len())
     }
 }
 

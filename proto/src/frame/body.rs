@@ -1,8 +1,6 @@
 //! Encoders and decoders for structured frame payloads: `Hello`, `Stat` extents and counts, fill
 //! leases, the checksum of a `Pass`, and text messages.
 
-use std::fmt;
-
 use arustio_types::{BlockExtent, BlockSize, Checksum, ClusterId, ContentId, Incarnation, NodeId};
 
 use super::{
@@ -51,7 +49,8 @@ impl Versions {
 }
 
 /// The handshake payload, in which each side identifies itself. Unknown or unused fields are 0.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Hello {{ versions: {versions:?}, cluster: {cluster:?}, node: {node:?}, .. }}")]
 pub struct Hello {
     /// The protocol versions that the sender supports.
     pub versions: Versions,
@@ -80,16 +79,6 @@ impl Default for Hello {
             instance: 0,
             token: Vec::new(),
         }
-    }
-}
-
-impl fmt::Debug for Hello {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hello")
-            .field("versions", &self.versions)
-            .field("cluster", &self.cluster)
-            .field("node", &self.node)
-            .finish_non_exhaustive()
     }
 }
 

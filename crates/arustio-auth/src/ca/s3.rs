@@ -4,7 +4,6 @@
 //! names. It never has a name with which Arustio's own servers authenticate, and it does not allow
 //! client authentication. Its key is ECDSA P-256, which more TLS libraries support than Ed25519.
 
-use std::fmt;
 use std::net::IpAddr;
 
 use arustio_types::Timestamp;
@@ -68,6 +67,8 @@ pub fn check_s3_name(name: &str) -> Result<(), IssueError> {
 }
 
 /// The private key of an S3 endpoint's certificate.
+#[derive(derive_more::Debug)]
+#[debug("S3TlsKey {{ .. }}")]
 pub struct S3TlsKey(KeyPair);
 
 impl S3TlsKey {
@@ -88,12 +89,6 @@ impl S3TlsKey {
     /// Returns the public key as an uncompressed point (SEC 1, section 2.3.3).
     pub fn public_key(&self) -> &[u8] {
         self.0.public_key_raw()
-    }
-}
-
-impl fmt::Debug for S3TlsKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3TlsKey").finish_non_exhaustive()
     }
 }
 

@@ -46,9 +46,10 @@ pub(crate) struct BlockFiles {
 }
 
 /// The reason why a block file could not be used.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum BlockFileError {
     Missing,
+    #[from]
     Unusable(Unusable),
     Io(io::Error),
 }
@@ -60,12 +61,6 @@ impl From<io::Error> for BlockFileError {
         } else {
             Self::Io(error)
         }
-    }
-}
-
-impl From<Unusable> for BlockFileError {
-    fn from(reason: Unusable) -> Self {
-        Self::Unusable(reason)
     }
 }
 

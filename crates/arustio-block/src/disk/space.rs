@@ -11,24 +11,17 @@ use arustio_types::{ByteSize, Timestamp};
 use parking_lot::Mutex;
 
 /// The reason why disk writes are suspended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum SuspendReason {
     /// The file system has less free space than `min_free` requires.
+    #[display("its file system has too little free space")]
     LowSpace,
     /// The file system reported that it is full.
+    #[display("its file system is full")]
     Full,
     /// A read or write failed.
+    #[display("an I/O operation failed")]
     Failed,
-}
-
-impl fmt::Display for SuspendReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::LowSpace => "its file system has too little free space",
-            Self::Full => "its file system is full",
-            Self::Failed => "an I/O operation failed",
-        })
-    }
 }
 
 #[derive(Debug)]

@@ -19,7 +19,6 @@
 //! - A block without leases, waiters or a cached rejection has no entry.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 use std::time::Duration;
@@ -41,14 +40,9 @@ const MAX_GRANTS_PER_RESPONSE: usize = 32;
 
 /// Identifies a fill lease (the right to fetch a missing range from the store). It is unique within
 /// one run of one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
+#[display("{_0:016x}")]
 pub struct LeaseId(pub u64);
-
-impl fmt::Display for LeaseId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
 
 /// Identifies a reader that holds fill leases (rights to fetch missing ranges), so that all its
 /// leases can be ended together. 0 is an anonymous holder.

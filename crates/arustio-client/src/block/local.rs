@@ -20,7 +20,6 @@ mod map;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -57,6 +56,8 @@ const MAX_INLINE_READ_BYTES: usize = 1 << 20;
 
 /// A [`BlockClient`] that reads blocks on this host through shared file descriptors, and delegates
 /// everything else to an inner client.
+#[derive(derive_more::Debug)]
+#[debug("LocalBlocks {{ inner: {:?}, .. }}", self.shared.inner)]
 pub struct LocalBlocks {
     shared: Arc<Shared>,
     /// The tasks that prefetch descriptors for sequential reads.
@@ -80,14 +81,6 @@ enum CachedBlock {
     Mapped(Bytes),
     /// An open file that is read with `pread`.
     File(Arc<SharedBlockFile>),
-}
-
-impl fmt::Debug for LocalBlocks {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalBlocks")
-            .field("inner", &self.shared.inner)
-            .finish_non_exhaustive()
-    }
 }
 
 impl LocalBlocks {
@@ -313,15 +306,11 @@ impl CachedBlock {
 
 /// Owns a block's mapping, and releases the block at the node when the last `Bytes` that refers to
 /// it is dropped.
+#[derive(derive_more::AsRef)]
 struct MappedBlock {
+    #[as_ref([u8])]
     mapping: Mmap,
     _release_guard: Box<dyn Send + Sync>,
-}
-
-impl AsRef<[u8]> for MappedBlock {
-    fn as_ref(&self) -> &[u8] {
-        &self.mapping
-    }
 }
 
 /// Reads `range` of a block from its file. A small read that the page cache can serve completes

@@ -5,7 +5,6 @@
 //! store backends and the clock. Settings ([`ClientConfig`]) are plain data and never contain a
 //! component.
 
-use std::fmt;
 use std::sync::Arc;
 
 use arustio_frames::BufferPool;
@@ -72,6 +71,8 @@ pub async fn connect(address: &str) -> Result<Client> {
 ///     .await?;
 /// # Ok(()) }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("Builder {{ config: {config:?}, addresses: {addresses:?}, .. }}")]
 pub struct Builder {
     config: ClientConfig,
     /// Overrides `config.addresses`.
@@ -461,15 +462,6 @@ fn default_block_client(
 impl Default for Builder {
     fn default() -> Self {
         Self::new()
-    }
-}
-
-impl fmt::Debug for Builder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Builder")
-            .field("config", &self.config)
-            .field("addresses", &self.addresses)
-            .finish_non_exhaustive()
     }
 }
 

@@ -4,7 +4,6 @@
 //! checks the kind and then sends its request with a [`Guard`] on the entry's id, so that it cannot
 //! affect an entry that replaced the one it checked.
 
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -439,6 +438,8 @@ impl Client {
 }
 
 /// The entries of a directory, as returned by [`Client::read_dir`]. It is also a [`Stream`].
+#[derive(derive_more::Debug)]
+#[debug("ReadDir {{ .. }}")]
 pub struct ReadDir(BoxStream<'static, Result<FileStatus>>);
 
 impl ReadDir {
@@ -456,12 +457,6 @@ impl Stream for ReadDir {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.0.poll_next_unpin(cx)
-    }
-}
-
-impl fmt::Debug for ReadDir {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReadDir").finish_non_exhaustive()
     }
 }
 

@@ -48,7 +48,7 @@ const EFFECT_CONCURRENCY: usize = 128;
 const MAX_ATTEMPTS: usize = 8;
 
 /// Why the execution of an effect stopped early.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 enum StopReason {
     /// Another client or server has taken over the effect, or it is no longer pending.
     Superseded,
@@ -58,13 +58,8 @@ enum StopReason {
     /// be executed. The effect stays recorded as pending until that request has expired (see P5 in
     /// `docs/semantics.md`), and a background task then marks it as complete.
     Deferred,
+    #[from]
     Failed(FsError),
-}
-
-impl From<FsError> for StopReason {
-    fn from(error: FsError) -> Self {
-        Self::Failed(error)
-    }
 }
 
 type StepResult<T = ()> = Result<T, StopReason>;

@@ -12,7 +12,6 @@
 //! received its response.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 
 use arustio_proto::convert::MAX_REQUESTS_PER_BATCH;
@@ -30,6 +29,8 @@ use crate::error::{FsError, Result};
 pub(super) type BatchFuture<A> = BoxFuture<'static, Result<(A, Vec<A>)>>;
 
 /// Queues requests of type `Q`, sends them in batches, and returns responses of type `A`.
+#[derive(derive_more::Debug)]
+#[debug("RequestBatcher {{ .. }}")]
 pub(super) struct RequestBatcher<Q, A>(Arc<Shared<Q, A>>);
 
 struct Shared<Q, A> {
@@ -101,12 +102,6 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
             shared: Arc::clone(&self.0),
             is_collecting: true,
         })
-    }
-}
-
-impl<Q, A> fmt::Debug for RequestBatcher<Q, A> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RequestBatcher").finish_non_exhaustive()
     }
 }
 

@@ -3,7 +3,6 @@
 //! Reads consume one stream that starts at the current position. A seek drops the stream, and the
 //! next read opens a new one. A short forward seek within the buffered data keeps the stream.
 
-use std::fmt;
 use std::io::{self, SeekFrom};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,6 +28,8 @@ use crate::fs::FileReader;
 /// tokio::io::copy(&mut reader, &mut local).await?;
 /// # Ok(()) }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("SequentialReader {{ reader: {reader:?}, position: {position:?}, .. }}")]
 pub struct SequentialReader {
     reader: Arc<dyn FileReader>,
     position: u64,
@@ -57,15 +58,6 @@ impl SequentialReader {
             }
         }
         self.position = position;
-    }
-}
-
-impl fmt::Debug for SequentialReader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SequentialReader")
-            .field("reader", &self.reader)
-            .field("position", &self.position)
-            .finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,6 @@
 //! [`commit`](SequentialWriter::commit) does that, so that a copy that failed halfway never becomes
 //! a file.
 
-use std::fmt;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -35,6 +34,8 @@ const BUFFER_SIZE: usize = 256 << 10;
 /// writer.commit().await?;
 /// # Ok(()) }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("SequentialWriter {{ buffered: {:?}, .. }}", self.buffer.len())]
 pub struct SequentialWriter {
     state: WriterState,
     buffer: BytesMut,
@@ -128,14 +129,6 @@ fn earlier_failure() -> FsError {
         arustio_types::ErrorKind::InvalidArgument,
         "an earlier write failed; write the file again from the start",
     )
-}
-
-impl fmt::Debug for SequentialWriter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SequentialWriter")
-            .field("buffered", &self.buffer.len())
-            .finish_non_exhaustive()
-    }
 }
 
 impl AsyncWrite for SequentialWriter {

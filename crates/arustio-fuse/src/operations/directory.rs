@@ -5,7 +5,6 @@
 //! restarted after that name when an application seeks or has been idle.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -77,6 +76,8 @@ struct NameLog {
     memory: Reservation,
 }
 
+#[derive(derive_more::Debug)]
+#[debug("Listing {{ .. }}")]
 struct Listing {
     stream: BoxStream<'static, Result<FileStatus, FsError>>,
     peeked: Option<FileStatus>,
@@ -356,12 +357,6 @@ impl Listing {
             name,
             stored,
         }))
-    }
-}
-
-impl fmt::Debug for Listing {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Listing").finish_non_exhaustive()
     }
 }
 

@@ -2,7 +2,6 @@
 //!
 //! A token is generated on the leader and returned once. Only its hash enters the Raft log.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -306,6 +305,8 @@ fn encode_grant(grant: &Grant) -> wire::GrantEntry {
 }
 
 /// Creates a login URL of the web console.
+#[derive(derive_more::Debug)]
+#[debug("LoginCallback {{ .. }}")]
 pub struct LoginCallback(Box<CreateLogin>);
 
 type CreateLogin = dyn Fn(&Caller, Option<&str>, bool) -> LoginResult + Send + Sync;
@@ -318,11 +319,5 @@ impl LoginCallback {
         create: impl Fn(&Caller, Option<&str>, bool) -> LoginResult + Send + Sync + 'static,
     ) -> Self {
         Self(Box::new(create))
-    }
-}
-
-impl fmt::Debug for LoginCallback {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoginCallback").finish_non_exhaustive()
     }
 }

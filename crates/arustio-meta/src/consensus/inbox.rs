@@ -6,7 +6,6 @@
 //! messages therefore have their own queue, which is drained first.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -31,6 +30,8 @@ pub(crate) enum PushError<T> {
 }
 
 /// A pair of bounded queues with a single consumer.
+#[derive(derive_more::Debug)]
+#[debug("Inbox {{ .. }}")]
 pub(crate) struct Inbox<T> {
     queues: Mutex<Queues<T>>,
     not_empty: Condvar,
@@ -47,12 +48,6 @@ struct Queues<T> {
 impl<T> Queues<T> {
     fn pop(&mut self) -> Option<T> {
         self.lanes.iter_mut().find_map(VecDeque::pop_front)
-    }
-}
-
-impl<T> fmt::Debug for Inbox<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").finish_non_exhaustive()
     }
 }
 

@@ -164,6 +164,8 @@ pub struct MemberProgress {
 }
 
 /// The Raft protocol state of one member: a raft-rs node and its log.
+#[derive(derive_more::Debug)]
+#[debug("Peer {{ status: {:?}, .. }}", self.status())]
 pub(crate) struct Peer {
     identity: MemberIdentity,
     node: RawNode<RaftLog>,
@@ -183,14 +185,6 @@ pub(crate) struct Peer {
     /// a bug.
     #[cfg(any(test, feature = "testing"))]
     last_released: u64,
-}
-
-impl std::fmt::Debug for Peer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Peer")
-            .field("status", &self.status())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Peer {

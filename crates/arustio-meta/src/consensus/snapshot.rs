@@ -28,6 +28,8 @@ use crate::state_machine::StateMachine;
 use crate::state_machine::{Applied, LogPosition, StateMachineError};
 
 /// A snapshot directory that is deleted when this value is dropped.
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
 pub struct SnapshotDir(PathBuf);
 
 impl SnapshotDir {
@@ -39,12 +41,6 @@ impl SnapshotDir {
     /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.0
-    }
-}
-
-impl fmt::Debug for SnapshotDir {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
     }
 }
 

@@ -13,7 +13,8 @@ use crate::consensus::membership::Membership;
 use crate::consensus::snapshot::OutgoingSnapshot;
 
 /// An encoded Raft message with its sender and recipient.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Envelope {{ from: {:?}, to: {to:?}, bytes: {} }}", from.member, bytes.len())]
 pub struct Envelope {
     /// The identity of the sending Raft member, including the cluster that it belongs to.
     pub from: MemberIdentity,
@@ -21,16 +22,6 @@ pub struct Envelope {
     pub to: NodeId,
     /// The encoded Raft message.
     pub bytes: Vec<u8>,
-}
-
-impl fmt::Debug for Envelope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Envelope")
-            .field("from", &self.from.member)
-            .field("to", &self.to)
-            .field("bytes", &self.bytes.len())
-            .finish()
-    }
 }
 
 /// Sends Raft messages and snapshots to other members.

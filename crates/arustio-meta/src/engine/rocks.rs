@@ -103,6 +103,8 @@ impl Default for RocksConfig {
 }
 
 /// A [`KvEngine`] backed by a RocksDB database in a directory.
+#[derive(derive_more::Debug)]
+#[debug("RocksEngine {{ kind: {kind:?}, path: {path:?}, .. }}")]
 pub struct RocksEngine {
     kind: EngineKind,
     path: PathBuf,
@@ -118,15 +120,6 @@ pub struct RocksEngine {
     /// The lock file that keeps other processes out of the directory. `None` for a read-only
     /// checkpoint, which no other process knows about.
     lock: Option<File>,
-}
-
-impl std::fmt::Debug for RocksEngine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RocksEngine")
-            .field("kind", &self.kind)
-            .field("path", &self.path)
-            .finish_non_exhaustive()
-    }
 }
 
 impl RocksEngine {

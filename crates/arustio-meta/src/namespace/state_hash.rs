@@ -5,7 +5,6 @@
 //! have the same hash. A mismatch reveals a bug long before a client would notice it. Request
 //! outcomes are excluded, because they contain messages that any release may reword.
 
-use std::fmt;
 use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_128;
@@ -19,14 +18,9 @@ use crate::error::StateMachineError;
 const FORMAT_VERSION: u8 = 2;
 
 /// An order-independent hash of the records in the metadata state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, derive_more::Display)]
+#[display("{_0:032x}")]
 pub struct StateHash(u128);
-
-impl fmt::Display for StateHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
 
 impl StateHash {
     /// Returns the hash as an integer.

@@ -20,7 +20,7 @@ use crate::mutation::Mutations;
 use crate::namespace::limits::Limits;
 
 /// The reason why a command ends early.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum CommandAbort {
     /// Roll back the command's changes and respond with this outcome.
     Respond(Box<Outcome>),
@@ -28,23 +28,12 @@ pub(crate) enum CommandAbort {
     /// store operation that the command recorded, and then retries the command.
     RespondKeepingChanges(Box<Outcome>),
     /// A fatal error, after which this replica cannot continue.
+    #[from(StateMachineError, EngineError)]
     Fault(StateMachineError),
 }
 
 /// The result of one step of a command, which may abort the command.
 pub(crate) type Step<T> = Result<T, CommandAbort>;
-
-impl From<StateMachineError> for CommandAbort {
-    fn from(fault: StateMachineError) -> Self {
-        Self::Fault(fault)
-    }
-}
-
-impl From<EngineError> for CommandAbort {
-    fn from(fault: EngineError) -> Self {
-        Self::Fault(fault.into())
-    }
-}
 
 impl From<Outcome> for CommandAbort {
     fn from(outcome: Outcome) -> Self {

@@ -4,7 +4,6 @@
 //! data directory, so that it restarts without flags. Remembered settings have the lowest
 //! precedence. The join token is never remembered or printed.
 
-use std::fmt;
 use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -41,21 +40,10 @@ const HTTP_PORT_OFFSET: u16 = 2;
 const MAX_TOKEN_FILE_BYTES: u64 = 4096;
 
 /// The text of a join token. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Deserialize, derive_more::Debug, derive_more::From)]
 #[serde(transparent)]
+#[debug("JoinTokenText(set)")]
 pub struct JoinTokenText(pub String);
-
-impl From<String> for JoinTokenText {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
-impl fmt::Debug for JoinTokenText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinTokenText(set)")
-    }
-}
 
 /// The validated settings for joining a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,6 @@
 //! The node generates its private key and sends only the public key. The key, the certificate and
 //! the addresses of the metadata servers share one file, so that they are replaced atomically.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,7 +77,8 @@ impl CertifiedRole {
 }
 
 /// A server's private key and certificates, in DER. `Debug` omits them.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("NodeCertificate {{ .. }}")]
 pub struct NodeCertificate {
     #[serde(skip)]
     role: CertifiedRole,
@@ -143,12 +143,6 @@ impl NodeCertificate {
 
     fn leaf(&self) -> CertificateDer<'static> {
         self.certificate.clone().into()
-    }
-}
-
-impl fmt::Debug for NodeCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeCertificate").finish_non_exhaustive()
     }
 }
 

@@ -83,13 +83,9 @@ impl Directory {
 }
 
 /// The token value, which is redacted from `Debug` output.
+#[derive(derive_more::Debug)]
+#[debug("Secret")]
 struct Secret(String);
-
-impl std::fmt::Debug for Secret {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Secret")
-    }
-}
 
 impl Token {
     /// Generates a token that names the CA `ca`, and writes one file for each address. Fails if no

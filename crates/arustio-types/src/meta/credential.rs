@@ -4,10 +4,10 @@
 //! log, the state and backups, they are always sealed. Neither form appears in `Debug` output.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// The secret options of a mount in plaintext, keyed by canonical option name.
-#[derive(Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default, derive_more::Debug)]
+#[debug("SecretOptions({} set)", self.0.len())]
 pub struct SecretOptions(BTreeMap<String, String>);
 
 impl SecretOptions {
@@ -29,35 +29,20 @@ impl SecretOptions {
     }
 }
 
-impl fmt::Debug for SecretOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SecretOptions({} set)", self.0.len())
-    }
-}
-
 /// The credential with which a mount accesses its store.
-#[derive(Clone, PartialEq, Eq, Default)]
+#[derive(Clone, PartialEq, Eq, Default, derive_more::Debug)]
 pub enum Credential {
     /// No explicit credential. Each process that accesses the store uses the cloud's credential
     /// provider chain (guarantee C2).
     #[default]
     Provider,
     /// Plaintext secrets, which are sent only between a client and a server.
+    #[debug("Clear(set)")]
     Clear(SecretOptions),
     /// Secrets encrypted with the cluster key.
+    #[debug("Sealed(set)")]
     Sealed(Vec<u8>),
     /// The mount's secrets were lost in a restore, because backups omit them. This appears only in
     /// a list of mounts.
     Missing,
-}
-
-impl fmt::Debug for Credential {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Provider => "Provider",
-            Self::Clear(_) => "Clear(set)",
-            Self::Sealed(_) => "Sealed(set)",
-            Self::Missing => "Missing",
-        })
-    }
 }

@@ -1,7 +1,6 @@
 //! Mounts, which attach a store to a path in the namespace, and write types.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 
 use crate::id::{InodeId, MountId};
@@ -10,7 +9,8 @@ use crate::path::FsPath;
 
 /// Where written data goes: to the store only, or to the cache as well. This is the `write.type`
 /// setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, derive_more::Display)]
+#[display("{}", self.name())]
 pub enum WriteType {
     /// Writes to the store only.
     Through,
@@ -29,12 +29,6 @@ impl WriteType {
             Self::Through => "THROUGH",
             Self::CacheThrough => "CACHE_THROUGH",
         }
-    }
-}
-
-impl fmt::Display for WriteType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }
 

@@ -1,8 +1,6 @@
 //! The keys with which users sign requests to the S3 endpoint, as the metadata service stores them
 //! (ADR 0057).
 
-use std::fmt;
-
 use crate::time::Timestamp;
 
 /// The owner of the keys that the system principal creates. No stored user can have this name.
@@ -19,7 +17,8 @@ pub fn is_s3_key_id(text: &str) -> bool {
 }
 
 /// The record of an S3 key. `Debug` shows only its ID and its user.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("S3KeyRecord({id} of {user})")]
 pub struct S3KeyRecord {
     /// The access key ID, which is unique in the cluster and not secret.
     pub id: String,
@@ -41,12 +40,6 @@ impl S3KeyRecord {
     /// Returns whether the key has expired at the time `now`.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
-    }
-}
-
-impl fmt::Debug for S3KeyRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "S3KeyRecord({} of {})", self.id, self.user)
     }
 }
 

@@ -3,7 +3,6 @@
 //! A reader gets presigned URLs, and a server refreshes metadata on its behalf. A writer gets a
 //! credential from a server, which is temporary if the store supports that.
 
-use std::fmt;
 use std::time::Duration;
 
 use crate::id::MountId;
@@ -45,18 +44,13 @@ pub struct IssuedCredential {
 }
 
 /// A URL with which anyone can read one version of one object. `Debug` does not show it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("PresignedRead {{ .. }}")]
 pub struct PresignedRead {
     /// The URL, which is a secret.
     pub url: String,
     /// How long the URL is valid, from the time of signing.
     pub valid_for: Duration,
-}
-
-impl fmt::Debug for PresignedRead {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PresignedRead").finish_non_exhaustive()
-    }
 }
 
 /// A reader's request that a server refresh metadata from the store.

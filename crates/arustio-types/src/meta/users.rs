@@ -3,7 +3,6 @@
 //! The name of a stored user or group never contains `:`. A name that an OIDC issuer asserts is
 //! always looked up with the prefix [`OIDC_PREFIX`], so the two kinds cannot be confused.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::access::Access;
@@ -48,7 +47,8 @@ impl User {
 }
 
 /// What the cluster stores to verify an access token. `Debug` omits the hash.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("TokenRecord({id}, expires {expires:?})")]
 pub struct TokenRecord {
     /// The token's ID, which is unique in the cluster and not secret.
     pub id: u64,
@@ -58,18 +58,13 @@ pub struct TokenRecord {
     pub expires: Option<Timestamp>,
 }
 
-impl fmt::Debug for TokenRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TokenRecord({}, expires {:?})", self.id, self.expires)
-    }
-}
-
 /// The user or group that a grant applies to. Its text form is `NAME` or `group:NAME`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum Grantee {
     /// One user.
     User(String),
     /// Every member of a group.
+    #[display("{GROUP_PREFIX}{_0}")]
     Group(String),
 }
 
@@ -78,15 +73,6 @@ impl Grantee {
     pub fn name(&self) -> &str {
         let (Self::User(name) | Self::Group(name)) = self;
         name
-    }
-}
-
-impl fmt::Display for Grantee {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(name) => f.write_str(name),
-            Self::Group(name) => write!(f, "{GROUP_PREFIX}{name}"),
-        }
     }
 }
 

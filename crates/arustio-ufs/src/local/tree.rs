@@ -3,7 +3,6 @@
 //! Paths are resolved with `openat` without following symbolic links, so nothing outside the root
 //! is reachable even if links change concurrently. All functions in this module block.
 
-use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -54,6 +53,8 @@ pub(super) enum LocalPath {
 }
 
 /// The open root directory of a local store.
+#[derive(derive_more::Debug)]
+#[debug("Tree({root_uri})")]
 pub(super) struct Tree {
     pub(super) root: OwnedFd,
     root_uri: Arc<str>,
@@ -66,12 +67,6 @@ pub(super) struct Tree {
     /// Makes conditional changes atomic among this process's threads. A thread takes the lock
     /// before it checks a precondition, and releases it after the rename or unlink.
     pub(super) commit_lock: Mutex<()>,
-}
-
-impl fmt::Debug for Tree {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tree({})", self.root_uri)
-    }
 }
 
 impl Tree {

@@ -40,6 +40,8 @@ const STS_TIMEOUT: Duration = Duration::from_secs(5);
 const NOT_IMPLEMENTED_CODES: [&str; 3] = ["NotImplemented", "MethodNotAllowed", "InvalidAction"];
 
 /// Issues presigned URLs and temporary credentials for one mount.
+#[derive(derive_more::Debug)]
+#[debug("S3Issuer {{ uri: {:?}, .. }}", self.request.uri)]
 pub struct S3Issuer {
     request: OpenRequest,
     settings: S3Settings,
@@ -288,14 +290,6 @@ impl S3Issuer {
         let prefix = UfsKey::new(&self.request.uri.key_prefix());
         let at = self.store.shared.location(&prefix);
         UfsError::NotAuthorized { at, kind, what }
-    }
-}
-
-impl fmt::Debug for S3Issuer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("S3Issuer")
-            .field("uri", &self.request.uri)
-            .finish_non_exhaustive()
     }
 }
 

@@ -38,17 +38,12 @@ pub(super) struct S3Settings {
 }
 
 /// An AWS access key pair with an optional session token. The `Debug` output is redacted.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Keys(set)")]
 pub(super) struct StaticCredentials {
     pub(super) access_key_id: String,
     pub(super) secret_access_key: String,
     pub(super) session_token: Option<String>,
-}
-
-impl std::fmt::Debug for StaticCredentials {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Keys(set)")
-    }
 }
 
 impl S3Settings {

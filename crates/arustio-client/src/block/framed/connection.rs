@@ -217,6 +217,8 @@ struct InFlightRequests {
     close_reason: Option<String>,
 }
 
+#[derive(derive_more::Debug)]
+#[debug("Entry {{ operation: {operation:?}, wanted: {expected_range:?}, .. }}")]
 struct InFlightRequest {
     operation: FrameOperation,
     /// For a read, the part of the requested range that may still arrive.
@@ -228,15 +230,6 @@ struct InFlightRequest {
     parts: Vec<BlockPart>,
     corrupt: bool,
     response_tx: oneshot::Sender<FrameResponse>,
-}
-
-impl fmt::Debug for InFlightRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Entry")
-            .field("operation", &self.operation)
-            .field("wanted", &self.expected_range)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Connection {

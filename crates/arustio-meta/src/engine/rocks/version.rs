@@ -5,12 +5,13 @@
 //! version, but the library writes it into the `OPTIONS` file of every database that it opens.
 
 use std::path::Path;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use rocksdb::{DB, Options};
 
 /// A release of RocksDB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{major}.{minor}.{patch}")]
 pub struct RocksVersion {
     major: u32,
     minor: u32,
@@ -69,12 +70,6 @@ impl RocksVersion {
             minor: numbers.next()??,
             patch: numbers.next()??,
         })
-    }
-}
-
-impl fmt::Display for RocksVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Builds, signs and sends the requests to one container, and implements those on a single blob.
 
-use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +47,8 @@ pub(super) const MAX_BLOCKS: u32 = 50_000;
 pub(super) const HIERARCHY_OPTION: &str = MountSpec::HIERARCHY_OPTION;
 
 /// The client of one container.
+#[derive(derive_more::Debug)]
+#[debug("Container({})", self.description.root)]
 pub(super) struct Container {
     http: HttpClient,
     anonymous: bool,
@@ -61,12 +62,6 @@ pub(super) struct Container {
     pub(super) prefix: String,
     /// Whether the account has a hierarchical namespace.
     pub(super) is_hierarchical: bool,
-}
-
-impl fmt::Debug for Container {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Container({})", self.description.root)
-    }
 }
 
 /// A request before it is built and signed.

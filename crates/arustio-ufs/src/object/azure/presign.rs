@@ -4,7 +4,6 @@
 //! The signer of `object_store` cannot express every key, and reads the system clock. A SAS cannot
 //! cover an ETag, so it also reads later versions of its blob until it expires.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_types::meta::store_access::PresignedRead;
@@ -33,6 +32,8 @@ const KEY_REUSE_MILLIS: i64 = 60 * 60 * 1000;
 const CLOCK_SKEW_MILLIS: i64 = 15 * 60 * 1000;
 
 /// Creates SAS URLs for the blobs of one container.
+#[derive(derive_more::Debug)]
+#[debug("SasSigner({})", self.container.description.root)]
 pub(super) struct SasSigner {
     container: Container,
     /// The cached key and its expiry time in milliseconds. Locked while a key is requested.
@@ -50,12 +51,6 @@ struct DelegationKey {
     signed_service: String,
     signed_version: String,
     value: String,
-}
-
-impl fmt::Debug for SasSigner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SasSigner({})", self.container.description.root)
-    }
 }
 
 impl SasSigner {

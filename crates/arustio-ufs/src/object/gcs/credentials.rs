@@ -5,7 +5,6 @@
 //! process's own credentials are used only for Google's endpoint.
 
 use std::error::Error;
-use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +35,8 @@ pub(super) const IF_GENERATION_HEADER: &str = "x-goog-if-generation-match";
 const METADATA_HOST: &str = "metadata.google.internal";
 
 /// The source of the credentials for one bucket.
+#[derive(derive_more::Debug)]
+#[debug("Credentials {{ .. }}")]
 pub(super) struct Credentials {
     bucket: String,
     http: HttpClient,
@@ -58,12 +59,6 @@ struct ServiceAccountKey {
     client_email: String,
     private_key: String,
     private_key_id: String,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").finish_non_exhaustive()
-    }
 }
 
 impl Credentials {

@@ -7,7 +7,6 @@
 //! session's offset is never queried, because fake-gcs-server publishes the partial object in
 //! response to that query.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +37,8 @@ pub(super) struct ResumableUpload {
     progress: Mutex<Progress>,
 }
 
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Session {{ key: {key:?}, .. }}")]
 struct Session {
     bucket: Arc<Bucket>,
     key: UfsKey,
@@ -68,13 +68,6 @@ enum Phase {
     Completing,
     /// The upload was completed or aborted.
     Closed,
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut session = f.debug_struct("Session");
-        session.field("key", &self.key).finish_non_exhaustive()
-    }
 }
 
 impl ResumableUpload {

@@ -5,7 +5,6 @@
 //! own application default credentials, and never come from a mount.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +31,8 @@ const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(60 * 60);
 const RENEWAL_MARGIN: Duration = Duration::from_secs(4 * 60);
 
 /// A provider that caches an access token and renews it before it expires.
+#[derive(derive_more::Debug)]
+#[debug("Tokens {{ .. }}")]
 pub(super) struct Tokens {
     http: HttpClient,
     source: TokenSource,
@@ -95,12 +96,6 @@ impl Impersonation {
     pub(super) fn email(&self) -> Option<&str> {
         let (_, last) = self.url.rsplit_once('/')?;
         last.strip_suffix(":generateAccessToken")
-    }
-}
-
-impl fmt::Debug for Tokens {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tokens").finish_non_exhaustive()
     }
 }
 
