@@ -80,10 +80,10 @@ package!(
     cluster
 );
 
-/// Implements `Debug` without the fields, for messages of the cluster service that hold a secret.
+/// Implements `Debug` without the fields, for messages that hold a secret.
 macro_rules! opaque_debug {
-    ($($message:ident),*) => {$(
-        impl std::fmt::Debug for cluster::v1::$message {
+    ($($package:ident::$message:ident),*) => {$(
+        impl std::fmt::Debug for $package::v1::$message {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.debug_struct(stringify!($message)).finish_non_exhaustive()
             }
@@ -102,10 +102,15 @@ impl std::fmt::Debug for cluster::v1::join_request::Role {
 }
 
 opaque_debug!(
-    JoinRequest,
-    MemberCredentials,
-    CreateJoinTokenResponse,
-    UpdateKeysRequest
+    cluster::JoinRequest,
+    cluster::MemberCredentials,
+    cluster::CreateJoinTokenResponse,
+    cluster::UpdateKeysRequest,
+    meta::PresignedRead,
+    node::IssueBlockTokenResponse,
+    users::NewToken,
+    users::CreateS3KeyResponse,
+    users::S3KeyResolution
 );
 
 package!(
@@ -121,34 +126,8 @@ package!(
     admin
 );
 
-impl std::fmt::Debug for users::v1::NewToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NewToken").finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for users::v1::CreateS3KeyResponse {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CreateS3KeyResponse")
-            .finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for users::v1::S3KeyResolution {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("S3KeyResolution").finish_non_exhaustive()
-    }
-}
-
 impl std::fmt::Debug for meta::v1::ClearSecrets {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "ClearSecrets({} set)", self.values.len())
-    }
-}
-
-impl std::fmt::Debug for node::v1::IssueBlockTokenResponse {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("IssueBlockTokenResponse")
-            .finish_non_exhaustive()
     }
 }

@@ -1,6 +1,5 @@
 //! Conversions for the requests and responses of the store access service.
 
-use std::fmt;
 use std::time::Duration;
 
 use arustio_types::meta::Rejection;
@@ -69,12 +68,6 @@ pub fn decode_objects(
         Ok((MountId::new(object.mount), source))
     };
     request.objects.into_iter().map(decode).collect()
-}
-
-impl fmt::Debug for wire::PresignedRead {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PresignedRead").finish_non_exhaustive()
-    }
 }
 
 impl From<Result<PresignedRead, Rejection>> for wire::SignReadResult {
