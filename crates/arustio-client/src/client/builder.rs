@@ -37,7 +37,7 @@ use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::UsageCounters;
 use crate::ufs_sync::UfsSync;
-use crate::write::{WriteDependencies, WritePath};
+use crate::write::WritePath;
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
@@ -390,15 +390,15 @@ impl Builder {
             Arc::clone(&mounts),
             config.sync.max_rounds,
         );
-        let namespace = Arc::new(NamespaceOps::new(
-            Arc::clone(&metadata),
-            Arc::clone(&mounts),
-            Arc::clone(&cache),
-            Arc::clone(&ufs_sync),
-            Arc::clone(&effects),
+        let namespace = Arc::new(NamespaceOps {
+            metadata: Arc::clone(&metadata),
+            mounts: Arc::clone(&mounts),
+            cache: Arc::clone(&cache),
+            ufs_sync: Arc::clone(&ufs_sync),
+            effects: Arc::clone(&effects),
             commands,
-            Arc::clone(&entropy),
-        ));
+            entropy: Arc::clone(&entropy),
+        });
         let read = ReadPath::new(
             Arc::clone(&namespace),
             Arc::clone(&metadata),
@@ -408,7 +408,7 @@ impl Builder {
             tasks.clone(),
             config.read.clone(),
         );
-        let dependencies = WriteDependencies {
+        let write = WritePath {
             namespace: Arc::clone(&namespace),
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
@@ -419,11 +419,13 @@ impl Builder {
             clock: self.clock,
             entropy,
             tasks: tasks.clone(),
+            config: config.write.clone(),
+            cache_timeout: config.read.node_timeout,
         };
         Ok(Client::new(Services {
             namespace,
             read: Arc::new(read),
-            write: Arc::new(WritePath::new(dependencies, &config)),
+            write: Arc::new(write),
             metadata,
             sessions,
             cache,
