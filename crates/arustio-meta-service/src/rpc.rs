@@ -48,6 +48,7 @@ use arustio_service::error::failure;
 use arustio_service::metrics::Metrics;
 use arustio_service::net::connection_limit::ConnectionLimiter;
 use arustio_transport::net;
+use arustio_types::meta::Outcome;
 use arustio_types::{Classify, ErrorKind, NodeId};
 use axum::middleware::from_fn_with_state;
 use futures::{Stream, TryStreamExt as _};
@@ -251,6 +252,19 @@ fn map_store_result<T>(
     result: Result<T, StoreError>,
 ) -> Result<T, Failure> {
     result.map_err(|error| store_failure(store, &error))
+}
+
+/// Succeeds if `outcome` is `Done`. `change` describes the command in the error for an unexpected
+/// outcome.
+fn require_done(outcome: Outcome, change: &str) -> Result<(), Failure> {
+    match outcome {
+        Outcome::Done => Ok(()),
+        Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
+        other => {
+            let message = format!("unexpected outcome of {change}: {other:?}");
+            Err(Failure::new(ErrorKind::Internal, message))
+        }
+    }
 }
 
 /// Converts a metadata store error to a [`Failure`], adding the leader's address or marking the

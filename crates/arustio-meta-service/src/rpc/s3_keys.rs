@@ -22,14 +22,14 @@ use arustio_types::access::Authority;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord, SYSTEM_USER};
 use arustio_types::meta::users::{AccessChange, OIDC_PREFIX, check_name};
-use arustio_types::meta::{Command, Consistency, Outcome, RequestContext};
+use arustio_types::meta::{Command, Consistency, RequestContext};
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use futures::future::try_join_all;
 use tonic::{Request, Response, Status};
 
 use super::admission::TokenExpiry;
-use super::{handle_request, map_store_result, require_leader};
+use super::{handle_request, map_store_result, require_done, require_leader};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 
@@ -402,14 +402,7 @@ async fn propose(node: &MetadataNode, now: Timestamp, change: S3KeyChange) -> Re
     };
     let command = Command::ChangeAccess(AccessChange::S3Key(change));
     let proposed = map_store_result(&node.store, node.store.propose(context, command).await)?;
-    match proposed.outcome {
-        Outcome::Done => Ok(()),
-        Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
-        other => {
-            let message = format!("unexpected outcome of a change to an S3 key: {other:?}");
-            Err(Failure::new(ErrorKind::Internal, message))
-        }
-    }
+    require_done(proposed.outcome, "a change to an S3 key")
 }
 
 fn audit_target(key: &S3KeyRecord) -> String {

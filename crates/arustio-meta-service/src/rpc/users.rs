@@ -21,14 +21,14 @@ use arustio_service::metrics::Metrics;
 use arustio_service::random::random;
 use arustio_types::access::{Authority, Permissions};
 use arustio_types::meta::users::{AccessChange, Grant, Grantee, OIDC_PREFIX, TokenRecord, User};
-use arustio_types::meta::{Command, Consistency, Outcome, RequestContext};
+use arustio_types::meta::{Command, Consistency, RequestContext};
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
 use super::admission::TokenExpiry;
 use super::audit_entries::CommandRecord;
-use super::{handle_request, map_store_result};
+use super::{handle_request, map_store_result, require_done};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 
@@ -242,14 +242,7 @@ impl UserHandler {
         let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
-        match result?.outcome.into_visible() {
-            Outcome::Done => Ok(()),
-            Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
-            other => {
-                let message = format!("unexpected outcome of a change to a user: {other:?}");
-                Err(Failure::new(ErrorKind::Internal, message))
-            }
-        }
+        require_done(result?.outcome.into_visible(), "a change to a user")
     }
 }
 

@@ -13,7 +13,7 @@ use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::net::dial::context;
 use arustio_types::cluster::NodeEntry;
-use arustio_types::meta::{Consistency, Outcome, Query, QueryResponse};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use super::{AdminHandler, request_timeout};
 use crate::liveness::LastHeartbeat;
 use crate::node::MetadataNode;
 use crate::rpc::audit_entries::CommandRecord;
-use crate::rpc::{map_store_result, node, require_leader, required};
+use crate::rpc::{map_store_result, node, require_done, require_leader, required};
 
 impl AdminHandler {
     pub(super) async fn node_list(&self) -> Result<wire::ListNodesResponse, Failure> {
@@ -69,18 +69,12 @@ impl AdminHandler {
         let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
-        match result?.outcome.into_visible() {
-            // The change is committed, even if listing fails because this server is no longer the
-            // leader.
-            Outcome::Done => Ok(wire::ChangeNodeResponse {
-                nodes: self.node_list().await.ok(),
-            }),
-            Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
-            other => {
-                let message = format!("unexpected outcome of a block node change: {other:?}");
-                Err(Failure::new(ErrorKind::Internal, message))
-            }
-        }
+        require_done(result?.outcome.into_visible(), "a block node change")?;
+        // The change is committed, even if listing fails because this server is no longer the
+        // leader.
+        Ok(wire::ChangeNodeResponse {
+            nodes: self.node_list().await.ok(),
+        })
     }
 }
 
