@@ -22,6 +22,7 @@ use super::{
 #[derive(Debug, Default)]
 pub struct MemFiles(Mutex<BTreeMap<PathBuf, Vec<u8>>>);
 
+#[cfg(any(test, feature = "testing"))]
 impl MemFiles {
     /// Copies the checkpoint at `from` to `to`, as a snapshot transfer would. Returns `false` if
     /// there is none at `from`.
@@ -104,11 +105,13 @@ impl MemEngine {
     }
 
     /// Sets the free disk space that the engine reports. Writes succeed regardless of this value.
+    #[cfg(any(test, feature = "testing"))]
     pub fn set_free_space(&self, bytes: u64) {
         self.free_space.store(bytes, Ordering::Relaxed);
     }
 
     /// Makes the engine store its checkpoints in `files` instead of on disk.
+    #[cfg(any(test, feature = "testing"))]
     pub fn with_files(self, files: Arc<MemFiles>) -> Self {
         Self {
             files: Some(files),
@@ -142,6 +145,7 @@ impl MemEngine {
     }
 
     /// Returns a checksum of the engine's contents, for comparing runs of deterministic tests.
+    #[cfg(any(test, feature = "testing"))]
     pub fn fingerprint(&self) -> u32 {
         crc32c::crc32c(&encode(&self.inner.read().maps))
     }
