@@ -111,6 +111,17 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
         })
 }
 
+/// Parses a duration like [`parse_duration`], or `never`, which is [`Duration::MAX`].
+///
+/// # Errors
+/// Fails if `text` is neither.
+pub fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
+    match text {
+        "never" => Ok(Duration::MAX),
+        text => parse_duration(text),
+    }
+}
+
 /// Formats a duration in the largest unit that divides it evenly, such as `90s` or `2m`.
 /// [`parse_duration`] parses the result.
 pub fn format_duration(duration: Duration) -> String {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use arustio_types::unit::parse_lifetime;
 use clap::{Args, Subcommand};
 
 use super::help::examples;
-use super::users::parse_lifetime;
 
 /// The subcommands of `arustio s3`.
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use arustio_types::unit::{InvalidUnit, parse_duration};
+use arustio_types::unit::{parse_duration, parse_lifetime};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use super::help::examples;
@@ -111,11 +111,4 @@ pub enum GrantLevel {
     Read,
     /// All file operations
     Write,
-}
-
-pub(super) fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
-    match text {
-        "never" => Ok(Duration::MAX),
-        text => parse_duration(text),
-    }
 }

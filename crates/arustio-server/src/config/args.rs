@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_types::unit::{InvalidUnit, parse_duration};
+use arustio_types::unit::parse_lifetime;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Parser, Subcommand};
@@ -235,13 +235,6 @@ pub enum MetadataCommand {
 fn exit_with_usage_error(message: &str) -> ! {
     let message = message.strip_prefix("error: ").unwrap_or(message);
     clap::Error::raw(ErrorKind::InvalidValue, message).exit()
-}
-
-fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
-    match text {
-        "never" => Ok(Duration::MAX),
-        text => parse_duration(text),
-    }
 }
 
 /// Formats command lines as the last section of a command's help.
