@@ -11,6 +11,7 @@ mod module_tree;
 mod modules;
 #[cfg(test)]
 mod tests;
+mod tuples;
 mod wording;
 
 use std::fmt;
@@ -47,7 +48,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 15] = [
+const RULES: [Rule; 16] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -61,6 +62,7 @@ const RULES: [Rule; 15] = [
     modules::structure,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,
+    tuples::packed_tuples,
     wording::rejected_words,
     wording::bare_constants,
 ];
