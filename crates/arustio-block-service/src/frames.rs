@@ -201,12 +201,12 @@ async fn serve_tcp(
     };
     let config = endpoint.tls.as_ref().map(|tls| tls.frames_config());
     match stop.run_until_cancelled(accept(stream, config)).await {
-        Some(Ok(Accepted::Right(stream))) => {
+        Some(Ok(Accepted::Plain(stream))) => {
             let (read, write) = stream.into_split();
             let peer = peer(Link::Plaintext(address));
             connection::serve(endpoint, read, WriteHalf::Tcp(write), peer, stop).await;
         }
-        Some(Ok(Accepted::Left(stream))) => {
+        Some(Ok(Accepted::Tls(stream))) => {
             let (socket, session) = stream.into_inner();
             let (read, write) = split_tls(socket, session);
             let peer = peer(Link::Tls(address));

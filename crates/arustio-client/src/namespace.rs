@@ -78,16 +78,37 @@ enum Presence {
 /// The client's namespace operations: stat, list, mkdir, rename, delete, mount and usage.
 #[derive(Debug)]
 pub(crate) struct NamespaceOps {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
-    pub(crate) commands: CommandRunner,
-    pub(crate) entropy: Arc<Entropy>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    commands: CommandRunner,
+    entropy: Arc<Entropy>,
 }
 
 impl NamespaceOps {
+    /// Creates the namespace operations of a client.
+    pub(crate) fn new(
+        metadata: Arc<dyn MetadataClient>,
+        mounts: Arc<MountTable>,
+        cache: Arc<BlockCache>,
+        ufs_sync: Arc<UfsSync>,
+        effects: Arc<EffectRunner>,
+        commands: CommandRunner,
+        entropy: Arc<Entropy>,
+    ) -> Self {
+        Self {
+            metadata,
+            mounts,
+            cache,
+            ufs_sync,
+            effects,
+            commands,
+            entropy,
+        }
+    }
+
     /// Returns the status of `path`, syncing with the store as `sync_policy` requires.
     pub(crate) async fn stat(&self, path: &FsPath, sync_policy: SyncPolicy) -> Result<FileStatus> {
         self.stat_guarded(path, sync_policy, &[]).await

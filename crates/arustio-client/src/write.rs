@@ -31,7 +31,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
-use crate::config::WriteConfig;
+use crate::config::{ClientConfig, WriteConfig};
 use crate::effects::abandoned::IntentGuard;
 use crate::effects::{EffectRunner, SentRequest};
 use crate::error::{FsError, Result};
@@ -139,6 +139,23 @@ fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
 #[derive(derive_more::Debug)]
 #[debug("WritePath {{ metadata: {metadata:?}, .. }}")]
 pub(crate) struct WritePath {
+    namespace: Arc<NamespaceOps>,
+    metadata: Arc<dyn MetadataClient>,
+    sessions: Sessions,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    clock: Arc<dyn WallClock>,
+    entropy: Arc<Entropy>,
+    tasks: ClientTasks,
+    config: WriteConfig,
+    /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
+    cache_timeout: Duration,
+}
+
+/// The services that a [`WritePath`] uses.
+pub(crate) struct WriteDependencies {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
@@ -149,12 +166,27 @@ pub(crate) struct WritePath {
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,
-    pub(crate) config: WriteConfig,
-    /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
-    pub(crate) cache_timeout: Duration,
 }
 
 impl WritePath {
+    /// Creates the write path of a client.
+    pub(crate) fn new(services: WriteDependencies, config: &ClientConfig) -> Self {
+        Self {
+            namespace: services.namespace,
+            metadata: services.metadata,
+            sessions: services.sessions,
+            mounts: services.mounts,
+            cache: services.cache,
+            ufs_sync: services.ufs_sync,
+            effects: services.effects,
+            clock: services.clock,
+            entropy: services.entropy,
+            tasks: services.tasks,
+            config: config.write.clone(),
+            cache_timeout: config.read.node_timeout,
+        }
+    }
+
     /// Returns a new random id.
     #[cfg(feature = "object-store")]
     pub(crate) fn random_id(&self) -> WriteId {

@@ -37,7 +37,7 @@ use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::UsageCounters;
 use crate::ufs_sync::UfsSync;
-use crate::write::WritePath;
+use crate::write::{WriteDependencies, WritePath};
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
@@ -390,15 +390,15 @@ impl Builder {
             Arc::clone(&mounts),
             config.sync.max_rounds,
         );
-        let namespace = Arc::new(NamespaceOps {
-            metadata: Arc::clone(&metadata),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            ufs_sync: Arc::clone(&ufs_sync),
-            effects: Arc::clone(&effects),
+        let namespace = Arc::new(NamespaceOps::new(
+            Arc::clone(&metadata),
+            Arc::clone(&mounts),
+            Arc::clone(&cache),
+            Arc::clone(&ufs_sync),
+            Arc::clone(&effects),
             commands,
-            entropy: Arc::clone(&entropy),
-        });
+            Arc::clone(&entropy),
+        ));
         let read = ReadPath::new(
             Arc::clone(&namespace),
             Arc::clone(&metadata),
@@ -408,7 +408,7 @@ impl Builder {
             tasks.clone(),
             config.read.clone(),
         );
-        let write = WritePath {
+        let dependencies = WriteDependencies {
             namespace: Arc::clone(&namespace),
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
@@ -419,13 +419,11 @@ impl Builder {
             clock: self.clock,
             entropy,
             tasks: tasks.clone(),
-            config: config.write.clone(),
-            cache_timeout: config.read.node_timeout,
         };
         Ok(Client::new(Services {
             namespace,
             read: Arc::new(read),
-            write: Arc::new(write),
+            write: Arc::new(WritePath::new(dependencies, &config)),
             metadata,
             sessions,
             cache,

@@ -127,8 +127,8 @@ async fn handshake(
     let log = |error: &io::Error| tracing::debug!(%address, "a gRPC handshake failed: {error}");
     let accepted = accepted.inspect_err(log).ok()?;
     let (encrypted, chain) = match &accepted {
-        Accepted::Right(_) => (false, None),
-        Accepted::Left(stream) => (true, stream.get_ref().1.peer_certificates()),
+        Accepted::Plain(_) => (false, None),
+        Accepted::Tls(stream) => (true, stream.get_ref().1.peer_certificates()),
     };
     let verified = chain.zip(tls.as_deref());
     let role = verified.and_then(|(chain, tls)| tls.peer_role(chain));

@@ -122,9 +122,9 @@ async fn serve_connection(
     stream.set_nodelay(true)?;
     let stream = accept(stream, tls).await?;
     let transport = match stream {
-        Accepted::Left(_) => Transport::Tls,
-        Accepted::Right(_) if peer.ip().to_canonical().is_loopback() => Transport::Loopback,
-        Accepted::Right(_) => Transport::Plaintext,
+        Accepted::Tls(_) => Transport::Tls,
+        Accepted::Plain(_) if peer.ip().to_canonical().is_loopback() => Transport::Loopback,
+        Accepted::Plain(_) => Transport::Plaintext,
     };
     let service = TowerToHyperService::new(Extension(transport).layer(routes));
     let connection = http1::Builder::new()

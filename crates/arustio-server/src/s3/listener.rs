@@ -113,7 +113,7 @@ impl Listener {
         net::use_cubic_on_loopback(&stream);
         let stream = accept(stream, self.tls.clone()).await?;
         let is_allowed = self.allows_plaintext
-            || matches!(stream, Accepted::Left(_))
+            || matches!(stream, Accepted::Tls(_))
             || peer.address.ip().to_canonical().is_loopback();
         let mut stream = StallLimit::new(stream, self.config.stall_timeout);
         let mut http = http1::Builder::new();

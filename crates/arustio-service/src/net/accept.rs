@@ -5,15 +5,16 @@
 //! because only it can return an error that the peer understands.
 
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-use tokio_util::either::Either;
 
 /// The time that a new connection has to send its first byte and to complete the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,9 +25,14 @@ const ACCESS_DENIED_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 49];
 /// The maximum number of bytes to read from a rejected TLS client: the size of the largest record.
 const MAX_DISCARDED_BYTES: u64 = 1 << 14;
 
-/// A connection that is ready for the protocol on top. `Left` is a connection whose TLS handshake
-/// is complete, and `Right` is one without TLS.
-pub type Accepted = Either<Box<TlsStream<TcpStream>>, TcpStream>;
+/// A connection that is ready for the protocol on top.
+#[derive(Debug)]
+pub enum Accepted {
+    /// A connection without TLS.
+    Plain(TcpStream),
+    /// A connection whose TLS handshake is complete.
+    Tls(Box<TlsStream<TcpStream>>),
+}
 
 /// Waits for the first byte of `stream`, and performs the handshake if the peer uses TLS. Without a
 /// `config`, such a peer is notified that TLS is not offered.
@@ -43,7 +49,7 @@ pub async fn accept(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first != [TLS_HANDSHAKE_RECORD] {
-            return Ok(Accepted::Right(stream));
+            return Ok(Accepted::Plain(stream));
         }
         let Some(config) = config else {
             stream.write_all(&ACCESS_DENIED_ALERT).await?;
@@ -53,7 +59,62 @@ pub async fn accept(
             return Err(io::Error::other("this port does not offer TLS"));
         };
         let stream = Box::pin(TlsAcceptor::from(config).accept(stream)).await?;
-        Ok(Accepted::Left(Box::new(stream)))
+        Ok(Accepted::Tls(Box::new(stream)))
     };
     tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
 }
