@@ -1,7 +1,6 @@
 //! The action, target and outcome with which commands and queries appear in the audit log.
 
 use arustio_proto::failure::Failure;
-use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, AuditOutcome, PendingRecord, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;

@@ -20,7 +20,6 @@ use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
-use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;

@@ -11,7 +11,6 @@ use arustio_meta::{MetadataStore as _, ReadOptions};
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::s3_key_service_server::S3KeyService;
-use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;

@@ -12,7 +12,6 @@ use arustio_proto::convert::encode_access;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::user_service_server::UserService;
-use arustio_service::auth::audit;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;
