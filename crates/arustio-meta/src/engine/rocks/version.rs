@@ -4,10 +4,12 @@
 //! version of the `rocksdb` crate does not identify it. The C API has no function that returns the
 //! version, but the library writes it into the `OPTIONS` file of every database that it opens.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::{fs, io};
 
 use rocksdb::{DB, Options};
+use tempfile::TempDir;
 
 /// A release of RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -43,7 +45,7 @@ impl RocksVersion {
     }
 
     fn probe(parent: &Path) -> io::Result<Self> {
-        let dir = tempfile::tempdir_in(parent)?;
+        let dir = private_dir(parent)?;
         let mut options = Options::default();
         options.create_if_missing(true);
         // RocksDB preallocates its files according to these sizes.
@@ -73,9 +75,25 @@ impl RocksVersion {
     }
 }
 
+/// Creates a temporary directory that no other user can write to, whatever the umask. RocksDB
+/// follows symbolic links when it creates its files, so a planted link would overwrite its target.
+fn private_dir(parent: &Path) -> io::Result<TempDir> {
+    let owner_only = fs::Permissions::from_mode(0o700);
+    tempfile::Builder::new()
+        .permissions(owner_only)
+        .tempdir_in(parent)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn other_users_cannot_plant_links_in_the_directory_of_the_probe() {
+        let dir = private_dir(&std::env::temp_dir()).unwrap();
+        let mode = dir.path().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{mode:o}");
+    }
 
     fn parse(version: &str) -> Option<RocksVersion> {
         RocksVersion::from_options_file(&format!("[Version]\n  rocksdb_version={version}\n"))
