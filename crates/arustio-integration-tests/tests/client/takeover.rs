@@ -203,18 +203,16 @@ async fn run_and_kill(
 /// try, and must exceed the number of store requests in any of the operations.
 async fn die_at_every_request(profile: Profile, operations: &[Operation], max_requests: u64) {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-    let deaths_per_request = test_size(1, 2);
+    // Dying before a request leaves the same objects as dying after the previous one, so a quick
+    // run reaches every state of the store with one death per request.
+    let deaths_before = test_size(1, max_requests);
     let mut scenarios = Vec::new();
     for operation in operations {
         for request_index in 0..max_requests {
-            let mut deaths = [Death::Before, Death::After];
-            // A quick run kills at every request too, but each store gets only one of the deaths.
-            if request_index.is_multiple_of(2) == (profile == Profile::Aws) {
-                deaths.reverse();
+            if request_index < deaths_before {
+                scenarios.push((*operation, Death::Before, request_index));
             }
-            for death in &deaths[..deaths_per_request] {
-                scenarios.push((*operation, *death, request_index));
-            }
+            scenarios.push((*operation, Death::After, request_index));
         }
     }
     // Create the initial state before injecting faults.
