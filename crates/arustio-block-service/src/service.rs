@@ -183,7 +183,9 @@ impl BlockService {
     /// closed. The node first registers, unless `id` is the result of its
     /// [`registration`](Self::registration).
     pub fn start_heartbeats(&self, id: Option<NodeId>, target: HeartbeatTarget, tasks: &Tasks) {
-        *self.identity.node.lock() = id;
+        if id.is_some() {
+            *self.identity.node.lock() = id;
+        }
         let registrar = Registrar {
             identity: self.identity.clone(),
             address: self.settings.address.clone(),
