@@ -59,7 +59,7 @@ pub struct S3EndpointSettings {
 
 impl MetadataService {
     /// Creates the handlers to pass to [`serve_grpc`](crate::serve_grpc). Until the node has
-    /// started, they respond with an error that says what it is waiting for.
+    /// started, they respond with an error that explains what it is waiting for.
     pub fn handlers(&self, dependencies: HandlerDependencies) -> Services {
         let settings = &self.settings.metadata;
         let deferred = &self.node;
