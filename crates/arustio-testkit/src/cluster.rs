@@ -213,6 +213,9 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the node is already running or cannot be spawned.
     pub fn launch(&mut self, name: &str) -> Result<()> {
+        // Another process that starts a node concurrently would overwrite the record of this one.
+        let lock = File::open(&self.plan.dir).context("cannot open the cluster's directory")?;
+        lock.lock().context("cannot lock the cluster's directory")?;
         self.reload()?;
         let program = self.plan.program.clone();
         let namespace = self.plan.find(name)?.namespace.as_deref();

@@ -82,6 +82,24 @@ async fn launcher_starts_kills_and_purges_a_cluster_without_leftovers() {
 }
 
 #[tokio::test]
+async fn nodes_that_are_started_concurrently_are_all_recorded() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("cluster");
+    let (ok, _, err) = run(&["up", "--meta", "3", "--block", "0", "--detach"], &dir).await;
+    assert!(ok, "{err}");
+    let all = ["meta-1", "meta-2", "meta-3"];
+    for name in all {
+        assert!(run(&["kill", name], &dir).await.0);
+    }
+    let start = async |name| run(&["start", name], &dir).await;
+    let started = futures::future::join_all(all.map(start)).await;
+    let (_, out, _) = run(&["status"], &dir).await;
+    assert!(run(&["down", "--purge"], &dir).await.0);
+    assert!(started.iter().all(|(ok, _, _)| *ok), "{started:?}");
+    assert_eq!(running(&out), all.map(|name| (name.to_owned(), true)));
+}
+
+#[tokio::test]
 async fn foreground_launcher_stops_its_servers_on_sigterm() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("cluster");
