@@ -16,12 +16,12 @@ pub enum BenchCommand {
     Read(BenchRead),
     /// Measure write throughput, writing one file per stream
     #[command(after_help = examples(&[
-        "arustio bench write --size 256MiB --streams 4 /data/scratch",
+        "arustio bench write --size 256MiB --streams 4 /data",
     ]))]
     Write(BenchWrite),
     /// Measure the rate and latency of metadata operations
     #[command(after_help = examples(&[
-        "arustio bench meta --op create --duration 30s /data/scratch",
+        "arustio bench meta --op create --duration 30s /data",
     ]))]
     Meta(BenchMeta),
 }
