@@ -34,6 +34,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
@@ -51,9 +52,10 @@ use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
-    UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
-    UnderFileSystem, UploadEntry, Written, resolve_range,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
+    resolve_range,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 use crate::uri::Scheme;
@@ -295,6 +297,14 @@ impl UnderFileSystem for LocalUfs {
         let key = key.clone();
         self.blocking(move |tree| tree.delete(&key, options.required.as_ref(), deadline_timer))
             .await
+    }
+
+    async fn delete_batch(
+        &self,
+        requests: &[DeleteRequest],
+        _deadline: Duration,
+    ) -> Result<Vec<Result<Deleted>>> {
+        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(

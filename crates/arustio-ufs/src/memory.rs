@@ -27,9 +27,10 @@ use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
-    Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
-    UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
-    UnderFileSystem, UploadEntry, WriteMode, Written, resolve_range,
+    DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, batch_delete_unsupported,
+    resolve_range,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
@@ -354,6 +355,14 @@ impl UnderFileSystem for MemoryUfs {
                 Ok(Deleted::default())
             }
         }
+    }
+
+    async fn delete_batch(
+        &self,
+        requests: &[DeleteRequest],
+        _deadline: Duration,
+    ) -> Result<Vec<Result<Deleted>>> {
+        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(

@@ -146,10 +146,8 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     async fn delete_batch(
         &self,
         requests: &[DeleteRequest],
-        _deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>> {
-        batch_delete_unsupported(self.describe(), requests)
-    }
+        deadline: Duration,
+    ) -> Result<Vec<Result<Deleted>>>;
 
     /// Copies an object within the store. Fails with [`UfsError::Stale`] if the source no longer
     /// has `source_version`.

@@ -20,6 +20,7 @@ mod tokens;
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
@@ -41,9 +42,10 @@ use crate::presign::ReadPresigner;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    ConditionCheck, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    ConditionCheck, DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    batch_delete_unsupported,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 use crate::uri::Scheme;
@@ -204,6 +206,14 @@ impl UnderFileSystem for GcsUfs {
             other => other?,
         }
         Ok(Deleted::default())
+    }
+
+    async fn delete_batch(
+        &self,
+        requests: &[DeleteRequest],
+        _deadline: Duration,
+    ) -> Result<Vec<Result<Deleted>>> {
+        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(

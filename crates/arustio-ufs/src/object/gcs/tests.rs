@@ -3,8 +3,6 @@
 mod own_credentials;
 mod uploads;
 
-use std::time::Duration;
-
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, Timestamp};
 use futures::{FutureExt as _, StreamExt as _};
