@@ -244,7 +244,7 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
         "no operation finished before its fault; raise max_requests"
     );
     assert!(
-        died >= operations.len() * deaths_per_request,
+        died >= operations.len() * 2,
         "only {died} operations reached their fault"
     );
     cluster.s3.faults().clear();
