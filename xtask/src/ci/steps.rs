@@ -47,7 +47,7 @@ pub(super) struct Stage {
 }
 
 /// The stages of every run.
-pub(super) const STAGES: [Stage; 3] = [LINTS, COMPILE, SUITES];
+pub(super) const STAGES: [Stage; 4] = [LINTS, COMPILE, RUST_SUITES, OTHER_SUITES];
 
 const LINTS: Stage = Stage {
     needs_build: false,
@@ -82,17 +82,34 @@ const COMPILE: Stage = Stage {
     }],
 };
 
-/// Most suites wait for other processes much of the time, so it takes four lanes to use two cores.
-const SUITES: Stage = Stage {
+/// The Rust tests use most of both cores, and their timeouts expire next to other suites. The second
+/// lane gets only the CPU time that they leave.
+const RUST_SUITES: Stage = Stage {
     needs_build: true,
     lanes: &[
         Lane {
-            niceness: 5,
+            niceness: 0,
             steps: &[
                 Step::new("rust", || xtask("test --no-fail-fast").exec()),
                 Step::new("stores", || xtask("test stores").exec()),
             ],
         },
+        // rustdoc locks the build directory, so it must not start before the Rust tests have.
+        Lane {
+            niceness: 19,
+            steps: &[
+                Step::new("examples", examples),
+                Step::new("sim", short_sim),
+                Step::new("rustdoc", rustdoc),
+            ],
+        },
+    ],
+};
+
+/// These suites wait for other processes much of the time, so two of them run concurrently.
+const OTHER_SUITES: Stage = Stage {
+    needs_build: true,
+    lanes: &[
         Lane {
             niceness: 0,
             steps: &[
@@ -109,15 +126,6 @@ const SUITES: Stage = Stage {
                 Step::new("s3", || pytest("s3")),
                 Step::new("demo", || small_run(DEMO)?.exec()),
                 Step::new("e2e", e2e),
-            ],
-        },
-        // rustdoc locks the build directory, so it must not start before the Rust tests have.
-        Lane {
-            niceness: 5,
-            steps: &[
-                Step::new("examples", examples),
-                Step::new("sim", short_sim),
-                Step::new("rustdoc", rustdoc),
             ],
         },
     ],
