@@ -2,7 +2,7 @@
 //! descriptors or lock out other peers.
 //!
 //! A connection is *anonymous* until its peer has been authenticated. When a port is full, or has
-//! [`MAX_ANONYMOUS_CONNECTIONS`] of those, a new connection evicts the oldest anonymous one of the
+//! `MAX_ANONYMOUS_CONNECTIONS` of those, a new connection evicts the oldest anonymous one of the
 //! host that has the most. A host that holds connections open, or opens them quickly, therefore
 //! displaces only its own. Connections to the HTTP port are always anonymous.
 //!

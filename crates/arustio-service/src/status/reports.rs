@@ -51,7 +51,7 @@ pub struct StatusReporter {
 }
 
 impl StatusReporter {
-    /// Sends a report every [`REPORT_INTERVAL`] until `stop` is canceled.
+    /// Sends a report every 15 s until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
         let ticker = Ticker::every(REPORT_INTERVAL).with_backoff(BACKOFF);
         let mut ticker = ticker.starting_now().until(&stop);
@@ -124,7 +124,7 @@ impl ReceivedReports {
         Ok(())
     }
 
-    /// Returns the reports of the last [`REPORT_TTL`].
+    /// Returns the reports of the last minute.
     pub fn recent(&self) -> Vec<ReportedStatus> {
         let with_age = |(received, report): &(Instant, ReportedStatus)| {
             (received.elapsed() < REPORT_TTL).then(|| ReportedStatus {
