@@ -680,6 +680,7 @@ fn attributes(stat: &Stat) -> String {
 
 /// Checks the harness itself, with a second local directory in place of the mount.
 #[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn model_accepts_a_local_directory_and_rejects_a_corrupted_one() {
     isolated(|| {
         let temp = tempfile::tempdir().unwrap();
