@@ -413,7 +413,12 @@ fn rerun_unprivileged(test: &str) {
     let world_writable = std::fs::Permissions::from_mode(0o777);
     std::fs::set_permissions(dir.path(), world_writable).unwrap();
     let test_binary = dir.path().join("tests");
-    std::fs::copy(std::env::current_exe().unwrap(), &test_binary).unwrap();
+    // Another process writes the copy. A child that a concurrent test forks would inherit this
+    // process's descriptor, and the kernel does not execute a file that is open for writing.
+    let copied = std::process::Command::new("install")
+        .args([std::env::current_exe().unwrap(), test_binary.clone()])
+        .status();
+    assert!(copied.unwrap().success());
     let (_, module) = module_path!().split_once("::").unwrap();
     let run = std::process::Command::new(&test_binary)
         .args(["--exact", &format!("{module}::{test}")])
