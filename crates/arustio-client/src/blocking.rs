@@ -1,12 +1,12 @@
 //! A blocking client, for programs that do not use async Rust.
 //!
 //! [`Client`] has the one-call methods of the [async client](crate::Client), and its [`Reader`] and
-//! [`Writer`] implement the `std::io` traits. It owns a tokio runtime, whose threads renew the
-//! session and transfer data between calls.
+//! [`Writer`] implement the `std::io` traits. The client's
+//! [threads](crate#runtimes-and-threads) renew the session and transfer data between calls.
 //!
-//! A blocking call could deadlock an async runtime. Every call therefore fails with
-//! [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported) on a thread that belongs to a tokio
-//! runtime, including a `spawn_blocking` thread. Use the async client there.
+//! It works on any thread, including in `spawn_blocking`. Like `std::fs`, it blocks the other tasks
+//! of a runtime if it is called directly from async code. In a forked child, every call fails with
+//! [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported).
 //!
 //! ```no_run
 //! use std::io::{BufRead, BufReader, Write};
@@ -26,14 +26,14 @@
 //! ```
 
 mod handles;
-mod runtime;
+mod wait;
 
 use std::sync::Arc;
 
 use arustio_types::meta::FileStatus;
 
 pub use self::handles::{ReadDir, Reader, Writer};
-use self::runtime::{BlockingRuntime, InRuntime};
+use self::wait::{ProcessBound, block_on};
 use crate::client;
 use crate::client::builder::Builder;
 use crate::error::Result;
@@ -48,11 +48,8 @@ pub fn connect(address: &str) -> Result<Client> {
 
 /// A blocking client of an Arustio cluster. It is cheap to clone, and any number of threads can use
 /// it concurrently.
-///
-/// Call [`close`](Self::close) before dropping the last clone, so that the client can clean up
-/// after dropped writers and end its session.
 #[derive(Debug, Clone)]
-pub struct Client(Arc<InRuntime<client::Client>>);
+pub struct Client(Arc<ProcessBound<client::Client>>);
 
 /// Defines blocking methods that forward to the async methods of the same names.
 macro_rules! forward {
@@ -60,10 +57,7 @@ macro_rules! forward {
         $(#[$doc])*
         ///
         /// # Errors
-        #[doc = concat!(
-            "Fails like the [async method](crate::Client::", stringify!($name), "), and with ",
-            "`Unsupported` inside an async runtime."
-        )]
+        #[doc = concat!("Fails like the [async method](crate::Client::", stringify!($name), ").")]
         pub fn $name(&self, $($argument: $type),*) -> Result<$output> {
             self.call(async |client| client.$name($($argument),*).await)
         }
@@ -74,17 +68,17 @@ impl Client {
     /// Connects a client with the settings of `builder`.
     ///
     /// # Errors
-    /// Fails like [`Builder::connect`], and with `Unsupported` inside an async runtime.
+    /// Fails like [`Builder::connect`].
     pub fn from_builder(builder: Builder) -> Result<Self> {
-        let runtime = BlockingRuntime::start()?;
-        let client = runtime.block_on(builder.connect())??;
-        Ok(Self(Arc::new(InRuntime::new(client, runtime))))
+        let client = block_on(builder.connect())?;
+        Ok(Self(Arc::new(ProcessBound::new(client))))
     }
 
     /// Runs an operation of the async client, such as a trait method, and waits for its result.
+    /// `operation` runs on this thread without a runtime, so it cannot use tokio's timers or sockets.
     ///
     /// # Errors
-    /// Returns the operation's error, or `Unsupported` inside an async runtime.
+    /// Returns the operation's error.
     ///
     /// # Examples
     /// ```no_run
@@ -95,45 +89,41 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn call<T>(&self, operation: impl AsyncFnOnce(&client::Client) -> Result<T>) -> Result<T> {
-        let operation = async { operation(self.0.get()).await };
-        self.0.runtime().block_on(operation)?
+        self.0.run(operation)?
     }
 
     /// Opens a file for reading. The reader is pinned to one version of the file.
     ///
     /// # Errors
-    /// Fails like the [async method](crate::Client::open), and with `Unsupported` inside an async
-    /// runtime.
+    /// Fails like the [async method](crate::Client::open).
     pub fn open(&self, path: impl AsRef<str>) -> Result<Reader> {
         let reader = self.call(async |client| client.open(path).await)?;
-        Ok(Reader::new(reader.into(), self.0.runtime().clone()))
+        Ok(Reader::new(reader))
     }
 
     /// Starts writing a file. [`Writer::commit`] makes it visible, and replaces any existing file
     /// atomically.
     ///
     /// # Errors
-    /// Fails like the [async method](crate::Client::create), and with `Unsupported` inside an async
-    /// runtime.
+    /// Fails like the [async method](crate::Client::create).
     pub fn create(&self, path: impl AsRef<str>) -> Result<Writer> {
         let writer = self.call(async |client| client.create(path).await)?;
-        Ok(Writer::new(writer, self.0.runtime().clone()))
+        Ok(Writer::new(writer))
     }
 
     /// Returns an iterator over the entries of a directory, sorted by name.
     ///
     /// # Errors
-    /// Fails like the [async method](crate::Client::read_dir), and with `Unsupported` inside an
-    /// async runtime.
+    /// Fails like the [async method](crate::Client::read_dir).
     pub fn read_dir(&self, path: impl AsRef<str>) -> Result<ReadDir> {
         let entries = self.call(async |client| client.read_dir(path).await)?;
-        Ok(ReadDir::new(entries, self.0.runtime().clone()))
+        Ok(ReadDir::new(entries))
     }
 
     /// Reads many files into memory in batches, and returns one result per path, in order.
     ///
     /// # Errors
-    /// The call fails only with `Unsupported`, inside an async runtime. Each result fails like those
+    /// The call fails only in a forked child. Each result fails like those
     /// of the [async method](crate::Client::read_many).
     pub fn read_many(
         &self,

@@ -1,7 +1,7 @@
 //! [`Client`], the implementation of [`FileSystem`] for a cluster.
 //!
-//! Each trait method delegates to the namespace, read or write component and adds the operation name and
-//! path to its errors. The one-call methods in `files` are built on the trait methods.
+//! Each trait method runs the namespace, read or write component as a call on the client's runtime
+//! ([`ClientTasks`]), and adds the operation name and path to its errors. The one-call methods in `files` are built on the trait methods.
 
 pub(crate) mod builder;
 mod explain;
@@ -13,6 +13,7 @@ pub(crate) mod usage_reporter;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,8 +27,9 @@ use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, NodeId};
 use arustio_ufs::uri::redact_store_uri;
 use async_trait::async_trait;
-use futures::stream::{self, BoxStream};
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::sync::mpsc;
 use tracing::Instrument as _;
 
 pub use self::files::ReadDir;
@@ -50,6 +52,7 @@ use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
+use crate::runtime::cancellation::Reach;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::UsageCounters;
@@ -77,9 +80,10 @@ const MAX_FILES_PER_BATCH: usize = 256;
 /// Create one with [`connect`](crate::connect) or a [`Builder`](crate::Builder). It is cheap to
 /// clone, and all clones share the same session and connections.
 ///
-/// The client's tasks run on the tokio runtime that created it. After that runtime has shut down,
-/// every call fails with `Closed`.
-#[derive(Debug, Clone)]
+/// It works with [any runtime](crate#runtimes-and-threads), and every call follows one
+/// [rule for cancellation](crate#cancellation).
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client {{ .. }}")]
 pub struct Client {
     services: Arc<Services>,
 }
@@ -109,26 +113,24 @@ impl Client {
         }
     }
 
-    /// Shuts down this client and all of its clones: waits for dropped writers to be aborted, waits
-    /// up to `read.fill_linger` for cache fills, and closes the session.
+    /// Shuts down this client and all of its clones: aborts open writers, waits for changes in
+    /// progress, waits up to `read.fill_linger` for cache fills, and closes the session.
     ///
     /// Afterward, every operation fails with `Closed`. A buffered reader or writer reports that
     /// when it next needs the client, and at the latest when it commits.
-    /// Calling `close` again has no effect. Dropping a client without closing it loses no
-    /// acknowledged change, but other clients may have to wait for its session to expire before they
-    /// can write the files that it was writing.
+    /// Calling `close` again has no effect. Dropping the client and all of its files closes it in the
+    /// background, and loses no acknowledged change.
     ///
     /// # Errors
     /// Currently never fails: a session that cannot be closed expires after `session_ttl`.
     pub async fn close(&self) -> Result<()> {
-        if self.services.tasks.has_lost_runtime() {
-            // The connections were dropped with the runtime, so the session is left to expire.
-            return Ok(());
-        }
-        self.services.tasks.wait_for_required().await;
-        self.services.tasks.stop(self.services.fill_linger).await;
-        self.services.sessions.close().await;
-        self.services.reporter.report_final().await;
+        let services = Arc::clone(&self.services);
+        let last = async move {
+            services.sessions.close().await;
+            services.reporter.report_final().await;
+        };
+        let linger = self.services.fill_linger;
+        self.tasks().close(linger, Box::pin(last)).await;
         Ok(())
     }
 
@@ -138,15 +140,15 @@ impl Client {
     /// Returns `Unauthenticated` if the token has expired or was revoked, and `Unavailable` if the
     /// metadata service has no leader.
     pub async fn whoami(&self) -> Result<CallerIdentity> {
-        self.check_open()?;
-        self.services.metadata.whoami().await
+        self.call(|it| async move { it.metadata.whoami().await })
+            .await
     }
 
     /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
     /// and reports the result.
     ///
     /// This is meant for daemons that call it periodically. Pass the same `rounds` to every call:
-    /// it tracks which operations are not due for another attempt yet.
+    /// it tracks which operations are not due for another attempt yet. A canceled call resets it.
     ///
     /// # Errors
     /// Fails if the pending operations cannot be listed. Failures of individual operations are in
@@ -156,8 +158,14 @@ impl Client {
         rounds: &mut RecoveryScanState,
         limit: usize,
     ) -> Result<PendingReport> {
-        self.check_open()?;
-        self.services.effects.run_pending(rounds, limit).await
+        let mut state = std::mem::take(rounds);
+        let scan = |it: Arc<Services>| async move {
+            let report = it.effects.run_pending(&mut state, limit).await;
+            Ok((state, report))
+        };
+        let (state, report) = self.call(scan).await?;
+        *rounds = state;
+        report
     }
 
     /// Refreshes metadata from a store on behalf of a user who has only a read grant. The caller, a
@@ -167,8 +175,9 @@ impl Client {
     /// Fails if the store or the metadata service does.
     #[doc(hidden)]
     pub async fn refresh_for_reader(&self, request: &RefreshRequest) -> Result<RefreshReport> {
-        self.check_open()?;
-        self.services.ufs_sync.refresh_for_reader(request).await
+        let request = request.clone();
+        self.call(|it| async move { it.ufs_sync.refresh_for_reader(&request).await })
+            .await
     }
 
     /// Returns how many times this client has retried a metadata request, because a server did not
@@ -216,9 +225,10 @@ impl FileSystem for Client {
     }
 
     async fn open_with(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>> {
-        self.check_open()?;
-        let opened = self.services.read.open(path, options);
-        let opened = opened.instrument(timing::operation("open", path)).await;
+        let open = self.query(path, |it, path| async move {
+            it.read.open(&path, options).await
+        });
+        let opened = open.instrument(timing::operation("open", path)).await;
         let reader = opened.map_err(|error| error.at(path).during("open"))?;
         Ok(Box::new(reader))
     }
@@ -228,7 +238,6 @@ impl FileSystem for Client {
         path: &FsPath,
         options: CreateOptions,
     ) -> Result<Box<dyn FileWriter>> {
-        self.check_open()?;
         let created = self.services.write.create(path, options);
         let created = created.instrument(timing::operation("create", path)).await;
         let writer = created.map_err(|error| error.at(path).during("create"))?;
@@ -241,14 +250,12 @@ impl FileSystem for Client {
         path: &FsPath,
         options: CreateOptions,
     ) -> Result<FileStatus> {
-        self.check_open()?;
         let created = self.services.write.symlink(target, path, options);
         let created = created.instrument(timing::operation("link", path)).await;
         created.map_err(|error| error.at(path).during("link"))
     }
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
-        self.check_open()?;
         let freshness = if options.refresh {
             SyncPolicy::Always
         } else if options.stale_ok {
@@ -256,51 +263,53 @@ impl FileSystem for Client {
         } else {
             SyncPolicy::IfExpired
         };
-        let namespace = &self.services.namespace;
-        let guards = &options.guards;
-        let status = async {
+        let status = self.query(path, |it, path| async move {
+            let namespace = &it.namespace;
+            let guards = &options.guards;
             if options.resolve_headers {
-                namespace.stat_with_headers(path, freshness, guards).await
+                namespace.stat_with_headers(&path, freshness, guards).await
             } else if options.resolve_link {
-                namespace.stat_resolved(path, freshness, guards).await
+                namespace.stat_resolved(&path, freshness, guards).await
             } else {
-                namespace.stat_guarded(path, freshness, guards).await
+                namespace.stat_guarded(&path, freshness, guards).await
             }
-        };
+        });
         let status = status.instrument(timing::operation("stat", path)).await;
         status.map_err(|error| error.at(path).during("stat"))
     }
 
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
-        self.check_open()?;
-        let status = self.services.namespace.locate(directory).await;
-        status.map_err(|error| error.during("locate a directory"))
+        // The directory can be anywhere.
+        let root = FsPath::root();
+        let status = self.query(&root, |it, _| async move {
+            it.namespace.locate(directory).await
+        });
+        status
+            .await
+            .map_err(|error| error.during("locate a directory"))
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
-        if let Err(error) = self.check_open() {
-            return stream::iter([Err(error)]).boxed();
-        }
         self.services.namespace.list(path.clone(), options)
     }
 
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
-        self.check_open()?;
-        let usage = self.services.namespace.usage(path, options).await;
-        usage.map_err(|error| error.at(path).during("compute the usage of"))
+        let tasks = self.tasks();
+        tasks.wait_for_canceled(from_ref(path), Reach::Tree).await;
+        let usage = self.query(path, |it, path| async move {
+            it.namespace.usage(&path, options).await
+        });
+        usage
+            .await
+            .map_err(|error| error.at(path).during("compute the usage of"))
     }
 
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let dir = path.clone();
-        let mut retry = self.services.effects.store_retry();
-        let task = async move {
-            let mkdir = || namespace.mkdir(&dir, options.clone());
-            retry.run(mkdir).await
-        };
-        let task = task.instrument(timing::operation("mkdir", path));
-        let created = self.services.tasks.run_to_completion(task).await;
+        let created = self.change(path, |it, path| async move {
+            let mkdir = || it.namespace.mkdir(&path, options.clone());
+            it.effects.store_retry().run(mkdir).await
+        });
+        let created = created.instrument(timing::operation("mkdir", path)).await;
         created.map_err(|error| error.at(path).during("create directory"))
     }
 
@@ -310,17 +319,15 @@ impl FileSystem for Client {
         to: &FsPath,
         options: RenameOptions,
     ) -> Result<RenameSummary> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let old = from.clone();
-        let new = to.clone();
-        let mut retry = self.services.effects.store_retry();
-        let task = async move {
-            let rename = || namespace.rename(&old, &new, options.clone());
-            retry.run(rename).await
+        let services = Arc::clone(&self.services);
+        let paths = [from.clone(), to.clone()];
+        let [old, new] = paths.clone();
+        let rename = async move {
+            let rename = || services.namespace.rename(&old, &new, options.clone());
+            services.effects.store_retry().run(rename).await
         };
-        let task = task.instrument(timing::operation("rename", from));
-        let moved = self.services.tasks.run_to_completion(task).await;
+        let moved = self.tasks().change(&paths, Box::pin(rename));
+        let moved = moved.instrument(timing::operation("rename", from)).await;
         moved.map_err(|error| {
             let error = error.at(from);
             let subject = error.path().and_then(|path| FsPath::new(path).ok());
@@ -333,16 +340,11 @@ impl FileSystem for Client {
     }
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let name = path.clone();
-        let mut retry = self.services.effects.store_retry();
-        let task = async move {
-            let delete = || namespace.delete(&name, options.clone());
-            retry.run(delete).await
-        };
-        let task = task.instrument(timing::operation("delete", path));
-        let removed = self.services.tasks.run_to_completion(task).await;
+        let removed = self.change(path, |it, path| async move {
+            let delete = || it.namespace.delete(&path, options.clone());
+            it.effects.store_retry().run(delete).await
+        });
+        let removed = removed.instrument(timing::operation("delete", path)).await;
         removed.map_err(|error| error.at(path).during("remove"))
     }
 
@@ -353,11 +355,12 @@ impl FileSystem for Client {
         expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus> {
-        self.check_open()?;
-        let changed = self
-            .services
-            .namespace
-            .set_attributes(path, change, expected, guards)
+        let changed = self.change(path, |it, path| async move {
+            it.namespace
+                .set_attributes(&path, change, expected, guards)
+                .await
+        });
+        let changed = changed
             .instrument(timing::operation("set_attributes", path))
             .await;
         changed.map_err(|error| error.at(path).during("change the attributes of"))
@@ -367,64 +370,88 @@ impl FileSystem for Client {
 #[async_trait]
 impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
-        self.check_open()?;
         let uri = redact_store_uri(&request.uri);
         let path = request.path.clone();
-        let mounted = self.services.namespace.mount(request).await;
-        mounted.map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
+        let mounted = self.change(
+            &path,
+            |it, _| async move { it.namespace.mount(request).await },
+        );
+        mounted
+            .await
+            .map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
     }
 
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome> {
-        self.check_open()?;
         let path = request.path.clone();
-        let updated = self.services.namespace.update_mount(request).await;
-        updated.map_err(|error| error.at(&path).during("update mount"))
+        let updated = self.change(&path, |it, _| async move {
+            it.namespace.update_mount(request).await
+        });
+        updated
+            .await
+            .map_err(|error| error.at(&path).during("update mount"))
     }
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
-        self.check_open()?;
         let uri = redact_store_uri(&request.uri);
-        let checked = self.services.namespace.check_mount(request).await;
-        checked.map_err(|error| error.at_text(&uri).during("check"))
+        let checked = self.call(|it| async move { it.namespace.check_mount(request).await });
+        checked
+            .await
+            .map_err(|error| error.at_text(&uri).during("check"))
     }
 
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
-        self.check_open()?;
-        let unmounted = self.services.namespace.unmount(path, force).await;
-        unmounted.map_err(|error| error.at(path).during("unmount"))
+        let unmounted = self.change(path, |it, path| async move {
+            it.namespace.unmount(&path, force).await
+        });
+        unmounted
+            .await
+            .map_err(|error| error.at(path).during("unmount"))
     }
 
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
-        self.check_open()?;
-        let mounts = self.services.namespace.mounts().await;
-        mounts.map_err(|error| error.during("list mounts"))
+        let root = FsPath::root();
+        let mounts = self.query(&root, |it, _| async move { it.namespace.mounts().await });
+        mounts.await.map_err(|error| error.during("list mounts"))
     }
 
     async fn conf(&self, path: &FsPath) -> Result<PathConfView> {
-        self.check_open()?;
-        let conf = self.services.metadata.path_conf(path).await;
-        conf.map_err(|error| error.at(path).during("read settings of"))
+        let conf = self.query(path, |it, path| async move {
+            it.metadata.path_conf(&path).await
+        });
+        conf.await
+            .map_err(|error| error.at(path).during("read settings of"))
     }
 
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()> {
-        self.check_open()?;
-        let changed = self.services.namespace.set_conf(path, set, unset).await;
-        changed.map_err(|error| error.at(path).during("change settings of"))
+        let changed = self.change(path, |it, path| async move {
+            it.namespace.set_conf(&path, set, unset).await
+        });
+        changed
+            .await
+            .map_err(|error| error.at(path).during("change settings of"))
     }
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
-        self.check_open()?;
-        let synced = self.services.namespace.sync(path, options).await;
-        synced.map_err(|error| error.at(path).during("sync"))
+        let synced = self.query(path, |it, path| async move {
+            it.namespace.sync(&path, options).await
+        });
+        synced.await.map_err(|error| error.at(path).during("sync"))
     }
 
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
-        if let Err(error) = self.check_open() {
-            return stream::iter([Err(error)]).boxed();
-        }
         let root = path.clone();
-        Arc::clone(&self.services.ufs_sync)
-            .sync_report(path.clone())
+        let mut findings = Arc::clone(&self.services.ufs_sync).sync_report(path.clone());
+        let forward = |sender: mpsc::Sender<_>| async move {
+            while let Some(finding) = findings.try_next().await? {
+                // If the receiver was dropped, this task is about to be aborted.
+                let _ = sender.send(finding).await;
+            }
+            Ok(())
+        };
+        self.tasks()
+            .stream(from_ref(path), Reach::Entry, 1, |sender| {
+                Box::pin(forward(sender))
+            })
             .map_err(move |error| error.at(&root).during("list the unusable keys under"))
             .boxed()
     }
@@ -437,52 +464,49 @@ impl CacheControl for Client {
         paths: Vec<FsPath>,
         options: LoadOptions,
     ) -> BoxStream<'static, Result<LoadEvent>> {
-        if let Err(error) = self.check_open() {
-            return stream::iter([Err(error)]).boxed();
-        }
         load::load(Arc::clone(&self.services.read), paths, options)
     }
 
     async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {
-        self.check_open()?;
-        let pinned = self.services.namespace.pin(path, options).await;
-        pinned.map_err(|error| error.at(path).during("pin"))
+        let pinned = self.change(path, |it, path| async move {
+            it.namespace.pin(&path, options).await
+        });
+        pinned.await.map_err(|error| error.at(path).during("pin"))
     }
 
     async fn unpin(&self, path: &FsPath) -> Result<()> {
-        self.check_open()?;
-        let unpinned = self.services.namespace.unpin(path).await;
-        unpinned.map_err(|error| error.at(path).during("unpin"))
+        let unpinned = self.change(
+            path,
+            |it, path| async move { it.namespace.unpin(&path).await },
+        );
+        unpinned
+            .await
+            .map_err(|error| error.at(path).during("unpin"))
     }
 
     async fn pins(&self) -> Result<Vec<PinStatus>> {
-        self.check_open()?;
-        let pins = self.services.namespace.pins().await;
-        pins.map_err(|error| error.during("list pins"))
+        let root = FsPath::root();
+        let pins = self.query(&root, |it, _| async move { it.namespace.pins().await });
+        pins.await.map_err(|error| error.during("list pins"))
     }
 
     async fn free(&self, path: &FsPath) -> Result<FreeSummary> {
-        self.check_open()?;
-        let freed = self.free_blocks(path).await;
-        freed.map_err(|error| error.at(path).during("free"))
+        let freed = self.query(path, |it, path| async move { it.free_blocks(&path).await });
+        freed.await.map_err(|error| error.at(path).during("free"))
     }
 
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
-        self.check_open()?;
-        Ok(self.services.cache.cached_bytes(files).await)
+        let files = files.to_vec();
+        self.call(|it| async move { Ok(it.cache.cached_bytes(&files).await) })
+            .await
     }
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
-        self.check_open()?;
-        let lookup = async {
-            let status = self
-                .services
-                .namespace
-                .stat(path, SyncPolicy::IfExpired)
-                .await?;
-            self.services.cache.location(status).await
-        };
-        lookup
+        let location = self.query(path, |it, path| async move {
+            let status = it.namespace.stat(&path, SyncPolicy::IfExpired).await?;
+            it.cache.location(status).await
+        });
+        location
             .await
             .map_err(|error| error.at(path).during("locate the blocks of"))
     }
@@ -491,8 +515,9 @@ impl CacheControl for Client {
 #[async_trait]
 impl RecoveryControl for Client {
     async fn pending(&self) -> Result<Vec<PendingItem>> {
-        self.check_open()?;
-        let items = self.services.effects.pending_items_with_paths().await;
+        let items = self
+            .call(|it| async move { it.effects.pending_items_with_paths().await })
+            .await;
         let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
             .into_iter()
@@ -501,21 +526,27 @@ impl RecoveryControl for Client {
     }
 
     async fn settle_pending(&self) -> Result<PendingReport> {
-        self.check_open()?;
-        let report = self.services.effects.settle_pending().await;
-        report.map_err(|error| error.during("complete pending operations"))
+        let report = self.call(|it| async move { it.effects.settle_pending().await });
+        report
+            .await
+            .map_err(|error| error.during("complete pending operations"))
     }
 
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport> {
-        self.check_open()?;
-        let report = self.services.effects.undo_pending(path).await;
-        report.map_err(|error| error.during("undo the changes under"))
+        let report = self.query(path, |it, path| async move {
+            it.effects.undo_pending(&path).await
+        });
+        report
+            .await
+            .map_err(|error| error.during("undo the changes under"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
-        self.check_open()?;
-        let dismissed = self.services.effects.dismiss_lost_files(lost).await;
-        dismissed.map_err(|error| error.during("dismiss the reports of lost files"))
+        let lost = lost.to_vec();
+        let dismissed = self.call(|it| async move { it.effects.dismiss_lost_files(&lost).await });
+        dismissed
+            .await
+            .map_err(|error| error.during("dismiss the reports of lost files"))
     }
 
     fn lease_holder(&self) -> LeaseHolder {
@@ -523,9 +554,10 @@ impl RecoveryControl for Client {
     }
 
     async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>> {
-        self.check_open()?;
-        let revoked = self.services.effects.revoke_sessions(exited).await;
-        revoked.map_err(|error| error.during("end the sessions of an exited client"))
+        let revoked = self.call(|it| async move { it.effects.revoke_sessions(exited).await });
+        revoked
+            .await
+            .map_err(|error| error.during("end the sessions of an exited client"))
     }
 }
 
@@ -536,24 +568,50 @@ impl Client {
         self.services.write.random_id()
     }
 
-    fn check_open(&self) -> Result<()> {
-        self.services.tasks.check_open()
+    pub(crate) fn tasks(&self) -> &ClientTasks {
+        &self.services.tasks
     }
 
+    /// Runs `work` as a [call](ClientTasks::call) that concerns no path.
+    async fn call<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        work: impl FnOnce(Arc<Services>) -> F,
+    ) -> Result<T> {
+        let work = Box::pin(work(Arc::clone(&self.services)));
+        self.tasks().call(work).await
+    }
+
+    /// Runs `work` as a [query](ClientTasks::query) of `path`.
+    async fn query<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        path: &FsPath,
+        work: impl FnOnce(Arc<Services>, FsPath) -> F,
+    ) -> Result<T> {
+        let work = Box::pin(work(Arc::clone(&self.services), path.clone()));
+        self.tasks().query(from_ref(path), work).await
+    }
+
+    /// Runs `work` as a [change](ClientTasks::change) of `path`.
+    async fn change<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        path: &FsPath,
+        work: impl FnOnce(Arc<Services>, FsPath) -> F,
+    ) -> Result<T> {
+        let work = Box::pin(work(Arc::clone(&self.services), path.clone()));
+        self.tasks().change(from_ref(path), work).await
+    }
+}
+
+impl Services {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
-        let status = self
-            .services
-            .namespace
-            .stat(path, SyncPolicy::IfExpired)
-            .await?;
+        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
         let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()
         };
-        self.services.cache.require_fill(&status).await?;
+        self.cache.require_fill(&status).await?;
         let mut summary = FreeSummary::default();
         let mut entries = self
-            .services
             .namespace
             .list(path.clone(), recursive)
             .ready_chunks(MAX_FILES_PER_BATCH);
@@ -562,11 +620,11 @@ impl Client {
             let files: Vec<FileStatus> = batch.into_iter().filter(|e| !e.is_dir()).collect();
             if !status.mount_point {
                 for file in &files {
-                    self.services.cache.require_fill(file).await?;
+                    self.cache.require_fill(file).await?;
                 }
             }
             summary.files += files.len() as u64;
-            let cached = self.services.cache.cached_bytes(&files).await;
+            let cached = self.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();
             if !status.mount_point {
                 self.evict_files(&files, &mut summary).await?;
@@ -590,7 +648,7 @@ impl Client {
 
     /// Evicts the selected blocks of `path`, and returns the number of unreachable nodes.
     async fn evict(&self, path: &FsPath, selector: BlockSelector) -> Result<u64> {
-        self.services.cache.remove(selector).await.ok_or_else(|| {
+        self.cache.remove(selector).await.ok_or_else(|| {
             let message = "only an administrator can evict pinned data; free paths without pinned \
                            files, or have the pin removed";
             FsError::on(ErrorKind::PermissionDenied, path, message)

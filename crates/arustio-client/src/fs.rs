@@ -47,7 +47,7 @@ use crate::error::Result;
 ///
 /// # Contract
 ///
-/// *Concurrency.* Any task of a tokio runtime may call the methods, also concurrently.
+/// *Concurrency.* Any task on any runtime or thread may call the methods, also concurrently.
 ///
 /// *Durability and visibility.* An operation that returned success has been applied, is
 /// linearizable, and is as durable as the file's write type specifies. A mutation has also been
@@ -69,9 +69,8 @@ use crate::error::Result;
 /// *Retries.* If a response is lost, the implementation retries with the same request ID. Callers
 /// do not need a retry loop.
 ///
-/// *Cancellation.* Reads and listings can be dropped at any time. If the future of a mutation is
-/// dropped, the mutation may or may not take effect. Any pending store operations that it leaves
-/// are completed later, by this client or by another.
+/// *Cancellation.* Any future or stream can be dropped, or left unpolled, at any time. See
+/// [the rule for cancellation](crate#cancellation).
 #[async_trait]
 pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Opens a file for reading. The reader is pinned to one version of the file.
@@ -232,14 +231,22 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 ///
 /// Every read returns bytes of the version that [`status`](Self::status) describes, or fails with
 /// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale). Calls may run concurrently. It is safe to
-/// drop a future or the reader at any point.
+/// drop a future or the reader at any point. `into_async_read` adapts it to the traits of
+/// `tokio::io`.
 #[async_trait]
 pub trait FileReader: Send + Sync + fmt::Debug {
-    /// Returns the status of the file as of when it was opened.
+    /// Returns the status of the version that this reader reads.
     ///
-    /// The status changes at most once, before any data has been returned: if the first read finds
-    /// that the version no longer exists, the reader switches to the current one.
+    /// That version is fixed by the first call of this method, or by the first successful read.
+    /// Until then, a read that finds that the opened version no longer exists switches to the
+    /// current one.
     fn status(&self) -> Arc<FileStatus>;
+
+    /// Returns the status without fixing the version, so the first read may still change it.
+    #[doc(hidden)]
+    fn provisional_status(&self) -> Arc<FileStatus> {
+        self.status()
+    }
 
     /// Reads up to `length` bytes, starting at byte `offset`. The result is shorter only at the end
     /// of the file, and empty past the end.
@@ -269,12 +276,12 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 ///
 /// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full.
 /// After a `write` has failed or its future was dropped, the writer can only be
-/// [aborted](Self::abort) or dropped. Dropping a writer without committing aborts it in the
-/// background, and [`Client::close`](crate::Client::close) waits for that.
+/// [aborted](Self::abort) or dropped. Dropping a writer without committing, on any thread, aborts it
+/// in the background, and so do [`Client::close`](crate::Client::close) and the exit of the process.
+/// If the future of `commit` is dropped, [the rule for cancellation](crate#cancellation)
+/// applies: either the whole file appears or nothing does.
 ///
-/// Dropping the future of `commit` also aborts the write while parts are still being uploaded. Once
-/// the final request is in flight it cannot be canceled. The commit then continues in the
-/// background, and either the whole file appears or nothing does.
+/// `into_async_write` adapts a writer to `AsyncWrite`.
 ///
 /// An error of any kind except `Unknown` means that the write did not and will not commit. After
 /// `AlreadyExists` or `Conflict` from the store, the namespace has been refreshed, so the next

@@ -12,6 +12,10 @@ pub mod block {
     pub use crate::block::*;
 }
 
+pub mod cancellation {
+    pub use crate::runtime::cancellation::CanceledChanges;
+}
+
 pub mod entropy {
     pub use crate::runtime::entropy::*;
 }

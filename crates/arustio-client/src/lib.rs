@@ -33,6 +33,30 @@
 //! A label such as (R1) in the documentation of [`types`] is the number of a guarantee in
 //! `docs/semantics.md` of the source repository, which states all of them precisely.
 //!
+//! # Cancellation
+//!
+//! Dropping a future, for example in a timeout or a `select!`, stops everything that the call has not
+//! *proposed* yet, including a wait for another writer. A change is proposed when its command is
+//! sent to the metadata service, or for a write, when its final request is sent to the store. A write
+//! that is dropped earlier is aborted.
+//!
+//! A proposal that was already sent is completed in the background if it is accepted, and abandoned
+//! if it is rejected. Either way, it is ordered before every later call of the same client, or of a
+//! clone, at, above or below its paths. A canceled change may thus have taken effect, which a later
+//! lookup shows, but it never overwrites a later one. If the store does not respond to a final
+//! request, later calls on that file wait until the request has expired, which can take over a minute.
+//!
+//! A future that is kept but no longer polled is not canceled, and its call may still take effect.
+//! It delays no other call, except that an unfinished write holds its own path.
+//!
+//! # Runtimes and threads
+//!
+//! Clients do their work on their own threads, one per core and at most eight, which all clients of a
+//! process share. Any executor can poll their futures, and the caller's runtime can be blocked, idle
+//! or shut down without affecting them. The threads exit when the last client is closed or dropped.
+//! An exiting process aborts its open writers, and waits up to five seconds for that and for its
+//! canceled changes. A client does not survive a `fork`: connect again in the child.
+//!
 //! # Cargo features
 //!
 //! No feature is enabled by default. All types of store are supported without one: S3, Azure Blob
@@ -47,7 +71,8 @@
 //! The crate is tested on Linux. It also compiles for macOS, but is not tested there. On macOS,
 //! blocks of a node on the same host are read through sockets instead of shared file descriptors.
 //! Windows is not supported.
-// The only unsafe code is the memory mapping in `block::local::map`.
+// The only unsafe code is the memory mapping in `block::local::map`, and the declaration of `atexit`
+// in `runtime::threads`.
 #![deny(unsafe_code)]
 #![warn(unnameable_types)]
 

@@ -1,7 +1,8 @@
 //! Namespace operations: stat, mkdir, rename, delete, attributes and sync.
 //!
 //! Each mutation runs a command ([`commands`]) and executes the command's effects before it
-//! returns ([`crate::effects`]).
+//! returns ([`crate::effects`]). It must run as a [change](ClientTasks::change), which is not
+//! interrupted between the two.
 
 pub(crate) mod commands;
 pub(crate) mod list;
@@ -29,7 +30,9 @@ use crate::fs::{
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
 use crate::namespace::commands::{CommandRunner, ExecutedCommand};
+use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
+use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 use crate::ufs_sync::{HeaderCheck, SyncOutcome, UfsSync};
 
@@ -78,37 +81,17 @@ enum Presence {
 /// The client's namespace operations: stat, list, mkdir, rename, delete, mount and usage.
 #[derive(Debug)]
 pub(crate) struct NamespaceOps {
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
-    commands: CommandRunner,
-    entropy: Arc<Entropy>,
+    pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) mounts: Arc<MountTable>,
+    pub(crate) cache: Arc<BlockCache>,
+    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) effects: Arc<EffectRunner>,
+    pub(crate) commands: CommandRunner,
+    pub(crate) entropy: Arc<Entropy>,
+    pub(crate) tasks: ClientTasks,
 }
 
 impl NamespaceOps {
-    /// Creates the namespace operations of a client.
-    pub(crate) fn new(
-        metadata: Arc<dyn MetadataClient>,
-        mounts: Arc<MountTable>,
-        cache: Arc<BlockCache>,
-        ufs_sync: Arc<UfsSync>,
-        effects: Arc<EffectRunner>,
-        commands: CommandRunner,
-        entropy: Arc<Entropy>,
-    ) -> Self {
-        Self {
-            metadata,
-            mounts,
-            cache,
-            ufs_sync,
-            effects,
-            commands,
-            entropy,
-        }
-    }
-
     /// Returns the status of `path`, syncing with the store as `sync_policy` requires.
     pub(crate) async fn stat(&self, path: &FsPath, sync_policy: SyncPolicy) -> Result<FileStatus> {
         self.stat_guarded(path, sync_policy, &[]).await
@@ -358,10 +341,6 @@ impl NamespaceOps {
     }
 
     /// Creates a directory and, inside a mount, its marker object in the store.
-    ///
-    /// Like the other mutations, this must run to completion even if its caller is canceled
-    /// ([`ClientTasks::run_to_completion`](crate::runtime::tasks::ClientTasks::run_to_completion)).
-    /// Otherwise the effects that it has recorded would stay pending until this client exits.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
         path: &FsPath,
@@ -382,6 +361,7 @@ impl NamespaceOps {
             && effects.is_empty()
         {
             // The namespace already has the directory, but it may have been deleted in the store.
+            cancellation::checkpoint()?;
             let checked = self.ufs_sync.check_version(status).await;
             if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Unchanged
             {
@@ -441,6 +421,7 @@ impl NamespaceOps {
                 ..MkdirOptions::default()
             };
             self.mkdir(&parent, mkdir_options).await?;
+            cancellation::checkpoint()?;
             moved = self.try_rename(from, to, &options).await;
         }
         let moved = moved?;

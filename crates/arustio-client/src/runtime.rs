@@ -1,6 +1,8 @@
-//! The resources that all services of a client share: background tasks, randomness and memory.
+//! The resources that all services of a client share: threads, tasks, randomness and memory.
 
 pub(crate) mod budget;
+pub(crate) mod cancellation;
 pub(crate) mod entropy;
 pub(crate) mod shared_buffers;
 pub(crate) mod tasks;
+pub(crate) mod threads;

@@ -16,6 +16,7 @@ pub(crate) mod tee;
 pub(crate) mod upload;
 pub(crate) mod writer;
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -194,8 +195,7 @@ impl WritePath {
     }
 
     /// Records the intent for a new write (the metadata record that it is in progress) and returns
-    /// its writer. This runs to completion even if the caller is canceled, in which case the
-    /// dropped writer aborts the write.
+    /// its writer.
     pub(crate) async fn create(
         self: &Arc<Self>,
         path: &FsPath,
@@ -238,12 +238,15 @@ impl WritePath {
         target: Option<String>,
     ) -> Result<Writer> {
         let write_path = Arc::clone(self);
-        let path = path.clone();
-        let result = self.tasks.run_to_completion(async move {
-            let attempt = || write_path.record_intent(&path, options.clone(), target.clone(), None);
-            write_path.effects.store_retry().run(attempt).await
-        });
-        result.await.map(Writer::new).map_err(commit::not_committed)
+        let owned_path = path.clone();
+        let begin = async move {
+            let attempt =
+                || write_path.record_intent(&owned_path, options.clone(), target.clone(), None);
+            let write = write_path.effects.store_retry().run(attempt).await;
+            write.map(Writer::new)
+        };
+        let writer = self.tasks.change(from_ref(path), Box::pin(begin)).await;
+        writer.map_err(commit::not_committed)
     }
 
     /// Returns the file that the write would replace, after syncing it with the store. Fails with

@@ -159,6 +159,8 @@ impl Connection {
             let credentials = config.credentials()?;
             builder
                 .config(config)
+                // The workers run no Python code, and are paused during a fork.
+                .runtime(tokio::runtime::Handle::current())
                 .credentials(credentials)
                 .connect()
                 .await

@@ -147,7 +147,7 @@ pub(crate) async fn read_range(
     length: Option<u64>,
 ) -> Result<(Range<u64>, BoxStream<'static, Result<Bytes, FsError>>), FsError> {
     loop {
-        let size = file.status().size;
+        let size = file.provisional_status().size;
         let start = u64::try_from(offset).unwrap_or_else(|_| size.saturating_add_signed(offset));
         let end = length.map_or(size, |length| size.min(start.saturating_add(length)));
         let range = start.min(end)..end;
@@ -257,7 +257,8 @@ impl Reader {
             let file = client
                 .open_with(&parsed, OpenOptions::new().version(version))
                 .await?;
-            Ok((file.status(), file))
+            // The version is fixed only when Python receives the status.
+            Ok((file.provisional_status(), file))
         })?;
         Ok(Self {
             runtime,

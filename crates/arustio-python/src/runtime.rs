@@ -121,7 +121,7 @@ impl Runtime {
     }
 
     /// Runs `work` on a worker and waits for its result. An exception from a signal handler cancels
-    /// it. `subject` is the `filename` of an error.
+    /// it before this returns. `subject` is the `filename` of an error.
     pub(crate) fn run<T: Send + 'static>(
         &self,
         py: Python<'_>,
@@ -129,8 +129,20 @@ impl Runtime {
         work: impl Future<Output = Result<T, FsError>> + Send + 'static,
     ) -> PyResult<T> {
         self.check_process()?;
-        let task = AbortOnDropHandle::new(self.tokio.spawn(Box::pin(work)));
-        let result = wait(py, task)?.map_err(std::io::Error::from)?;
+        let mut task = AbortOnDropHandle::new(self.tokio.spawn(Box::pin(work)));
+        let result = match wait(py, &mut task) {
+            Ok(result) => result.map_err(std::io::Error::from)?,
+            Err(exception) if self.is_inherited() => {
+                std::mem::forget(task);
+                return Err(exception);
+            }
+            Err(exception) => {
+                // The next call is ordered after this one only once a worker has dropped `work`.
+                task.abort();
+                py.detach(|| drop(futures::executor::block_on(task)));
+                return Err(exception);
+            }
+        };
         result.map_err(|error| os_error(&error, subject))
     }
 

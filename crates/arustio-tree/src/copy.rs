@@ -443,7 +443,7 @@ impl CopySource {
         match self {
             Self::Local(source) => source.entry().clone(),
             Self::Namespace { reader, .. } => {
-                TreeEntry::from_status(String::new(), &reader.status())
+                TreeEntry::from_status(String::new(), &reader.provisional_status())
             }
         }
     }

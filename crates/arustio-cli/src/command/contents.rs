@@ -93,6 +93,9 @@ pub(crate) async fn tail(fs: &Client, out: &mut Output, args: PartArgs) -> Resul
     let bytes = parse_size(&args.bytes)?;
     let show = async |path: FsPath| {
         let reader = fs.open_with(&path, OpenOptions::default()).await?;
+        // The first read switches to the current version if the file was replaced in the store.
+        let last_byte = reader.provisional_status().size.saturating_sub(1);
+        reader.read_at(last_byte, 1).await?;
         let size = reader.status().size;
         let begin = match args.lines {
             None => size.saturating_sub(bytes),

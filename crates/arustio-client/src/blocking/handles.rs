@@ -7,7 +7,7 @@ use arustio_types::meta::FileStatus;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
-use super::runtime::{BlockingRuntime, InRuntime};
+use super::wait::ProcessBound;
 use crate::client;
 use crate::error::Result;
 use crate::fs::{Committed, FileReader, FileWriter};
@@ -19,39 +19,38 @@ use crate::write::sequential::SequentialWriter;
 ///
 /// The inner error of a failed read is an [`FsError`](crate::FsError).
 #[derive(Debug)]
-pub struct Reader(InRuntime<(Arc<dyn FileReader>, SequentialReader)>);
+pub struct Reader(ProcessBound<SequentialReader>);
 
 impl Reader {
-    pub(super) fn new(file: Arc<dyn FileReader>, runtime: BlockingRuntime) -> Self {
-        let cursor = SequentialReader::new(Arc::clone(&file));
-        Self(InRuntime::new((file, cursor), runtime))
+    pub(super) fn new(file: Box<dyn FileReader>) -> Self {
+        Self(ProcessBound::new(file.into_async_read()))
     }
 
     /// Returns the status of the version that is being read.
     pub fn status(&self) -> Arc<FileStatus> {
-        self.0.get().0.status()
+        self.0.get().get_ref().status()
     }
 
     /// Reads up to `length` bytes at byte `offset`, without moving the cursor. The result is shorter
     /// only at the end of the file.
     ///
     /// # Errors
-    /// Fails like [`FileReader::read_at`], and with `Unsupported` inside an async runtime.
+    /// Fails like [`FileReader::read_at`].
     pub fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {
-        let (file, _) = self.0.get();
-        self.0.runtime().block_on(file.read_at(offset, length))?
+        self.0
+            .run(async |cursor| cursor.get_ref().read_at(offset, length).await)?
     }
 }
 
 impl io::Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.run(async |(_, cursor)| cursor.read(buffer).await)?
+        self.0.run_mut(async |cursor| cursor.read(buffer).await)?
     }
 }
 
 impl io::Seek for Reader {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.0.run(async |(_, cursor)| cursor.seek(to).await)?
+        self.0.run_mut(async |cursor| cursor.seek(to).await)?
     }
 }
 
@@ -61,18 +60,17 @@ impl io::Seek for Reader {
 /// commit discards the data.** The inner error of a failed write is an [`FsError`](crate::FsError).
 #[derive(Debug)]
 #[must_use = "the file is not stored until it is committed"]
-pub struct Writer(InRuntime<SequentialWriter>);
+pub struct Writer(ProcessBound<SequentialWriter>);
 
 impl Writer {
-    pub(super) fn new(file: Box<dyn FileWriter>, runtime: BlockingRuntime) -> Self {
-        Self(InRuntime::new(SequentialWriter::new(file), runtime))
+    pub(super) fn new(file: Box<dyn FileWriter>) -> Self {
+        Self(ProcessBound::new(SequentialWriter::new(file)))
     }
 
     /// Finishes the upload and makes the file visible atomically.
     ///
     /// # Errors
-    /// Fails like [`FileWriter::commit`]. Inside an async runtime it fails with `Unsupported`, and
-    /// the write is aborted.
+    /// Fails like [`FileWriter::commit`].
     pub fn commit(self) -> Result<Committed> {
         self.0.finish(SequentialWriter::commit)?
     }
@@ -80,8 +78,7 @@ impl Writer {
     /// Cancels the write, and waits until nothing of it is left in the store.
     ///
     /// # Errors
-    /// Fails like [`FileWriter::abort`]. Inside an async runtime it fails with `Unsupported`, and
-    /// the write is aborted in the background.
+    /// Fails like [`FileWriter::abort`].
     pub fn abort(self) -> Result<()> {
         self.0.finish(SequentialWriter::abort)?
     }
@@ -89,21 +86,21 @@ impl Writer {
 
 impl io::Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.run(async |file| file.write(bytes).await)?
+        self.0.run_mut(async |file| file.write(bytes).await)?
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.run(async |file| file.flush().await)?
+        self.0.run_mut(async |file| file.flush().await)?
     }
 }
 
 /// An iterator over the entries of a directory. It ends after the first error.
 #[derive(Debug)]
-pub struct ReadDir(Option<InRuntime<client::ReadDir>>);
+pub struct ReadDir(Option<ProcessBound<client::ReadDir>>);
 
 impl ReadDir {
-    pub(super) fn new(entries: client::ReadDir, runtime: BlockingRuntime) -> Self {
-        Self(Some(InRuntime::new(entries, runtime)))
+    pub(super) fn new(entries: client::ReadDir) -> Self {
+        Self(Some(ProcessBound::new(entries)))
     }
 }
 
@@ -111,7 +108,11 @@ impl Iterator for ReadDir {
     type Item = Result<FileStatus>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let next = self.0.as_mut()?.run(client::ReadDir::next_entry).flatten();
+        let next = self
+            .0
+            .as_mut()?
+            .run_mut(client::ReadDir::next_entry)
+            .flatten();
         if next.is_err() {
             self.0 = None;
         }

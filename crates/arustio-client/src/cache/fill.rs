@@ -91,8 +91,7 @@ impl Lease {
         } else {
             self.mark_ended()
         };
-        // Without a runtime the update cannot be sent, and the lease expires at the node.
-        if ended || tokio::runtime::Handle::try_current().is_err() {
+        if ended {
             return;
         }
         let lease = Arc::clone(self);

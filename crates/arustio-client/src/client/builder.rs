@@ -15,6 +15,7 @@ use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 
 use crate::block::framed::fd_passing;
 use crate::block::tokens::{BlockTokens, CacheAccess};
@@ -32,9 +33,11 @@ use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::NamespaceOps;
 use crate::namespace::commands::CommandRunner;
 use crate::read::ReadPath;
+use crate::runtime::cancellation::CanceledChanges;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
+use crate::runtime::threads::ClientRuntime;
 use crate::telemetry::usage_counters::UsageCounters;
 use crate::ufs_sync::UfsSync;
 use crate::write::{WriteDependencies, WritePath};
@@ -94,6 +97,8 @@ pub struct Builder {
     system_id: Option<String>,
     trusted_stores: Option<Vec<UfsUri>>,
     buffers: Option<SharedBuffers>,
+    canceled: CanceledChanges,
+    runtime: Option<Handle>,
 }
 
 impl Builder {
@@ -141,6 +146,8 @@ impl Builder {
             system_id: None,
             trusted_stores: None,
             buffers: None,
+            canceled: CanceledChanges::default(),
+            runtime: None,
         }
     }
 
@@ -220,6 +227,23 @@ impl Builder {
         self
     }
 
+    /// Orders the client's calls after the canceled changes of all clients that share `canceled`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn canceled_changes(mut self, canceled: CanceledChanges) -> Self {
+        self.canceled = canceled;
+        self
+    }
+
+    /// Makes the client work on `runtime` instead of its own threads. The caller must never block
+    /// that runtime, and must close the client before the runtime shuts down.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn runtime(mut self, runtime: Handle) -> Self {
+        self.runtime = Some(runtime);
+        self
+    }
+
     /// Sets the store backends that the client can open. The default is every backend in this
     /// build.
     #[doc(hidden)]
@@ -263,16 +287,21 @@ impl Builder {
     /// if the token or the server's certificate is rejected, and `Unavailable` within a few seconds
     /// if no metadata server responds.
     pub async fn connect(self) -> Result<Client> {
-        self.assemble_boxed().await
+        let runtime = match &self.runtime {
+            Some(handle) => ClientRuntime::borrowed(handle.clone()),
+            None => ClientRuntime::shared()?,
+        };
+        let tasks = ClientTasks::new(runtime, self.canceled.clone());
+        tasks.call(self.assemble_boxed(tasks.clone())).await
     }
 
     /// Boxes [`assemble`](Self::assemble), so that it is not compiled again in every crate that
     /// connects.
-    fn assemble_boxed(self) -> BoxFuture<'static, Result<Client>> {
-        Box::pin(self.assemble())
+    fn assemble_boxed(self, tasks: ClientTasks) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(self.assemble(tasks))
     }
 
-    async fn assemble(self) -> Result<Client> {
+    async fn assemble(self, tasks: ClientTasks) -> Result<Client> {
         let mut config = self.config.with_credentials_from(self.variable);
         if let Some(addresses) = self.addresses {
             config.addresses = addresses;
@@ -299,7 +328,6 @@ impl Builder {
             }
         };
         let identity = metadata.identity().await?;
-        let tasks = ClientTasks::on_current_runtime();
         let tokens = BlockTokens::new(Arc::clone(&metadata), tasks.clone());
         let cache_access = if credentials.has_configured_token() {
             CacheAccess::Granted(Arc::clone(&tokens))
@@ -390,15 +418,16 @@ impl Builder {
             Arc::clone(&mounts),
             config.sync.max_rounds,
         );
-        let namespace = Arc::new(NamespaceOps::new(
-            Arc::clone(&metadata),
-            Arc::clone(&mounts),
-            Arc::clone(&cache),
-            Arc::clone(&ufs_sync),
-            Arc::clone(&effects),
+        let namespace = Arc::new(NamespaceOps {
+            metadata: Arc::clone(&metadata),
+            mounts: Arc::clone(&mounts),
+            cache: Arc::clone(&cache),
+            ufs_sync: Arc::clone(&ufs_sync),
+            effects: Arc::clone(&effects),
             commands,
-            Arc::clone(&entropy),
-        ));
+            entropy: Arc::clone(&entropy),
+            tasks: tasks.clone(),
+        });
         let read = ReadPath::new(
             Arc::clone(&namespace),
             Arc::clone(&metadata),

@@ -33,9 +33,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn explain(&self, path: &FsPath) -> Result<Explanation> {
-        self.check_open()?;
-        let explained = self.build_explanation(path).await;
-        explained.map_err(|error| error.at(path).during("explain"))
+        let client = self.clone();
+        let explained = self.query(path, |_, path| async move {
+            client.build_explanation(&path).await
+        });
+        explained
+            .await
+            .map_err(|error| error.at(path).during("explain"))
     }
 
     /// Checks that this client can list the store of `mount`, with one request.
@@ -48,7 +52,8 @@ impl Client {
 
         let counters = self.services.usage.mount(mount);
         counters.is_probed.store(true, Ordering::Relaxed);
-        self.services.namespace.check_store(mount).await
+        self.call(|it| async move { it.namespace.check_store(mount).await })
+            .await
     }
 
     /// Returns the pins that cover `entry`, or `None` if the caller may not list pins.

@@ -38,6 +38,8 @@ const MAX_REMOVE_ATTEMPTS: usize = 16;
 /// path, `NotADirectory` if an ancestor is a file, `Unavailable` or `Timeout` if the cluster or the
 /// store does not respond, and `Closed` after [`close`](Self::close). A change fails with `ReadOnly`
 /// in a read-only mount, and with `Unknown` if its outcome could not be determined.
+///
+/// Every method follows [the rule for cancellation](crate#cancellation).
 impl Client {
     /// Reads a whole file into memory. All bytes are from one version of the file.
     ///
@@ -53,7 +55,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn read(&self, path: impl AsRef<str>) -> Result<Vec<u8>> {
-        read_to_end(&*self.open(path).await?).await
+        let path = parse(path)?;
+        let client = self.clone();
+        // As one call, the read switches between threads only once.
+        let read = self.query(&path, |_, path| async move {
+            read_to_end(&*client.open(path).await?).await
+        });
+        read.await
     }
 
     /// Reads many files into memory, and returns one result per path, in order.
@@ -82,7 +90,7 @@ impl Client {
         let mut results = Vec::new();
         let mut valid_paths = Vec::new();
         for path in paths {
-            let path = self.check_open().and_then(|()| parse(path));
+            let path = parse(path);
             results.push(path.map(|path| {
                 valid_paths.push(path);
                 Vec::new()
@@ -100,10 +108,7 @@ impl Client {
     /// `paths` as soon as its batch is complete. The Python package uses this to avoid a copy.
     #[doc(hidden)]
     pub fn read_unordered(&self, paths: Vec<FsPath>) -> BoxStream<'static, (usize, Result<Bytes>)> {
-        let batches = match self.check_open() {
-            Ok(()) => Arc::clone(&self.services.read).read_batches(paths.clone()),
-            Err(error) => stream::iter([(0, vec![Err(error); paths.len()])]).boxed(),
-        };
+        let batches = Arc::clone(&self.services.read).read_batches(paths.clone());
         let files = batches.flat_map(|(start, results)| stream::iter((start..).zip(results)));
         let with_context = move |(position, contents): (usize, Result<Bytes>)| {
             let contents = contents.map_err(|error| error.at(&paths[position]).during("read"));
@@ -161,8 +166,8 @@ impl Client {
 
     /// Opens a file for reading. The reader is pinned to one version of the file.
     ///
-    /// Use [`FileSystem::open_with`] to pass options, and wrap the reader in a
-    /// [`SequentialReader`](crate::SequentialReader) for `AsyncRead`.
+    /// Use [`FileSystem::open_with`] to pass options, and `into_async_read` to get a
+    /// [`SequentialReader`](crate::SequentialReader), which implements the traits of `tokio::io`.
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
@@ -182,8 +187,8 @@ impl Client {
     /// Starts writing a file. [`FileWriter::commit`] makes it visible, and replaces any existing
     /// file atomically. **Dropping the writer without a commit discards the data.**
     ///
-    /// Use [`FileSystem::create_with`] to pass options, and wrap the writer in a
-    /// [`SequentialWriter`](crate::SequentialWriter) for `AsyncWrite`.
+    /// Use [`FileSystem::create_with`] to pass options, and `into_async_write` to get a
+    /// [`SequentialWriter`](crate::SequentialWriter), which implements `AsyncWrite`.
     ///
     /// # Errors
     /// Returns `NotFound` if the parent directory does not exist, `IsADirectory` if the path is a

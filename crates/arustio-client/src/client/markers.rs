@@ -1,7 +1,5 @@
 //! The methods of [`Client`] that treat directories as an object store does.
 
-use std::sync::Arc;
-
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
@@ -26,8 +24,11 @@ impl Client {
     /// Fails if the mount cannot be opened, and in a `file://` store if the directory cannot be
     /// listed.
     pub async fn has_marker(&self, status: &FileStatus) -> Result<bool> {
-        self.check_open()?;
-        self.services.namespace.has_marker(status).await
+        let dir = status.clone();
+        self.query(&status.path, |it, _| async move {
+            it.namespace.has_marker(&dir).await
+        })
+        .await
     }
 
     /// Writes the marker of the directory `path` unless the store has it, and returns the
@@ -39,13 +40,13 @@ impl Client {
     /// point or a path outside all mounts. With [`CreateMode::Exclusive`], returns `AlreadyExists`
     /// if the namespace knows of a marker.
     pub async fn write_marker(&self, path: &FsPath, mode: CreateMode) -> Result<FileStatus> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let dir = path.clone();
-        let mut retry = self.services.effects.store_retry();
-        let task = async move { retry.run(|| namespace.write_marker(&dir, mode, &[])).await };
-        let written = self.services.tasks.run_to_completion(task).await;
-        written.map_err(|error| error.at(path).during("write the marker of"))
+        let written = self.change(path, |it, path| async move {
+            let write = || it.namespace.write_marker(&path, mode, &[]);
+            it.effects.store_retry().run(write).await
+        });
+        written
+            .await
+            .map_err(|error| error.at(path).during("write the marker of"))
     }
 
     /// Returns whether `path` is absent from both the namespace and the store.
@@ -59,12 +60,12 @@ impl Client {
     /// `Unsupported` for a mount point or a directory that contains one. Also fails if a pending
     /// operation cannot be completed within `pending_wait`.
     pub async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let target = path.clone();
-        let task = async move { namespace.confirm_absent(&target).await };
-        let confirmed = self.services.tasks.run_to_completion(task).await;
-        confirmed.map_err(|error| error.at(path).during("confirm the absence of"))
+        let confirmed = self.query(path, |it, path| async move {
+            it.namespace.confirm_absent(&path).await
+        });
+        confirmed
+            .await
+            .map_err(|error| error.at(path).during("confirm the absence of"))
     }
 
     /// Checks that the store has no object whose key is the name of the directory `dir`, without a
@@ -74,8 +75,11 @@ impl Client {
     /// Returns `InvalidArgument` if there is such an object, and `PermissionDenied` or `ReadOnly` if the
     /// caller cannot write to the mount.
     pub async fn confirm_no_hidden_file(&self, dir: &FileStatus) -> Result<()> {
-        self.check_open()?;
-        self.services.namespace.confirm_no_hidden_file(dir).await
+        let status = dir.clone();
+        self.query(&dir.path, |it, _| async move {
+            it.namespace.confirm_no_hidden_file(&status).await
+        })
+        .await
     }
 
     /// Deletes the marker of the directory `path` if it has one, and leaves its entries alone. An
@@ -86,13 +90,13 @@ impl Client {
     /// file. Returns `InvalidArgument` if the marker's key holds an object with data. In a `file://`
     /// store, returns `Moved` if the directory is replaced concurrently.
     pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
-        let dir = path.clone();
-        let mut retry = self.services.effects.store_retry();
-        let task = async move { retry.run(|| namespace.delete_marker(&dir)).await };
-        let deleted = self.services.tasks.run_to_completion(task).await;
-        deleted.map_err(|error| error.at(path).during("delete the marker of"))
+        let deleted = self.change(path, |it, path| async move {
+            let delete = || it.namespace.delete_marker(&path);
+            it.effects.store_retry().run(delete).await
+        });
+        deleted
+            .await
+            .map_err(|error| error.at(path).during("delete the marker of"))
     }
 
     /// Removes the directory `path` and then its ancestors below `top`, while they are empty and
@@ -105,12 +109,11 @@ impl Client {
     /// # Errors
     /// Fails if the store or the metadata service does. A missing directory is not an error.
     pub async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
-        self.check_open()?;
-        let namespace = Arc::clone(&self.services.namespace);
         let dir = path.clone();
-        let top = top.clone();
-        let task = async move { namespace.prune_dirs(&dir, &top).await };
-        let pruned = self.services.tasks.run_to_completion(task).await;
-        pruned.map_err(|error| error.at(path).during("prune"))
+        // It can remove any directory below `top`.
+        let pruned = self.change(top, |it, top| async move {
+            it.namespace.prune_dirs(&dir, &top).await
+        });
+        pruned.await.map_err(|error| error.at(path).during("prune"))
     }
 }

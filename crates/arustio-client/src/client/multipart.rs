@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
-use super::Client;
+use super::{Client, Services};
 use crate::error::Result;
 use crate::fs::{Committed, CreateOptions, MultipartControl, UploadInfo, UploadOptions};
 use crate::telemetry::timing;
@@ -18,20 +18,26 @@ use crate::telemetry::timing;
 #[async_trait]
 impl MultipartControl for Client {
     async fn create_upload(&self, path: &FsPath, options: UploadOptions) -> Result<UploadInfo> {
-        self.check_open()?;
-        let write = Arc::clone(&self.services.write);
-        let owned = path.clone();
-        let create = async move { write.create_upload(&owned, options).await };
-        let create = create.instrument(timing::operation("start_upload", path));
-        let created = self.services.tasks.run_to_completion(create).await;
-        let created = created.map(UploadInfo::from_record);
+        let created = self.change(path, |services, path| async move {
+            let record = services.write.create_upload(&path, options).await?;
+            Ok(UndeliveredUpload {
+                info: UploadInfo::from_record(record),
+                services: Some(services),
+            })
+        });
+        let created = created
+            .instrument(timing::operation("start_upload", path))
+            .await;
+        let created = created.map(UndeliveredUpload::deliver);
         created.map_err(|error| error.at(path).during("start an upload to"))
     }
 
     async fn upload_info(&self, path: &FsPath, id: &str) -> Result<UploadInfo> {
-        self.check_open()?;
-        let found = self.services.write.open_upload(path, id).await;
-        let found = found.map(UploadInfo::from_record);
+        let id = id.to_owned();
+        let found = self.query(path, |it, path| async move {
+            it.write.open_upload(&path, &id).await
+        });
+        let found = found.await.map(UploadInfo::from_record);
         found.map_err(|error| error.at(path).during("find the upload to"))
     }
 
@@ -43,17 +49,24 @@ impl MultipartControl for Client {
         length: u64,
         body: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo> {
-        self.check_open()?;
-        let write = &self.services.write;
+        let id = id.to_owned();
         let body = PartBody::new(length, body);
-        let stored = write.upload_part(path, id, number, body).await;
-        stored.map_err(|error| error.at(path).during("upload a part of"))
+        let stored = self.query(path, |it, path| async move {
+            it.write.upload_part(&path, &id, number, body).await
+        });
+        stored
+            .await
+            .map_err(|error| error.at(path).during("upload a part of"))
     }
 
     async fn list_parts(&self, path: &FsPath, id: &str) -> Result<Vec<PartInfo>> {
-        self.check_open()?;
-        let parts = self.services.write.list_parts(path, id).await;
-        parts.map_err(|error| error.at(path).during("list the parts of"))
+        let id = id.to_owned();
+        let parts = self.query(path, |it, path| async move {
+            it.write.list_parts(&path, &id).await
+        });
+        parts
+            .await
+            .map_err(|error| error.at(path).during("list the parts of"))
     }
 
     async fn list_uploads(
@@ -63,10 +76,15 @@ impl MultipartControl for Client {
         after: Option<(String, String)>,
         limit: usize,
     ) -> Result<Vec<UploadInfo>> {
-        self.check_open()?;
-        let write = &self.services.write;
-        let found = write.list_uploads(directory, prefix, after, limit).await;
-        let found = found.map_err(|error| error.at(directory).during("list the uploads in"))?;
+        let prefix = prefix.to_owned();
+        let found = self.query(directory, |it, directory| async move {
+            it.write
+                .list_uploads(&directory, &prefix, after, limit)
+                .await
+        });
+        let found = found
+            .await
+            .map_err(|error| error.at(directory).during("list the uploads in"))?;
         Ok(found.into_iter().map(UploadInfo::from_record).collect())
     }
 
@@ -77,23 +95,52 @@ impl MultipartControl for Client {
         parts: Vec<(u32, String)>,
         options: CreateOptions,
     ) -> Result<Committed> {
-        self.check_open()?;
-        let write = Arc::clone(&self.services.write);
-        let owned = path.clone();
         let id = id.to_owned();
-        let complete = async move { write.complete_upload(&owned, &id, &parts, options).await };
-        let complete = complete.instrument(timing::operation("commit", path));
-        let committed = self.services.tasks.run_to_completion(complete).await;
+        let committed = self.change(path, |it, path| async move {
+            it.write.complete_upload(&path, &id, &parts, options).await
+        });
+        let committed = committed
+            .instrument(timing::operation("commit", path))
+            .await;
         committed.map_err(|error| error.at(path).as_part_of("complete the upload to"))
     }
 
     async fn abort_upload(&self, path: &FsPath, id: &str) -> Result<()> {
-        self.check_open()?;
-        let write = Arc::clone(&self.services.write);
-        let owned = path.clone();
         let id = id.to_owned();
-        let abort = async move { write.abort_upload(&owned, &id).await };
-        let aborted = self.services.tasks.run_to_completion(abort).await;
-        aborted.map_err(|error| error.at(path).during("abort the upload to"))
+        let aborted = self.change(path, |it, path| async move {
+            it.write.abort_upload(&path, &id).await
+        });
+        aborted
+            .await
+            .map_err(|error| error.at(path).during("abort the upload to"))
+    }
+}
+
+/// A new upload whose ID the caller has not received yet. Dropping it aborts the upload.
+struct UndeliveredUpload {
+    info: UploadInfo,
+    /// `None` once the upload is delivered.
+    services: Option<Arc<Services>>,
+}
+
+impl UndeliveredUpload {
+    fn deliver(mut self) -> UploadInfo {
+        self.services = None;
+        self.info.clone()
+    }
+}
+
+impl Drop for UndeliveredUpload {
+    fn drop(&mut self) {
+        let Some(services) = self.services.take() else {
+            return;
+        };
+        let write = Arc::clone(&services.write);
+        let info = self.info.clone();
+        services.tasks.required(async move {
+            if let Err(error) = write.abort_upload(&info.path, &info.id).await {
+                tracing::debug!(%error, "cannot abort the upload of a canceled call; it will expire");
+            }
+        });
     }
 }

@@ -108,6 +108,14 @@ impl IntentGuard {
         *self.in_doubt.lock()
     }
 
+    /// Records that the write will not commit, so that other calls wait for its cleanup even if they
+    /// do not wait for writers.
+    pub(crate) fn set_aborting(&self) {
+        if let Some(running) = &self.running {
+            running.set_writer(false);
+        }
+    }
+
     /// Records that the intent no longer exists or that another session holds it, so that dropping
     /// the guard starts no cleanup.
     pub(crate) fn set_ended(&self) {
@@ -126,11 +134,11 @@ impl Drop for IntentGuard {
         if self.has_ended() {
             return;
         }
-        let running = self.running.take();
+        self.set_aborting();
         self.runner.abandon(Abandoned {
             pending_op: self.pending_op,
             session: self.session,
-            running: running.inspect(|running| running.set_writer(false)),
+            running: self.running.take(),
             in_doubt: self.in_doubt(),
             reason: String::new(),
         });
@@ -141,10 +149,6 @@ impl EffectRunner {
     /// Lets other clients claim an intent or effect, and also retries it in this client. Both
     /// happen in the background.
     pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
-        // Without a runtime the session is not renewed either, and its expiry releases the work.
-        if tokio::runtime::Handle::try_current().is_err() {
-            return;
-        }
         let runner = Arc::clone(self);
         self.tasks.lingering(async move {
             runner.release(&work).await;

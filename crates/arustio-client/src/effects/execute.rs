@@ -38,6 +38,7 @@ use crate::effects::store_retry::StoreRetry;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
+use crate::runtime::cancellation;
 use rename::RenameParams;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes
@@ -71,8 +72,9 @@ impl EffectRunner {
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
-        let executed =
-            self.execute_in_order(EffectOrigin::NEW, self.mark_running(effects), session);
+        let started = self.mark_running(effects);
+        cancellation::set_decided();
+        let executed = self.execute_in_order(EffectOrigin::NEW, started, session);
         let executed = executed.await;
         if executed.is_err() {
             self.sync_conflicts().await;
@@ -388,8 +390,9 @@ impl EffectOrigin {
     /// Returns whether an effect that the store rejects may be undone in the namespace. Only its own
     /// caller or an operator may do that. It may have been reported as successful, so another
     /// operation would assume that its old path is free, and could replace the restored file.
-    const fn may_undo(self) -> bool {
-        self.command_waits || self.undo_requested
+    /// The same holds once the caller has dropped its future.
+    fn may_undo(self) -> bool {
+        (self.command_waits && cancellation::try_reopen()) || self.undo_requested
     }
 }
 

@@ -286,11 +286,27 @@ fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
 
 impl EffectRunner {
     /// Claims an intent or effect for this client's session, and completes it.
-    pub(super) fn take_over(
+    pub(super) async fn take_over(
         self: &Arc<Self>,
         origin: EffectOrigin,
         pending_op: PendingOp,
-    ) -> BoxFuture<'_, Result<ClaimResult>> {
+    ) -> Result<ClaimResult> {
+        let take_over = Arc::clone(self).claim_and_complete(origin, pending_op);
+        if origin.awaited {
+            // If the caller were canceled after the claim, this session would hold the work for as
+            // long as the client lives. Background scans are canceled only when their client
+            // closes.
+            self.tasks.run_to_completion(take_over).await
+        } else {
+            take_over.await
+        }
+    }
+
+    fn claim_and_complete(
+        self: Arc<Self>,
+        origin: EffectOrigin,
+        pending_op: PendingOp,
+    ) -> BoxFuture<'static, Result<ClaimResult>> {
         Box::pin(async move {
             let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
             match outcome {
@@ -515,17 +531,7 @@ impl EffectRunner {
             tracing::debug!(what = work.item.description, %error, "skipped a pending operation because its store cannot be opened");
             return Ok(ClaimResult::Rejected);
         }
-        let runner = Arc::clone(self);
-        let pending_op = work.pending_op;
-        let take_over = async move { runner.take_over(origin, pending_op).await };
-        if origin.awaited {
-            // If the caller were canceled after the claim, this session would hold the work for as
-            // long as the client lives. Background scans are canceled only when their client
-            // closes.
-            self.tasks.run_to_completion(take_over).await
-        } else {
-            take_over.await
-        }
+        self.take_over(origin, work.pending_op).await
     }
 
     /// Returns all pending intents and effects, oldest first.

@@ -12,6 +12,7 @@ use arustio_types::Backoff;
 use tokio::time::Instant;
 
 use crate::error::{FsError, Result};
+use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
 
 /// The backoff between retries of a store request. The maximum delay is short, so that an operation
@@ -51,11 +52,15 @@ impl StoreRetry {
         self.timeout.is_some()
     }
 
-    /// Sleeps and returns `true` if the step that failed with `error` should be retried.
+    /// Sleeps and returns `true` if the step that failed with `error` should be retried. A
+    /// canceled change is not retried, because later calls may be waiting for it.
     pub(crate) async fn backoff(&mut self, error: &FsError) -> bool {
         let Some(timeout) = self.timeout.filter(|_| error.is_retryable_store_error()) else {
             return false;
         };
+        if cancellation::check_not_canceled().is_err() {
+            return false;
+        }
         let first_failure = *self.first_failure.get_or_insert_with(Instant::now);
         let time_left = timeout.saturating_sub(first_failure.elapsed());
         if time_left.is_zero() || self.timed_out.load(Ordering::Relaxed) {

@@ -21,7 +21,7 @@ use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, WallClock};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
@@ -59,7 +59,7 @@ struct Inner {
     config: SessionConfig,
     client: ClientId,
     /// Held while a session is being opened, so that concurrent callers do not each open one.
-    opening: tokio::sync::Mutex<()>,
+    opening: Arc<tokio::sync::Mutex<()>>,
     current: Mutex<Option<CurrentSession>>,
     /// Signaled whenever a command fails without a result from the metadata service, for example
     /// after a timeout.
@@ -150,7 +150,7 @@ impl Sessions {
         Self(Arc::new(Inner {
             client: ClientId::new(config.entropy.bits() as u64),
             config,
-            opening: tokio::sync::Mutex::new(()),
+            opening: Arc::default(),
             current: Mutex::new(None),
             failed_commands: watch::Sender::new(()),
         }))
@@ -278,31 +278,35 @@ impl Sessions {
 
     /// Closes the current session. A later proposal opens a new one.
     pub(crate) async fn close(&self) {
-        let Some(session) = self.0.current.lock().as_ref().map(|current| current.id) else {
-            return;
-        };
-        // Best effort: the session expires anyway, so do not wait long for an unavailable service.
-        let closing = self.send(session, &Command::CloseSession);
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
-        self.discard(session);
+        if let Some(close) = self.0.end_session() {
+            close.await;
+        }
     }
 
-    fn open(&self) -> BoxFuture<'_, Result<SessionId>> {
+    /// Returns the current session, and opens one if there is none.
+    pub(crate) async fn open(&self) -> Result<SessionId> {
+        if let Some(id) = self.current() {
+            return Ok(id);
+        }
+        let opening = Arc::clone(&self.0.opening).lock_owned().await;
+        if let Some(id) = self.current() {
+            return Ok(id);
+        }
+        // Otherwise each canceled call could leave a session behind.
+        let open = self.clone().open_new(opening);
+        self.0.config.tasks.run_to_completion(open).await
+    }
+
+    fn open_new(self, opening: OwnedMutexGuard<()>) -> BoxFuture<'static, Result<SessionId>> {
         Box::pin(async move {
-            if let Some(id) = self.current() {
-                return Ok(id);
-            }
-            let _opening = self.0.opening.lock().await;
-            if let Some(id) = self.current() {
-                return Ok(id);
-            }
+            let _opening = opening;
             let config = &self.0.config;
             let command = Command::OpenSession {
                 nonce: u128::from(self.0.client.get()) << 64 | config.entropy.bits() >> 64,
                 ttl: config.ttl + config.late_request,
             };
             let sent_at = Instant::now();
-            let context = self.context(RequestId::default());
+            let context = self.0.context(RequestId::default());
             let proposed = config.metadata.propose(&context, &command).await?;
             let id = match proposed.outcome {
                 Outcome::SessionOpened { session } => session,
@@ -357,23 +361,10 @@ impl Sessions {
                 _ => return Err(lease_expired()),
             };
             let _in_flight = InFlightRequestGuard { sessions: self, id };
-            let context = self.context(id);
+            let context = self.0.context(id);
             let reply = self.0.config.metadata.propose(&context, command).await;
             reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
         })
-    }
-
-    fn context(&self, id: RequestId) -> RequestContext {
-        let config = &self.0.config;
-        RequestContext {
-            cluster: config.identity.cluster,
-            incarnation: config.identity.incarnation,
-            group: 0,
-            id,
-            deadline: config.request_timeout,
-            principal: config.principal.clone(),
-            now: config.clock.now(),
-        }
     }
 
     /// Returns how long this client treats the session's lease as valid. The duration is shortened
@@ -398,6 +389,42 @@ impl Sessions {
         let mut current = self.0.current.lock();
         if current.as_ref().is_some_and(|open| open.id == session) {
             *current = None;
+        }
+    }
+}
+
+impl Inner {
+    /// Stops using the current session, if there is one, and returns the request that closes it.
+    fn end_session(&self) -> Option<BoxFuture<'static, ()>> {
+        let mut session = self.current.lock().take()?;
+        let context = self.context(session.requests.begin(session.id));
+        let metadata = Arc::clone(&self.config.metadata);
+        Some(Box::pin(async move {
+            // Best effort: the session expires anyway, so do not wait long for an unavailable service.
+            let closing = metadata.propose(&context, &Command::CloseSession);
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+        }))
+    }
+
+    fn context(&self, id: RequestId) -> RequestContext {
+        let config = &self.config;
+        RequestContext {
+            cluster: config.identity.cluster,
+            incarnation: config.identity.incarnation,
+            group: 0,
+            id,
+            deadline: config.request_timeout,
+            principal: config.principal.clone(),
+            now: config.clock.now(),
+        }
+    }
+}
+
+impl Drop for Inner {
+    /// Closes the session of a client that was dropped with all of its files, streams and calls.
+    fn drop(&mut self) {
+        if let Some(close) = self.end_session() {
+            self.config.tasks.required(close);
         }
     }
 }

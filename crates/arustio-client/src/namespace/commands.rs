@@ -19,6 +19,7 @@ use crate::effects::pending::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
+use crate::runtime::cancellation::Proposal;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
@@ -100,6 +101,22 @@ impl CommandRunner {
             .await
     }
 
+    /// Sends one attempt of a command. If the call is canceled while the attempt is in flight, it
+    /// continues only if the command is accepted (F1).
+    async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
+        // Opening a session is not part of the proposal.
+        self.sessions.open().await?;
+        let proposal = Proposal::begin()?;
+        let (outcome, session) = self.sessions.propose(command).await?;
+        match outcome {
+            Outcome::NeedsSync { .. } | Outcome::Pending(_) | Outcome::Rejected(_) => {
+                proposal.rejected()?;
+            }
+            _ => proposal.accepted(),
+        }
+        Ok((outcome, session))
+    }
+
     fn retry_until_final<'a>(
         &'a self,
         should_not_wait: &'a WaitFilter<'a>,
@@ -118,7 +135,7 @@ impl CommandRunner {
                     Command::Rename { from, to, .. } => Some((from.clone(), to.clone())),
                     _ => None,
                 };
-                let (outcome, session) = self.sessions.propose(command).await?;
+                let (outcome, session) = self.propose(command).await?;
                 match outcome {
                     Outcome::NeedsSync { dir, name } => {
                         proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;

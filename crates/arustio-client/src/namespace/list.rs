@@ -45,6 +45,7 @@ use super::{NamespaceOps, SyncPolicy};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
 use crate::metadata::UndecodedPage;
+use crate::runtime::cancellation::Reach;
 use crate::telemetry::timing;
 use crate::ufs_sync::listing::{DirWalk, WalkScope};
 use crate::ufs_sync::tree::is_not_found;
@@ -71,9 +72,14 @@ impl NamespaceOps {
         path: FsPath,
         options: ListOptions,
     ) -> BoxStream<'static, Result<FileStatus>> {
-        let (sender, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let namespace = Arc::clone(self);
-        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        let listed = path.clone();
+        let reach = if options.recursive {
+            Reach::Tree
+        } else {
+            Reach::Children
+        };
+        let list = |sender| async move {
             let mut lister = Lister {
                 start_after: options.start_after,
                 seek_in_store: options.seek_in_store,
@@ -93,16 +99,11 @@ impl NamespaceOps {
                 },
             };
             let span = timing::operation("list", &path);
-            if let Err(error) = lister.run(&path).instrument(span).await {
-                let error = error.at(&path).during("list");
-                // The send fails only if the consumer has dropped the stream.
-                let _ = lister.sender.send(Err(error)).await;
-            }
-        }));
-        let batches = futures::stream::poll_fn(move |context| {
-            // The stream owns the task, so dropping the stream aborts it.
-            let _ = &task;
-            receiver.poll_recv(context)
+            let listed = lister.run(&path).instrument(span).await;
+            listed.map_err(|error| error.at(&path).during("list"))
+        };
+        let batches = (self.tasks).stream(&[listed], reach, CHANNEL_CAPACITY, |sender| {
+            Box::pin(list(sender))
         });
         let entries = |batch: EntryBatch| futures::stream::iter(batch).map(Ok);
         batches.map_ok(entries).try_flatten().boxed()
@@ -120,7 +121,7 @@ struct Lister<'a> {
     started: Instant,
     /// How long the listing had been running in earlier calls ([`ListOptions::elapsed`]).
     earlier_calls: Duration,
-    sender: mpsc::Sender<Result<EntryBatch>>,
+    sender: mpsc::Sender<EntryBatch>,
     /// `true` while the listing is blocked on its consumer. Another client may then take over the
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
     /// `docs/semantics.md`).
@@ -627,7 +628,7 @@ impl<'a> Lister<'a> {
     async fn send_batch(&self, batch: EntryBatch) -> Result<()> {
         let _phase = timing::application();
         self.paused.store(true, Ordering::Relaxed);
-        let sent = self.sender.send(Ok(batch)).await;
+        let sent = self.sender.send(batch).await;
         self.paused.store(false, Ordering::Relaxed);
         sent.map_err(|_| FsError::new(ErrorKind::Internal, "the listing's consumer was dropped"))
     }

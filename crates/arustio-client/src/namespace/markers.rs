@@ -18,6 +18,7 @@ use crate::fs::{DeleteOptions, ListOptions};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 use crate::namespace::commands::ExecutedCommand;
+use crate::runtime::cancellation;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// The number of known entries above which a directory is assumed not to become empty through
@@ -90,6 +91,7 @@ impl NamespaceOps {
         // A listing of the parent does not show the marker, so the namespace may not know of it.
         let dir = match self.stat(path, SyncPolicy::Always).await {
             Err(error) if is_not_found(&error) && !self.confirm_absent(path).await? => {
+                cancellation::checkpoint()?;
                 self.stat(path, SyncPolicy::Always).await?
             }
             dir => dir?,
@@ -189,6 +191,7 @@ impl NamespaceOps {
     pub(crate) async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
         let mut next = Some(path.clone());
         while let Some(path) = next.filter(|path| path.starts_with(top)) {
+            cancellation::checkpoint()?;
             let page = self
                 .metadata
                 .page(&path, None, 1, Consistency::Linearizable);

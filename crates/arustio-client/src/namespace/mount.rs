@@ -233,9 +233,14 @@ impl NamespaceOps {
                 enclosing: shallower.0,
                 prefix: directory_key(relative).as_str().to_owned(),
             };
-            let found = comparison
-                .compare_stores(self.entropy.bits(), SMALL_REQUEST_DEADLINE)
-                .await;
+            let seed = self.entropy.bits();
+            let compare = async move {
+                comparison
+                    .compare_stores(seed, SMALL_REQUEST_DEADLINE)
+                    .await
+            };
+            // It has to delete its temporary object even if the mount is canceled.
+            let found = self.tasks.run_to_completion(compare).await;
             match found.map_err(FsError::caused_by)? {
                 StoreComparison::Different => {}
                 StoreComparison::Same => return Err(overlap_error(spec, &other.spec)),
@@ -263,7 +268,10 @@ impl NamespaceOps {
             tried.push("write: not tested".to_owned());
             ufs.capabilities().to_mount()
         } else {
-            let probed = probe(&*ufs, self.entropy.bits(), SMALL_REQUEST_DEADLINE).await;
+            let seed = self.entropy.bits();
+            let run_probe = async move { probe(&*ufs, seed, SMALL_REQUEST_DEADLINE).await };
+            // It has to delete its temporary objects even if the mount is canceled.
+            let probed = self.tasks.run_to_completion(run_probe).await;
             let probed = probed.map_err(FsError::caused_by)?;
             tried.push(if probed.capabilities.measured {
                 "write, read, copy and delete of a test object: yes".to_owned()

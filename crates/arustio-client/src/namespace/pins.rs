@@ -13,6 +13,7 @@ use super::NamespaceOps;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, PinOptions};
 use crate::metadata::unexpected;
+use crate::runtime::cancellation;
 use crate::ufs_sync::tree::SyncDepth;
 
 /// How long `pin` waits for the block nodes. It covers the leader's walk of the largest pins, and
@@ -43,6 +44,7 @@ impl NamespaceOps {
         }
         let command = |_| Command::Pin(request.clone());
         self.commands.execute(SyncDepth::Entries, command).await?;
+        cancellation::checkpoint()?;
         self.wait_for_pin(path).await
     }
 

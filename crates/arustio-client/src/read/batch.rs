@@ -50,16 +50,22 @@ impl ReadPath {
         paths: Vec<FsPath>,
     ) -> BoxStream<'static, (usize, Vec<Result<Bytes>>)> {
         let starts = (0..paths.len()).step_by(MAX_BATCH_BLOCKS);
-        let shared = Arc::new((self, paths, OnceLock::new()));
+        let metadata_error = Arc::new(OnceLock::new());
         let reads = futures::stream::iter(starts).map(move |start| {
-            let shared = Arc::clone(&shared);
+            let batch: Arc<[FsPath]> =
+                paths[start..paths.len().min(start + MAX_BATCH_BLOCKS)].into();
+            let read_path = Arc::clone(&self);
+            let metadata_error = Arc::clone(&metadata_error);
+            let paths = Arc::clone(&batch);
+            let read = async move { Ok(read_path.read_batch(&paths, &metadata_error).await) };
+            let read = Box::pin(read.instrument(timing::operation("read_many", &batch[0])));
+            let tasks = self.tasks.clone();
             async move {
-                let (read_path, paths, metadata_error) = &*shared;
-                let batch = &paths[start..paths.len().min(start + MAX_BATCH_BLOCKS)];
-                let results = Box::pin(read_path.read_batch(batch, metadata_error));
-                let span = timing::operation("read_many", &paths[start]);
-                let results = results.instrument(span).await;
-                (start, results)
+                let results = tasks.query(&batch, read).await;
+                (
+                    start,
+                    results.unwrap_or_else(|error| vec![Err(error); batch.len()]),
+                )
             }
         });
         reads.buffer_unordered(MAX_BATCHES_IN_FLIGHT).boxed()

@@ -24,7 +24,7 @@ use std::time::Duration;
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
-use futures::stream::{BoxStream, unfold};
+use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -37,6 +37,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
 use crate::read::ReadPath;
 use crate::runtime::budget::Budget;
+use crate::runtime::cancellation::Reach;
 
 /// The number of files loaded concurrently, enough to hide the time to first byte of small files.
 const FILE_CONCURRENCY: usize = 16;
@@ -57,28 +58,21 @@ pub(crate) fn load(
     paths: Vec<FsPath>,
     options: LoadOptions,
 ) -> BoxStream<'static, Result<LoadEvent>> {
-    let (events, receiver) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
-    let task = AbortOnDropHandle::new(tokio::spawn(async move {
-        if let Err(error) = run(read_path, paths, options, &events).await {
-            // If the receiver was dropped, there is no caller to report the error to.
-            let _ = events.send(Err(error.during("load"))).await;
-        }
-    }));
-    unfold((receiver, task), |(mut receiver, task)| async move {
-        let event = receiver.recv().await?;
-        Some((event, (receiver, task)))
-    })
-    .boxed()
+    let tasks = read_path.tasks.clone();
+    // The listing of each path waits for the canceled changes there.
+    let events = tasks.stream(&[], Reach::Entry, EVENT_CHANNEL_CAPACITY, |events| {
+        Box::pin(run(read_path, paths, options, events))
+    });
+    events.map_err(|error| error.during("load")).boxed()
 }
 
 async fn run(
     read_path: Arc<ReadPath>,
     paths: Vec<FsPath>,
     options: LoadOptions,
-    events: &mpsc::Sender<Result<LoadEvent>>,
+    events: mpsc::Sender<LoadEvent>,
 ) -> Result<()> {
-    read_path.tasks.check_open()?;
-    let job = Arc::new(LoadJob::new(&read_path, options, events.clone()).await?);
+    let job = Arc::new(LoadJob::new(&read_path, options, events).await?);
     let replicas = job.replicas;
     job.emit(LoadEvent::Started { replicas }).await;
     let list_options = ListOptions {
@@ -97,12 +91,13 @@ async fn run(
     });
     let loads = files.map_ok(|file| {
         let job = Arc::clone(&job);
-        async move {
+        // Spawn a task per file, so that checksums are computed on several cores, and so that the
+        // files are polled while `emit` waits for the consumer.
+        let work = AbortOnDropHandle::new(tokio::spawn(async move {
             job.read_path.cache.require_fill(&file).await?;
-            // Spawn a task per file, so that checksums are computed on several cores.
-            let work = AbortOnDropHandle::new(tokio::spawn(job.load_and_report(file)));
-            work.await.map_err(|_| task_panicked_error())
-        }
+            Ok(job.load_and_report(file).await)
+        }));
+        async move { work.await.map_err(|_| task_panicked_error())? }
     });
     let loads = loads.try_buffer_unordered(FILE_CONCURRENCY);
     loads
@@ -136,14 +131,14 @@ pub(super) struct LoadJob {
     fail_fast: AtomicBool,
     /// The quota of each mount, which is queried once per load.
     quotas: Mutex<HashMap<MountId, Arc<OnceCell<Option<ByteSize>>>>>,
-    events: mpsc::Sender<Result<LoadEvent>>,
+    events: mpsc::Sender<LoadEvent>,
 }
 
 impl LoadJob {
     async fn new(
         read_path: &Arc<ReadPath>,
         options: LoadOptions,
-        events: mpsc::Sender<Result<LoadEvent>>,
+        events: mpsc::Sender<LoadEvent>,
     ) -> Result<Self> {
         let read = &read_path.config;
         let reject = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
@@ -181,7 +176,7 @@ impl LoadJob {
 
     async fn emit(&self, event: LoadEvent) {
         // If the receiver was dropped, this task is about to be aborted.
-        let _ = self.events.send(Ok(event)).await;
+        let _ = self.events.send(event).await;
     }
 
     async fn report_progress(&self, bytes: u64) {

@@ -85,7 +85,7 @@ impl ReadPath {
             read_path: Arc::clone(self),
             pinned: Mutex::new(Pinned {
                 content,
-                returned: false,
+                revealed: false,
                 version_locked,
             }),
             reopening: AsyncMutex::default(),
@@ -97,7 +97,8 @@ impl ReadPath {
 }
 
 /// A file that is open for reading.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("Reader {{ path: {:?}, .. }}", self.provisional_status().path.as_str())]
 pub(crate) struct Reader(Arc<Handle>);
 
 /// The state that a reader shares with its streams.
@@ -115,15 +116,16 @@ pub(crate) struct Handle {
 }
 
 /// The file version that a handle reads. One lock protects both the version and the flag that makes
-/// it final when the first bytes are returned, so that concurrent reads all see the same version
+/// it final when its size or its first bytes are returned, so that concurrent reads all see the same version
 /// (guarantee R1).
 #[derive(Debug)]
 struct Pinned {
     content: Arc<OpenContent>,
-    /// Whether any bytes have been returned. From then on, the content cannot change.
-    returned: bool,
-    /// Whether the handle may no longer switch to a newer version of the file, because it already
-    /// did so once or was opened at an explicit version.
+    /// Whether the caller has received the status or any bytes. From then on, the content cannot
+    /// change.
+    revealed: bool,
+    /// Whether the handle may no longer look up a newer version of the file, because it already did
+    /// so once or was opened at an explicit version.
     version_locked: bool,
 }
 
@@ -151,46 +153,62 @@ impl Handle {
     pub(crate) fn commit_version(&self, content: &Arc<OpenContent>) -> bool {
         let mut pinned = self.pinned.lock();
         let is_current = Arc::ptr_eq(&pinned.content, content);
-        pinned.returned |= is_current;
+        pinned.revealed |= is_current;
         is_current
     }
 
     /// Handles a failed read of `content`. Returns `true` if the handle is now pinned to another
     /// version and the read should be retried.
     ///
-    /// A handle is reopened only after a `Stale` error, at most once, and only if it has not
-    /// returned any bytes.
-    pub(crate) async fn reopen(&self, error: &FsError, content: &Arc<OpenContent>) -> Result<bool> {
+    /// A handle is reopened only after a `Stale` error, at most once, and only if it has revealed
+    /// nothing of its version.
+    pub(crate) async fn reopen(
+        self: &Arc<Self>,
+        error: &FsError,
+        content: &Arc<OpenContent>,
+    ) -> Result<bool> {
         if error.kind() != ErrorKind::Stale {
             return Ok(false);
         }
+        let switch = Arc::clone(self).switch_version(Arc::clone(content));
+        self.read_path.tasks.call(Box::pin(switch)).await
+    }
+
+    async fn switch_version(self: Arc<Self>, stale: Arc<OpenContent>) -> Result<bool> {
         let _guard = self.reopening.lock().await;
         {
             let pinned = self.pinned.lock();
-            if !Arc::ptr_eq(&pinned.content, content) {
+            if !Arc::ptr_eq(&pinned.content, &stale) {
                 return Ok(true);
             }
-            if pinned.returned || pinned.version_locked {
+            if pinned.version_locked {
                 return Ok(false);
             }
         }
+        // Even if this handle cannot switch, the lookup lets the caller open the current version.
+        let current = self.open_current(&stale.status).await;
+        let mut pinned = self.pinned.lock();
+        if pinned.revealed {
+            pinned.version_locked = true;
+            return Ok(false);
+        }
+        pinned.content = Arc::new(current?);
+        pinned.version_locked = true;
+        Ok(true)
+    }
+
+    /// Opens the version that the store now has at the path of `stale`.
+    async fn open_current(&self, stale: &FileStatus) -> Result<OpenContent> {
         let namespace = &self.read_path.namespace;
-        let path = &content.status.path;
-        let status = if content.status.headers.is_some() {
+        let path = &stale.path;
+        let status = if stale.headers.is_some() {
             namespace
                 .stat_with_headers(path, SyncPolicy::Always, &[])
                 .await?
         } else {
             namespace.stat(path, SyncPolicy::Always).await?
         };
-        let content = Arc::new(OpenContent::new(&self.read_path, status).await?);
-        let mut pinned = self.pinned.lock();
-        if pinned.returned {
-            return Ok(false);
-        }
-        pinned.content = content;
-        pinned.version_locked = true;
-        Ok(true)
+        OpenContent::new(&self.read_path, status).await
     }
 
     async fn read_at(self: &Arc<Self>, offset: u64, length: usize) -> Result<Bytes> {
@@ -347,20 +365,24 @@ fn concat(mut pieces: Vec<Bytes>) -> Bytes {
 #[async_trait]
 impl FileReader for Reader {
     fn status(&self) -> Arc<FileStatus> {
+        let mut pinned = self.0.pinned.lock();
+        pinned.revealed = true;
+        Arc::clone(&pinned.content.status)
+    }
+
+    fn provisional_status(&self) -> Arc<FileStatus> {
         Arc::clone(&self.0.pinned.lock().content.status)
     }
 
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {
-        self.0.read_path.tasks.check_open()?;
-        let read = self.0.read_at(offset, length).await;
-        read.map_err(|error| error.at(&self.status().path).during("read"))
+        let handle = Arc::clone(&self.0);
+        let read = Box::pin(async move { handle.read_at(offset, length).await });
+        let read = self.0.read_path.tasks.call(read).await;
+        read.map_err(|error| error.at(&self.provisional_status().path).during("read"))
     }
 
     fn stream(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
-        if let Err(error) = self.0.read_path.tasks.check_open() {
-            return futures::stream::iter([Err(error)]).boxed();
-        }
-        let path = self.status().path.clone();
+        let path = self.provisional_status().path.clone();
         stream::stream(Arc::clone(&self.0), range)
             .map_err(move |error| error.at(&path).during("read"))
             .boxed()

@@ -1,4 +1,4 @@
-//! Adapts a file reader to `AsyncRead` and `AsyncSeek`.
+//! Adapts a file reader to `AsyncRead`, `AsyncBufRead` and `AsyncSeek`.
 //!
 //! Reads consume one stream that starts at the current position. A seek drops the stream, and the
 //! next read opens a new one. A short forward seek within the buffered data keeps the stream.
@@ -11,19 +11,18 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use tokio::io::{AsyncRead, AsyncSeek, ReadBuf};
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, ReadBuf};
 
 use crate::error::Result;
 use crate::fs::FileReader;
 
-/// A cursor over an open file that implements `AsyncRead` and `AsyncSeek`.
+/// A cursor over an open file that implements `AsyncRead`, `AsyncBufRead` and `AsyncSeek`.
 ///
 /// # Examples
 /// ```no_run
-/// use arustio_client::SequentialReader;
-///
 /// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
-/// let mut reader = SequentialReader::new(fs.open("/data/model.bin").await?.into());
+/// let mut reader = fs.open("/data/model.bin").await?.into_async_read();
 /// let mut local = tokio::fs::File::create("model.bin").await?;
 /// tokio::io::copy(&mut reader, &mut local).await?;
 /// # Ok(()) }
@@ -33,8 +32,16 @@ use crate::fs::FileReader;
 pub struct SequentialReader {
     reader: Arc<dyn FileReader>,
     position: u64,
-    stream: Option<BoxStream<'static, Result<Bytes>>>,
+    /// The mutex only makes the cursor `Sync`, and is never locked.
+    stream: Mutex<Option<BoxStream<'static, Result<Bytes>>>>,
     buffered: Bytes,
+}
+
+impl dyn FileReader {
+    /// Converts this file to a cursor that implements `AsyncRead`, `AsyncBufRead` and `AsyncSeek`.
+    pub fn into_async_read(self: Box<Self>) -> SequentialReader {
+        SequentialReader::new(self.into())
+    }
 }
 
 impl SequentialReader {
@@ -43,9 +50,14 @@ impl SequentialReader {
         Self {
             reader,
             position: 0,
-            stream: None,
+            stream: Mutex::default(),
             buffered: Bytes::new(),
         }
+    }
+
+    /// Returns the file, for its status and for reads that do not move the cursor.
+    pub fn get_ref(&self) -> &dyn FileReader {
+        &*self.reader
     }
 
     fn seek_to(&mut self, position: u64) {
@@ -54,10 +66,40 @@ impl SequentialReader {
             Some(distance) if distance <= self.buffered.len() => self.buffered.advance(distance),
             _ => {
                 self.buffered.clear();
-                self.stream = None;
+                *self.stream.get_mut() = None;
             }
         }
         self.position = position;
+    }
+}
+
+impl AsyncBufRead for SequentialReader {
+    fn poll_fill_buf(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
+        let this = self.get_mut();
+        while this.buffered.is_empty() {
+            let stream = this.stream.get_mut();
+            let open = || this.reader.stream(this.position..u64::MAX);
+            let next = ready!(stream.get_or_insert_with(open).poll_next_unpin(cx));
+            if !matches!(next, Some(Ok(_))) {
+                // A finished stream must not be polled again. The next read opens a new one.
+                *stream = None;
+            }
+            match next.transpose()? {
+                Some(bytes) => this.buffered = bytes,
+                None if this.position >= this.reader.status().size => break,
+                None => {
+                    let message = "the stream ended before the end of the file; retry the read";
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
+                }
+            }
+        }
+        Poll::Ready(Ok(&this.buffered))
+    }
+
+    fn consume(mut self: Pin<&mut Self>, amount: usize) {
+        let amount = amount.min(self.buffered.len());
+        self.buffered.advance(amount);
+        self.position += amount as u64;
     }
 }
 
@@ -67,41 +109,19 @@ impl AsyncRead for SequentialReader {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        while this.buffered.is_empty() {
-            if this.position >= this.reader.status().size {
-                return Poll::Ready(Ok(()));
-            }
-            let stream = this
-                .stream
-                .get_or_insert_with(|| this.reader.stream(this.position..u64::MAX));
-            let next = ready!(stream.poll_next_unpin(cx));
-            if !matches!(next, Some(Ok(_))) {
-                // A finished stream must not be polled again. The next read opens a new one.
-                this.stream = None;
-            }
-            match next {
-                Some(Ok(bytes)) => this.buffered = bytes,
-                Some(Err(error)) => return Poll::Ready(Err(error.into())),
-                None => {
-                    let message = "the stream ended before the end of the file; retry the read";
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
-                }
-            }
-        }
-        let take = this.buffered.len().min(buffer.remaining());
-        buffer.put_slice(&this.buffered.split_to(take));
-        this.position += take as u64;
+        let available = ready!(self.as_mut().poll_fill_buf(cx))?;
+        let take = available.len().min(buffer.remaining());
+        buffer.put_slice(&available[..take]);
+        self.consume(take);
         Poll::Ready(Ok(()))
     }
 }
 
 impl AsyncSeek for SequentialReader {
     fn start_seek(mut self: Pin<&mut Self>, to: SeekFrom) -> io::Result<()> {
-        let size = self.reader.status().size;
         let position = match to {
             SeekFrom::Start(position) => Some(position),
-            SeekFrom::End(offset) => size.checked_add_signed(offset),
+            SeekFrom::End(offset) => self.reader.status().size.checked_add_signed(offset),
             SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
         };
         let negative_seek = || {

@@ -15,20 +15,20 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::fetch::{Fetcher, Piece, StreamState};
 use super::plan::{self, PrefetchWindow};
 use super::reader::Handle;
 use crate::error::Result;
+use crate::runtime::tasks::CallTask;
 use crate::telemetry::timing;
 
 /// A byte range of a stream that is being fetched. The channel for its data has no capacity limit,
 /// but never holds more than the size of the range.
 struct Segment {
-    bytes: mpsc::UnboundedReceiver<Result<Bytes>>,
-    _task: AbortOnDropHandle<()>,
+    bytes: mpsc::UnboundedReceiver<Bytes>,
+    task: CallTask<()>,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -83,32 +83,44 @@ fn split_into_segments(fetcher: &Fetcher, requested: &Range<u64>) -> VecDeque<Ra
 
 impl PrefetchStream {
     async fn next(&mut self) -> Option<Result<Bytes>> {
-        while !self.ended {
-            self.fill_window();
-            let head = self.active.front_mut()?;
-            match head.bytes.recv().await {
-                Some(Ok(bytes)) if self.handle.commit_version(&self.fetcher.content) => {
-                    return Some(Ok(bytes));
-                }
-                Some(Ok(_)) => self.restart(),
-                Some(Err(error)) => match self.handle.reopen(&error, &self.fetcher.content).await {
-                    Ok(true) => self.restart(),
-                    Ok(false) => return self.fail(error),
-                    Err(error) => return self.fail(error),
-                },
-                None => {
-                    self.active.pop_front();
-                    self.window.grow();
-                }
-            }
+        if self.ended {
+            return None;
         }
-        None
+        let next = self.try_next().await;
+        if next.is_err() {
+            self.ended = true;
+            self.active.clear();
+        }
+        next.transpose()
     }
 
-    fn fail(&mut self, error: crate::error::FsError) -> Option<Result<Bytes>> {
-        self.ended = true;
-        self.active.clear();
-        Some(Err(error))
+    async fn try_next(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            let next = self.next_of_version().await;
+            let content = &self.fetcher.content;
+            match next {
+                // The end of the stream reveals the version too.
+                Ok(bytes) if self.handle.commit_version(content) => return Ok(bytes),
+                Err(error) if !self.handle.reopen(&error, content).await? => return Err(error),
+                Ok(_) | Err(_) => self.restart(),
+            }
+        }
+    }
+
+    /// Returns the next bytes of the version that `fetcher` reads, or `None` after the last.
+    async fn next_of_version(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            self.fill_window()?;
+            let Some(head) = self.active.front_mut() else {
+                return Ok(None);
+            };
+            if let Some(bytes) = head.bytes.recv().await {
+                return Ok(Some(bytes));
+            }
+            (&mut head.task).await?;
+            self.active.pop_front();
+            self.window.grow();
+        }
     }
 
     /// Restarts the stream after the handle was reopened at another version. No bytes have been
@@ -119,7 +131,7 @@ impl PrefetchStream {
         self.queued = split_into_segments(&self.fetcher, &self.requested);
     }
 
-    fn fill_window(&mut self) {
+    fn fill_window(&mut self) -> Result<()> {
         while self.active.len() < self.window.size()
             && let Some(range) = self.queued.front()
         {
@@ -129,13 +141,14 @@ impl PrefetchStream {
                 .cache
                 .try_reserve_prefetch(range.end - range.start);
             if permit.is_none() && !self.active.is_empty() {
-                return;
+                break;
             }
             if let Some(range) = self.queued.pop_front() {
-                let segment = spawn_segment(self.fetcher.clone(), range, permit);
+                let segment = spawn_segment(self.fetcher.clone(), range, permit)?;
                 self.active.push_back(segment);
             }
         }
+        Ok(())
     }
 }
 
@@ -143,23 +156,20 @@ fn spawn_segment(
     fetcher: Fetcher,
     range: Range<u64>,
     permit: Option<OwnedSemaphorePermit>,
-) -> Segment {
+) -> Result<Segment> {
     let (sender, bytes) = mpsc::unbounded_channel();
-    let task = tokio::spawn(async move {
+    let read_path = Arc::clone(&fetcher.read_path);
+    let fetch = async move {
         let span = timing::read(&fetcher.content.status.path, range.clone());
-        if let Err(error) = fetch_segment(&fetcher, range, &sender)
+        fetch_segment(&fetcher, range, &sender)
             .instrument(span)
             .await
-        {
-            // The stream may have been dropped.
-            let _ = sender.send(Err(error));
-        }
-    });
-    Segment {
+    };
+    Ok(Segment {
         bytes,
-        _task: AbortOnDropHandle::new(task),
+        task: read_path.tasks.spawn(Box::pin(fetch))?,
         _permit: permit,
-    }
+    })
 }
 
 /// Fetches one segment and sends its bytes to `sender` in order. Cached parts are forwarded as they
@@ -167,7 +177,7 @@ fn spawn_segment(
 async fn fetch_segment(
     fetcher: &Fetcher,
     range: Range<u64>,
-    sender: &mpsc::UnboundedSender<Result<Bytes>>,
+    sender: &mpsc::UnboundedSender<Bytes>,
 ) -> Result<()> {
     fetcher.check_mount().await?;
     let mut reorder = ReorderBuffer {
@@ -215,7 +225,7 @@ struct ReorderBuffer<'a> {
     position: u64,
     /// Pieces that arrived before the bytes that precede them, by offset.
     out_of_order: BTreeMap<u64, Piece>,
-    sender: &'a mpsc::UnboundedSender<Result<Bytes>>,
+    sender: &'a mpsc::UnboundedSender<Bytes>,
 }
 
 impl ReorderBuffer<'_> {
@@ -240,7 +250,7 @@ impl ReorderBuffer<'_> {
         if let Some(rest) = piece.within(&(self.position..u64::MAX)) {
             self.position = rest.range().end;
             // The stream may have been dropped.
-            let _ = self.sender.send(Ok(rest.bytes));
+            let _ = self.sender.send(rest.bytes);
         }
     }
 

@@ -1,75 +1,217 @@
-//! Owns all background tasks of a client. No task is spawned outside this module.
+//! Runs the calls and the background tasks of a client on its runtime.
 //!
-//! There are three kinds, which differ in what happens when the client closes. *Background* tasks
-//! (such as session renewal) are canceled. *Lingering* tasks (cache fills) get a grace period.
-//! *Required* tasks (such as aborting a dropped writer) are awaited.
+//! A *call* is the work behind a public method. It runs in its own task, and the caller's future only
+//! waits for the result. So a future that is not polled holds no lock or permit (F2), and needs no
+//! runtime (F3). Code that runs in a call can use `tokio::spawn`, timers and sockets freely, but must
+//! hold no lock or permit of the client while it waits for the application.
+//!
+//! The other tasks differ in what happens when the client closes. *Background* tasks (such as session
+//! renewal) are canceled. *Lingering* tasks (cache fills) get a grace period. *Required* tasks (such
+//! as aborting a dropped writer) are awaited, and so are the calls that change the namespace.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use arustio_types::ErrorKind;
+use arustio_types::{ErrorKind, FsPath};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tracing::Instrument as _;
 
+use super::cancellation::{CanceledChanges, Change, Reach};
+use super::threads::ClientRuntime;
 use crate::error::{FsError, Result};
 
-/// Spawns a client's tasks, and cancels or awaits them when the client closes.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ClientTasks {
+/// Spawns a client's tasks, and cancels or awaits them when the client closes. Dropping the last
+/// clone cancels the background tasks.
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClientTasks {{ .. }}")]
+pub(crate) struct ClientTasks(Arc<TaskSets>);
+
+struct TaskSets {
+    handle: Handle,
+    /// Keeps the runtime running. It is `None` once the client is closed.
+    runtime: Mutex<Option<Arc<ClientRuntime>>>,
+    canceled: CanceledChanges,
+    /// Canceled when the client starts to close, or the process exits.
+    closing: CancellationToken,
     stop: CancellationToken,
     background: TaskTracker,
     lingering: TaskTracker,
     required: TaskTracker,
-    /// An idle task that ends only when the client closes or its runtime shuts down.
-    sentinel: Option<Arc<AbortOnDropHandle<Option<()>>>>,
+    /// An idle task that ends only when the client closes or a borrowed runtime shuts down.
+    sentinel: JoinHandle<()>,
+}
+
+impl Drop for TaskSets {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
 }
 
 impl ClientTasks {
-    /// Creates the tasks of a client that stops working when the current runtime shuts down.
+    pub(crate) fn new(runtime: Arc<ClientRuntime>, canceled: CanceledChanges) -> Self {
+        let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
+        Self(Arc::new(TaskSets {
+            sentinel: handle.spawn(stop.clone().cancelled_owned()),
+            handle,
+            closing: runtime.exit_token(),
+            runtime: Mutex::new(Some(runtime)),
+            canceled,
+            stop,
+            background: TaskTracker::new(),
+            lingering: TaskTracker::new(),
+            required: TaskTracker::new(),
+        }))
+    }
+
+    /// Creates the tasks of a client on the current runtime, whose clock a test can pause.
+    #[cfg(test)]
     pub(crate) fn on_current_runtime() -> Self {
-        let mut tasks = Self::default();
-        let idle = tasks.until_stopped(std::future::pending());
-        let sentinel = AbortOnDropHandle::new(tasks.background.spawn(idle));
-        tasks.sentinel = Some(Arc::new(sentinel));
-        tasks
+        let runtime = ClientRuntime::borrowed(Handle::current());
+        Self::new(runtime, CanceledChanges::default())
+    }
+
+    /// Runs a call that can stop at any await point, and stops it if the future is dropped. Fails
+    /// with `Closed` if the client is closed.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        mut work: BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        let runtime = self.runtime()?;
+        match poll_once(&runtime, &mut work) {
+            Poll::Ready(result) => result,
+            Poll::Pending => CallTask::spawn(runtime, work).await,
+        }
+    }
+
+    /// Runs a call like [`call`](Self::call), after the canceled changes that overlap `paths`.
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        paths: &[FsPath],
+        work: BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        self.wait_for_canceled(paths, Reach::Entry).await;
+        self.call(work).await
+    }
+
+    /// Runs a call that changes the namespace at `paths`, after the canceled changes that overlap
+    /// them. If the future is dropped, the rule of [`cancellation`](super::cancellation) applies.
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        paths: &[FsPath],
+        work: BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        self.wait_for_canceled(paths, Reach::Entry).await;
+        let runtime = self.runtime()?;
+        let change = Arc::new(Change::default());
+        let (sender, receiver) = oneshot::channel();
+        // A result that no caller receives is dropped inside the change. If it is a writer, its
+        // abort has thus started before later calls proceed, and before the client closes.
+        let work = Arc::clone(&change).run(work.map(|result| drop(sender.send(result))));
+        let work = self.0.required.track_future(work.in_current_span());
+        let task = runtime.handle().spawn(work);
+        let mut guard = CancelOnDrop {
+            change: Some((change, task.abort_handle())),
+            paths,
+            canceled: &self.0.canceled,
+            runtime: &runtime,
+        };
+        let result = receiver.await;
+        guard.change = None;
+        if let Ok(result) = result {
+            return result;
+        }
+        task.await.unwrap_or_else(propagate_panic);
+        let message = "the client's runtime shut down during the change, which may have been \
+                       applied; check its result before retrying";
+        Err(FsError::new(ErrorKind::Unknown, message))
+    }
+
+    /// Returns a future that waits for the changes that overlap `paths` and were canceled so far.
+    pub(crate) fn wait_for_canceled(
+        &self,
+        paths: &[FsPath],
+        reach: Reach,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        self.0.canceled.wait_for(paths, reach)
+    }
+
+    /// Starts a call that runs ahead of its caller. Fails with `Closed` if the client is closed.
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        work: BoxFuture<'static, Result<T>>,
+    ) -> Result<CallTask<T>> {
+        Ok(CallTask::spawn(self.runtime()?, work))
+    }
+
+    /// Starts a call that sends items, after the canceled changes that overlap `paths`. Returns a
+    /// stream of the items, followed by the call's error if it fails. The call runs up to `capacity`
+    /// items ahead, and stops when the stream is dropped.
+    pub(crate) fn stream<T: Send + 'static>(
+        &self,
+        paths: &[FsPath],
+        reach: Reach,
+        capacity: usize,
+        produce: impl FnOnce(mpsc::Sender<T>) -> BoxFuture<'static, Result<()>>,
+    ) -> BoxStream<'static, Result<T>> {
+        let (sender, mut items) = mpsc::channel(capacity);
+        let work = produce(sender);
+        let task = self.spawn(Box::pin(
+            self.wait_for_canceled(paths, reach).then(|()| work),
+        ));
+        let error = async move { task?.await }.into_stream();
+        let error = error.filter_map(|result| std::future::ready(result.err().map(Err)));
+        let items = stream::poll_fn(move |context| items.poll_recv(context));
+        items.map(Ok).chain(error).boxed()
     }
 
     /// Spawns a task that is canceled, at any await point, when the client closes.
     pub(crate) fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.background.spawn(self.until_stopped(work));
+        self.spawn_until_stopped(&self.0.background, work);
     }
 
     /// Spawns a task that gets a short grace period when the client closes, and is then canceled.
     pub(crate) fn lingering(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.lingering.spawn(self.until_stopped(work));
+        self.spawn_until_stopped(&self.0.lingering, work);
     }
 
-    fn until_stopped(
+    fn spawn_until_stopped(
         &self,
+        tracker: &TaskTracker,
         work: impl Future<Output = ()> + Send + 'static,
-    ) -> impl Future<Output = Option<()>> + Send + 'static {
-        self.stop.clone().run_until_cancelled_owned(work)
+    ) {
+        let work = self.0.stop.clone().run_until_cancelled_owned(work);
+        tracker.spawn_on(work, &self.0.handle);
     }
 
-    /// Spawns a task that must finish before the client closes. Does nothing outside a tokio
-    /// runtime.
+    /// Spawns a task that must finish before the client closes or the process exits.
     pub(crate) fn required(&self, work: impl Future<Output = ()> + Send + 'static) {
-        // A writer may be dropped after the runtime has shut down. Recovery then cleans up after
-        // it.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            self.required.spawn_on(work, &runtime);
-        }
+        let runtime = self.0.runtime.lock().clone();
+        let delay_exit = runtime.as_ref().map(|runtime| runtime.delay_exit());
+        let work = work.map(move |()| drop((delay_exit, runtime)));
+        self.0.required.spawn_on(work, &self.0.handle);
     }
 
-    /// Wraps `work` so that it runs to completion even if the returned future is dropped. Closing
-    /// the client waits for it.
-    ///
-    /// The work runs on the caller's task, and moves to a spawned task only if the future is
-    /// dropped. Spawning a task for every command would cost 20% of the command throughput.
+    /// Returns a new token that is canceled when the client starts to close or the process exits. A
+    /// required task that waits for the application must end then.
+    pub(crate) fn closing_token(&self) -> CancellationToken {
+        self.0.closing.child_token()
+    }
+
+    /// Wraps a step of a call so that it runs to completion even if the call stops. Closing the
+    /// client and exiting the process wait for it.
     pub(crate) fn run_to_completion<F>(&self, work: F) -> RunToCompletion<F>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -77,49 +219,118 @@ impl ClientTasks {
         RunToCompletion {
             work: Some(Box::pin(work)),
             tasks: self.clone(),
-            _unfinished: self.required.token(),
+            _delay_close: self.0.required.token(),
+            _delay_exit: self.0.runtime.lock().as_ref().map(|it| it.delay_exit()),
         }
     }
 
-    /// Waits until all tasks that must finish before the client closes have finished.
-    pub(crate) async fn wait_for_required(&self) {
-        self.required.close();
-        self.required.wait().await;
+    /// Waits for the changes and the required tasks, and up to `linger` for the lingering ones. Then
+    /// cancels all other tasks, runs `last`, and releases the runtime. This continues if the future
+    /// is dropped.
+    pub(crate) async fn close(&self, linger: Duration, last: BoxFuture<'static, ()>) {
+        let Some(runtime) = self.0.runtime.lock().clone() else {
+            return;
+        };
+        let delay_exit = runtime.delay_exit();
+        let tasks = Arc::clone(&self.0);
+        let close = async move {
+            tasks.closing.cancel();
+            tasks.required.close();
+            tasks.required.wait().await;
+            tasks.lingering.close();
+            // Tasks that are still running after the timeout are canceled.
+            let _ = tokio::time::timeout(linger, tasks.lingering.wait()).await;
+            tasks.stop.cancel();
+            tasks.lingering.wait().await;
+            tasks.background.close();
+            tasks.background.wait().await;
+            last.await;
+            *tasks.runtime.lock() = None;
+            drop((delay_exit, runtime));
+        };
+        // If a borrowed runtime has shut down, the session is left to expire.
+        let closed = self.0.handle.spawn(close).await;
+        closed.unwrap_or_else(propagate_panic);
     }
 
-    /// Waits up to `linger` for the tasks that get a grace period at close. Then cancels them and
-    /// the background tasks, and waits for all of them to exit.
-    pub(crate) async fn stop(&self, linger: Duration) {
-        self.lingering.close();
-        // Tasks that are still running after the timeout are canceled.
-        let _ = tokio::time::timeout(linger, self.lingering.wait()).await;
-        self.stop.cancel();
-        self.lingering.wait().await;
-        self.background.close();
-        self.background.wait().await;
-    }
-
-    /// Returns whether the runtime that created the client shut down while the client was open.
-    pub(crate) fn has_lost_runtime(&self) -> bool {
-        let has_ended = self
-            .sentinel
-            .as_ref()
-            .is_some_and(|task| task.is_finished());
-        has_ended && !self.stop.is_cancelled()
-    }
-
-    /// Fails with `Closed` if the client has been closed or its runtime has shut down.
-    pub(crate) fn check_open(&self) -> Result<()> {
-        if self.stop.is_cancelled() {
-            let message = "this client has been closed; connect a new one";
-            return Err(FsError::new(ErrorKind::Closed, message));
+    /// Returns the client's runtime. Fails with `Closed` if the client has been closed or its runtime
+    /// has shut down.
+    pub(crate) fn runtime(&self) -> Result<Arc<ClientRuntime>> {
+        let has_stopped = self.0.sentinel.is_finished();
+        match self.0.runtime.lock().clone() {
+            Some(runtime) if !has_stopped => Ok(runtime),
+            Some(_) if !self.0.stop.is_cancelled() => Err(runtime_lost()),
+            _ => {
+                let message = "this client has been closed; connect a new one";
+                Err(FsError::new(ErrorKind::Closed, message))
+            }
         }
-        if self.has_lost_runtime() {
-            let message = "the tokio runtime that created this client has shut down; keep that \
-                           runtime alive, or connect a new client on the current one";
-            return Err(FsError::new(ErrorKind::Closed, message));
+    }
+}
+
+/// Polls `work` on this thread, but with the timers and sockets of `runtime`. A call that does not
+/// have to wait, such as a read of a local block, then costs no task and no switch of threads.
+fn poll_once<T>(runtime: &ClientRuntime, work: &mut BoxFuture<'static, T>) -> Poll<T> {
+    let _context = runtime.handle().enter();
+    work.poll_unpin(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Resumes the panic of a task in its caller. Returns if the task was canceled instead.
+fn propagate_panic(error: JoinError) {
+    if let Ok(panic) = error.try_into_panic() {
+        std::panic::resume_unwind(panic);
+    }
+}
+
+fn runtime_lost() -> FsError {
+    let message = "the tokio runtime that this client was given has shut down; keep that runtime \
+                   alive, or connect a new client";
+    FsError::new(ErrorKind::Closed, message)
+}
+
+/// The result of a call that runs in its own task. Dropping it stops the call.
+#[derive(Debug)]
+pub(crate) struct CallTask<T> {
+    task: AbortOnDropHandle<Result<T>>,
+    _runtime: Arc<ClientRuntime>,
+}
+
+impl<T: Send + 'static> CallTask<T> {
+    fn spawn(runtime: Arc<ClientRuntime>, work: BoxFuture<'static, Result<T>>) -> Self {
+        Self {
+            task: AbortOnDropHandle::new(runtime.handle().spawn(work.in_current_span())),
+            _runtime: runtime,
         }
-        Ok(())
+    }
+}
+
+impl<T> Future for CallTask<T> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        Poll::Ready(ready!(self.task.poll_unpin(cx)).unwrap_or_else(|error| {
+            propagate_panic(error);
+            Err(runtime_lost())
+        }))
+    }
+}
+
+/// Cancels a change if its caller stops waiting.
+struct CancelOnDrop<'a> {
+    /// `None` once the caller has received the result.
+    change: Option<(Arc<Change>, AbortHandle)>,
+    paths: &'a [FsPath],
+    canceled: &'a CanceledChanges,
+    runtime: &'a ClientRuntime,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some((change, task)) = self.change.take()
+            && change.cancel(self.paths, self.canceled, self.runtime.delay_exit())
+        {
+            task.abort();
+        }
     }
 }
 
@@ -133,7 +344,8 @@ where
     /// The wrapped future, or `None` once it has completed or panicked.
     work: Option<Pin<Box<F>>>,
     tasks: ClientTasks,
-    _unfinished: TaskTrackerToken,
+    _delay_close: TaskTrackerToken,
+    _delay_exit: Option<TaskTrackerToken>,
 }
 
 impl<F> Future for RunToCompletion<F>
@@ -168,13 +380,11 @@ where
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::oneshot;
-
     use super::*;
 
     #[tokio::test]
     async fn dropped_future_runs_to_completion_and_close_waits_for_it() {
-        let tasks = ClientTasks::default();
+        let tasks = ClientTasks::on_current_runtime();
         let (resume, resumed) = oneshot::channel::<()>();
         let (done, finished) = oneshot::channel::<()>();
         let mut work = Box::pin(tasks.run_to_completion(async move {
@@ -184,12 +394,9 @@ mod tests {
         assert!(futures::poll!(&mut work).is_pending());
         drop(work);
         resume.send(()).unwrap();
-        tasks.wait_for_required().await;
+        tasks.close(Duration::ZERO, Box::pin(async {})).await;
         finished.await.unwrap();
         // A caller that awaits the future receives its output.
-        assert_eq!(
-            ClientTasks::default().run_to_completion(async { 7 }).await,
-            7
-        );
+        assert_eq!(tasks.run_to_completion(async { 7 }).await, 7);
     }
 }

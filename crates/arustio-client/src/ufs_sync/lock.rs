@@ -88,10 +88,7 @@ impl SyncLock {
 
 impl Drop for SyncLock {
     fn drop(&mut self) {
-        // Without a runtime, the lock simply expires.
-        if let Some(guard) = self.guard.take()
-            && tokio::runtime::Handle::try_current().is_ok()
-        {
+        if let Some(guard) = self.guard.take() {
             let tasks = guard.tasks.clone();
             tasks.lingering(async move { guard.release(SyncCompletion::default()).await });
         }

@@ -26,6 +26,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{Committed, CreateOptions, UploadOptions};
 use crate::mounts::OpenedMount;
 use crate::namespace::SyncPolicy;
+use crate::runtime::cancellation;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.
@@ -247,6 +248,10 @@ impl WritePath {
         let Some(length) = length else {
             return Err(write.give_up_completion(no_such_upload(path)).await);
         };
+        // The proposal of a write is its final request (F1).
+        if let Err(canceled) = cancellation::check_not_canceled() {
+            return Err(write.give_up_completion(canceled).await);
+        }
         let complete = |deadline| resumed.complete(CompleteOptions::new(write.mode(), deadline));
         // After an error, dropping the intent's guard hands the write to recovery.
         let outcome = write.store_object(None, complete).await;

@@ -1,14 +1,15 @@
 //! An `AsyncWrite` adapter for a file writer.
 //!
 //! Bytes are buffered, and each full buffer is passed to the inner writer while the next one is
-//! filled. Shutting down flushes the buffer but does not publish the file. Only
-//! [`commit`](SequentialWriter::commit) does that, so that a copy that failed halfway never becomes
-//! a file.
+//! filled. Shutting down commits the file. A copy that fails halfway returns before that, so it never
+//! becomes a file.
 
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use arustio_types::ErrorKind;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -20,18 +21,20 @@ use crate::fs::{Committed, FileWriter};
 /// The number of bytes that are buffered before they are passed to the inner writer.
 const BUFFER_SIZE: usize = 256 << 10;
 
-/// A buffered `AsyncWrite` adapter that appends to a [`FileWriter`]. The file becomes visible only
-/// after [`commit`](Self::commit).
+/// A buffered `AsyncWrite` adapter that appends to a [`FileWriter`].
+///
+/// The file appears when `shutdown` or [`commit`](Self::commit) succeeds. `flush` does not store it,
+/// and **dropping the writer without a shutdown discards the data**.
 ///
 /// # Examples
 /// ```no_run
-/// use arustio_client::SequentialWriter;
+/// use tokio::io::AsyncWriteExt;
 ///
 /// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
-/// let mut writer = SequentialWriter::new(fs.create("/data/model.bin").await?);
+/// let mut writer = fs.create("/data/model.bin").await?.into_async_write();
 /// let mut local = tokio::fs::File::open("model.bin").await?;
 /// tokio::io::copy(&mut local, &mut writer).await?;
-/// writer.commit().await?;
+/// writer.shutdown().await?;
 /// # Ok(()) }
 /// ```
 #[derive(derive_more::Debug)]
@@ -44,8 +47,18 @@ pub struct SequentialWriter {
 enum WriterState {
     Idle(Box<dyn FileWriter>),
     Writing(BoxFuture<'static, (Box<dyn FileWriter>, Result<()>)>),
-    /// The inner writer has been taken, or a write has failed.
-    Unavailable,
+    Committing(BoxFuture<'static, Result<Committed>>),
+    /// The result of the commit.
+    Finished(Box<Result<Committed>>),
+    /// A write has failed.
+    Failed,
+}
+
+impl dyn FileWriter {
+    /// Converts this file to an `AsyncWrite`, whose `shutdown` commits it.
+    pub fn into_async_write(self: Box<Self>) -> SequentialWriter {
+        SequentialWriter::new(self)
+    }
 }
 
 impl SequentialWriter {
@@ -57,36 +70,42 @@ impl SequentialWriter {
         }
     }
 
-    /// Writes the buffered bytes and publishes the file atomically.
+    /// Writes the buffered bytes and publishes the file atomically, like `shutdown`, and returns the
+    /// file's status. After a shutdown, it only returns that result.
     ///
     /// # Errors
     /// The same as [`FileWriter::commit`]. After any error other than `Unknown`, nothing was
     /// published.
     pub async fn commit(mut self) -> Result<Committed> {
-        let buffer = self.buffer.split().freeze();
-        let mut writer = self.take_writer().await?;
-        if !buffer.is_empty() {
-            writer.write(buffer).await?;
-        }
-        writer.commit().await
+        poll_fn(|cx| self.poll_commit(cx)).await
     }
 
     /// Aborts the write. Nothing is published, and nothing is left in the store.
     ///
     /// # Errors
-    /// The same as [`FileWriter::abort`].
+    /// The same as [`FileWriter::abort`], and `InvalidArgument` if a shutdown has started the commit.
     pub async fn abort(mut self) -> Result<()> {
-        self.take_writer().await?.abort().await
+        poll_fn(|cx| self.poll_idle(cx)).await?;
+        self.take_writer()?.abort().await
     }
 
-    async fn take_writer(&mut self) -> Result<Box<dyn FileWriter>> {
-        match std::mem::replace(&mut self.state, WriterState::Unavailable) {
+    /// Takes the inner writer, which must be idle.
+    fn take_writer(&mut self) -> Result<Box<dyn FileWriter>> {
+        match std::mem::replace(&mut self.state, WriterState::Failed) {
             WriterState::Idle(writer) => Ok(writer),
-            WriterState::Writing(work) => {
-                let (writer, written) = work.await;
-                written.map(|()| writer)
+            _ => Err(earlier_failure()),
+        }
+    }
+
+    /// Fails unless the file accepts more data.
+    fn check_writable(&self) -> Result<()> {
+        match self.state {
+            WriterState::Idle(_) | WriterState::Writing(_) => Ok(()),
+            WriterState::Committing(_) | WriterState::Finished(_) => {
+                let message = "the writer was shut down, which commits the file; create a new one";
+                Err(FsError::new(ErrorKind::InvalidArgument, message))
             }
-            WriterState::Unavailable => Err(earlier_failure()),
+            WriterState::Failed => Err(earlier_failure()),
         }
     }
 
@@ -94,27 +113,41 @@ impl SequentialWriter {
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         if let WriterState::Writing(work) = &mut self.state {
             let (writer, written) = ready!(work.poll_unpin(cx));
-            self.state = match written {
-                Ok(()) => WriterState::Idle(writer),
-                Err(error) => {
-                    self.state = WriterState::Unavailable;
-                    return Poll::Ready(Err(error));
-                }
-            };
+            self.state = WriterState::Failed;
+            written?;
+            self.state = WriterState::Idle(writer);
         }
-        match self.state {
-            WriterState::Unavailable => Poll::Ready(Err(earlier_failure())),
-            WriterState::Idle(_) | WriterState::Writing(_) => Poll::Ready(Ok(())),
-        }
+        Poll::Ready(self.check_writable())
     }
 
     /// Starts writing the buffered bytes. The inner writer must be idle.
-    fn start_write(&mut self) {
+    fn start_write(&mut self) -> Result<()> {
         let chunk = self.buffer.split().freeze();
-        if let WriterState::Idle(writer) =
-            std::mem::replace(&mut self.state, WriterState::Unavailable)
-        {
-            self.state = WriterState::Writing(write(writer, chunk).boxed());
+        self.state = WriterState::Writing(write(self.take_writer()?, chunk).boxed());
+        Ok(())
+    }
+
+    /// Polls until the inner writer has accepted all buffered bytes.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        ready!(self.poll_idle(cx))?;
+        if !self.buffer.is_empty() {
+            self.start_write()?;
+        }
+        self.poll_idle(cx)
+    }
+
+    fn poll_commit(&mut self, cx: &mut Context<'_>) -> Poll<Result<Committed>> {
+        loop {
+            self.state = match &mut self.state {
+                WriterState::Finished(result) => return Poll::Ready((**result).clone()),
+                WriterState::Committing(commit) => {
+                    WriterState::Finished(Box::new(ready!(commit.poll_unpin(cx))))
+                }
+                WriterState::Idle(_) | WriterState::Writing(_) | WriterState::Failed => {
+                    ready!(self.poll_drain(cx))?;
+                    WriterState::Committing(self.take_writer()?.commit())
+                }
+            };
         }
     }
 }
@@ -126,7 +159,7 @@ async fn write(mut writer: Box<dyn FileWriter>, chunk: Bytes) -> (Box<dyn FileWr
 
 fn earlier_failure() -> FsError {
     FsError::new(
-        arustio_types::ErrorKind::InvalidArgument,
+        ErrorKind::InvalidArgument,
         "an earlier write failed; write the file again from the start",
     )
 }
@@ -137,9 +170,10 @@ impl AsyncWrite for SequentialWriter {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_writable()?;
         if self.buffer.len() >= BUFFER_SIZE {
             ready!(self.poll_idle(cx))?;
-            self.start_write();
+            self.start_write()?;
         }
         let take = bytes.len().min(BUFFER_SIZE - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..take]);
@@ -147,16 +181,14 @@ impl AsyncWrite for SequentialWriter {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_idle(cx))?;
-        if !self.buffer.is_empty() {
-            self.start_write();
-            ready!(self.poll_idle(cx))?;
+        match self.state {
+            WriterState::Committing(_) | WriterState::Finished(_) => self.poll_shutdown(cx),
+            _ => self.poll_drain(cx).map_err(Into::into),
         }
-        Poll::Ready(Ok(()))
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_flush(cx)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_commit(cx).map_ok(drop).map_err(Into::into)
     }
 }
 
@@ -164,8 +196,8 @@ impl AsyncWrite for SequentialWriter {
 mod tests {
     use std::sync::Arc;
 
+    use arustio_types::ContentId;
     use arustio_types::meta::command::AttributeChange;
-    use arustio_types::{ContentId, ErrorKind};
     use async_trait::async_trait;
     use parking_lot::Mutex;
     use tokio::io::AsyncWriteExt as _;

@@ -1,19 +1,22 @@
 //! The handle of a file that is being written.
 //!
 //! Data is buffered until it fills an upload part. A file that fits into one part is written with a
-//! single request. If the handle is dropped without a commit, a background task aborts the write,
-//! and closing the client waits for that task.
+//! single request. Each write has a task that aborts it if the handle is dropped without a commit, the
+//! client closes or the process exits.
 
-use std::sync::Arc;
+use std::slice::from_ref;
+use std::sync::{Arc, Weak};
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
-use arustio_types::{ContentId, ErrorKind};
+use arustio_types::{ContentId, ErrorKind, FsPath};
 use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions, Written};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use tokio::sync::oneshot;
+use futures::FutureExt as _;
+use tokio::sync::{Mutex, oneshot};
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
@@ -23,6 +26,8 @@ use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
+use crate::runtime::cancellation::{self, Proposal};
+use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::timing;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
@@ -32,11 +37,24 @@ const SMALL_WRITE_THRESHOLD: usize = 64 << 10;
 const COALESCED_BUFFER_SIZE: usize = 256 << 10;
 
 /// The [`FileWriter`] that streams a file to its store.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("Writer {{ path: {:?}, bytes: {:?}, .. }}", path.as_str(), stats.bytes)]
 pub(crate) struct Writer {
+    path: FsPath,
     content: ContentId,
-    /// The state of the write, or `None` once it is committed or aborted.
-    state: Option<WriteState>,
+    tasks: ClientTasks,
+    write: Weak<PendingWrite>,
+    /// `None` once a commit or an abort has taken the state. It is locked by the task of the current
+    /// call, which may outlive the future that started it.
+    state: Arc<Mutex<Option<WriteState>>>,
+    /// Canceled to abort the write, unless its commit has started.
+    ended: CancellationToken,
+    /// The statistics after the last successful `write`.
+    stats: WriteStats,
+    /// The attributes to set when the file is published.
+    change: AttributeChange,
+    /// Whether a `write` has failed or was canceled, so that an unknown part of its bytes is missing.
+    failed: bool,
 }
 
 #[derive(Debug)]
@@ -54,9 +72,6 @@ struct WriteState {
     orphan_request: Option<SentRequest>,
     tee: Option<Tee>,
     stats: WriteStats,
-    /// The attributes to set when the file is published.
-    change: AttributeChange,
-    failed: bool,
 }
 
 /// The data that has been written but not yet sent to the store.
@@ -111,8 +126,9 @@ impl Writer {
             )
         });
         let content = grant.content;
-        let state = Some(WriteState {
-            write: Arc::new(write),
+        let write = Arc::new(write);
+        let state = Arc::new(Mutex::new(Some(WriteState {
+            write: Arc::clone(&write),
             buffer: WriteBuffer::default(),
             changed_end: 0,
             upload_start: None,
@@ -120,43 +136,104 @@ impl Writer {
             orphan_request: None,
             tee,
             stats: WriteStats::default(),
+        })));
+        let tasks = write.write_path.tasks.clone();
+        let ended = tasks.closing_token();
+        let abort = abort_after(ended.clone(), Arc::clone(&state));
+        let path = write.path.clone();
+        tasks.required(async move {
+            if let Err(error) = abort.await {
+                tracing::debug!(%path, %error, "failed to abort an unfinished write; leaving it to recovery");
+            }
+        });
+        Self {
+            path: write.path.clone(),
+            content,
+            tasks,
+            write: Arc::downgrade(&write),
+            state,
+            ended,
+            stats: WriteStats::default(),
             change: AttributeChange::default(),
             failed: false,
-        });
-        Self { content, state }
+        }
     }
 
     async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
-        let state = self.state_mut()?;
-        let span = timing::operation("write", &state.write.path);
-        let error = match state.write(bytes, is_new).instrument(span).await {
-            Ok(()) => return Ok(()),
-            Err(error) if is_failed_precondition(&error) => state.fail(error).await,
-            Err(error) => not_committed(error),
+        let state = Arc::clone(&self.state);
+        let was_failed = std::mem::replace(&mut self.failed, true);
+        let write = async move {
+            let mut state = state.lock().await;
+            let state = state.as_mut().ok_or_else(client_closed)?;
+            if was_failed {
+                let message = "an earlier write failed; abort this file and write it again";
+                return Err(FsError::new(ErrorKind::InvalidArgument, message));
+            }
+            match state.write(bytes, is_new).await {
+                Ok(()) => Ok(state.stats),
+                Err(error) if is_failed_precondition(&error) => Err(state.fail(error).await),
+                Err(error) => Err(not_committed(error)),
+            }
         };
-        Err(error.at(&state.write.path).during("write"))
+        let write = self.ended.clone().run_until_cancelled_owned(write);
+        let write = write.map(|written| written.unwrap_or_else(|| Err(client_closed())));
+        let write = write.instrument(timing::operation("write", &self.path));
+        let written = self.tasks.call(Box::pin(write)).await;
+        self.stats = written.map_err(|error| error.at(&self.path).during("write"))?;
+        self.failed = false;
+        Ok(())
     }
 
-    /// Returns the state of the write. Fails with `Closed` if the client has been closed.
-    fn state_mut(&mut self) -> Result<&mut WriteState> {
-        let finished = || FsError::new(ErrorKind::Internal, "the writer is already closed");
-        let state = self.state.as_mut().ok_or_else(finished)?;
-        state.write.write_path.tasks.check_open()?;
-        Ok(state)
+    /// Commits the write. If this is canceled before the final request, dropping the writer aborts
+    /// the write.
+    async fn finish(self: Box<Self>) -> Result<Committed> {
+        let mut slot = self.state.lock().await;
+        let state = slot.as_mut().ok_or_else(client_closed)?;
+        let sent = if self.failed {
+            let message = "an earlier write failed; nothing was published";
+            Err(FsError::new(ErrorKind::InvalidArgument, message))
+        } else {
+            state.send_rest().await
+        };
+        // The intent is the record of this change.
+        Proposal::begin()?.accepted();
+        let mut state = slot.take().ok_or_else(client_closed)?;
+        state.commit(sent, &self.change).await
     }
+}
+
+/// Aborts the write in `state` once `ended` is canceled, unless a call has taken it by then.
+async fn abort_after(
+    ended: CancellationToken,
+    state: Arc<Mutex<Option<WriteState>>>,
+) -> Result<()> {
+    ended.cancelled().await;
+    abort(state).await
+}
+
+async fn abort(state: Arc<Mutex<Option<WriteState>>>) -> Result<()> {
+    // The lock is held until the end, so that a second abort waits for the first.
+    let mut slot = state.lock().await;
+    let Some(mut state) = slot.take() else {
+        return Ok(());
+    };
+    state.write.intent.set_aborting();
+    // Boxed, because the task of every open write has room for this future.
+    Box::pin(state.clean_up()).await
+}
+
+fn client_closed() -> FsError {
+    let message = "the write was aborted because its client was closed; nothing was written";
+    FsError::new(ErrorKind::Closed, message)
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Some(state) = self.state.take() {
-            let tasks = state.write.write_path.tasks.clone();
-            tasks.required(async move {
-                let path = state.write.path.clone();
-                if let Err(error) = state.abort().await {
-                    tracing::debug!(%path, %error, "failed to abort a dropped write; leaving it to recovery");
-                }
-            });
+        // The next call must not mistake this for a live write, even before the abort has started.
+        if let Some(write) = self.write.upgrade() {
+            write.intent.set_aborting();
         }
+        self.ended.cancel();
     }
 }
 
@@ -175,55 +252,30 @@ impl FileWriter for Writer {
     }
 
     fn set_attributes(&mut self, change: AttributeChange) {
-        if let Some(state) = &mut self.state {
-            state.change = change;
-        }
+        self.change = change;
     }
 
-    async fn commit(mut self: Box<Self>) -> Result<Committed> {
-        // If the caller is canceled before the final request, dropping the writer aborts the write.
-        let state = self.state_mut()?;
-        let span = timing::operation("commit", &state.write.path);
-        let sent = state.send_rest().instrument(span.clone()).await;
-        let Some(state) = self.state.take() else {
-            return Err(FsError::new(
-                ErrorKind::Internal,
-                "the writer is already closed",
-            ));
-        };
-        let path = state.write.path.clone();
-        let write_path = Arc::clone(&state.write.write_path);
-        let commit = state.commit(sent).instrument(span);
-        let committed = write_path.tasks.run_to_completion(commit).await;
+    async fn commit(self: Box<Self>) -> Result<Committed> {
+        let path = self.path.clone();
+        let tasks = self.tasks.clone();
+        let commit = self.finish().instrument(timing::operation("commit", &path));
+        let committed = tasks.change(from_ref(&path), Box::pin(commit)).await;
         committed.map_err(|error| error.at(&path).during("write"))
     }
 
-    async fn abort(mut self: Box<Self>) -> Result<()> {
-        let Some(state) = self.state.take() else {
-            return Ok(());
-        };
-        let path = state.write.path.clone();
-        let write_path = Arc::clone(&state.write.write_path);
-        let aborted = write_path.tasks.run_to_completion(state.abort()).await;
-        aborted.map_err(|error| error.at(&path).during("abort"))
+    async fn abort(self: Box<Self>) -> Result<()> {
+        let abort = self.tasks.run_to_completion(abort(Arc::clone(&self.state)));
+        let aborted = self.tasks.call(Box::pin(abort)).await;
+        aborted.map_err(|error| error.at(&self.path).during("abort"))
     }
 
     fn stats(&self) -> WriteStats {
-        self.state
-            .as_ref()
-            .map(|state| state.stats)
-            .unwrap_or_default()
+        self.stats
     }
 }
 
 impl WriteState {
     async fn write(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
-        if self.failed {
-            let message = "an earlier write failed; abort this file and write it again";
-            return Err(FsError::new(ErrorKind::InvalidArgument, message));
-        }
-        // The flag also stays set if this future is dropped halfway, which may lose a part.
-        self.failed = true;
         // More data means that the full part is not the last. Send it before these bytes are
         // counted as changed.
         if self.buffer.bytes == self.next_part_size() && !bytes.is_empty() {
@@ -240,7 +292,6 @@ impl WriteState {
         while self.buffer.bytes > self.next_part_size() {
             self.send_part().await?;
         }
-        self.failed = false;
         Ok(())
     }
 
@@ -306,10 +357,6 @@ impl WriteState {
     /// Uploads all remaining parts and waits for them. Only the final request, which creates the
     /// object, is left.
     async fn send_rest(&mut self) -> Result<()> {
-        if self.failed {
-            let message = "an earlier write failed; nothing was published";
-            return Err(FsError::new(ErrorKind::InvalidArgument, message));
-        }
         if self.multipart.is_some() && self.buffer.bytes > 0 {
             self.send_part().await?;
         }
@@ -321,7 +368,7 @@ impl WriteState {
 
     /// Sends the final request and publishes the file. `sent` is the result of uploading the
     /// earlier parts; if it is an error, the write is cleaned up instead.
-    async fn commit(mut self, sent: Result<()>) -> Result<Committed> {
+    async fn commit(&mut self, sent: Result<()>, change: &AttributeChange) -> Result<Committed> {
         if let Err(error) = sent {
             return Err(self.fail(error).await);
         }
@@ -332,7 +379,11 @@ impl WriteState {
         match self.finish_object().await {
             Ok(CommitOutcome::Stored(written)) => {
                 let version = written.version.clone();
-                let status = self.publish(written).await.map_err(maybe_committed)?;
+                let status = self
+                    .publish(written, change)
+                    .await
+                    .map_err(maybe_committed)?;
+                cancellation::set_decided();
                 if let Some(tee) = &mut self.tee {
                     let wait = self.write.write_path.cache_timeout;
                     let _phase = timing::nodes();
@@ -352,13 +403,10 @@ impl WriteState {
         }
     }
 
-    async fn publish(&self, written: Written) -> Result<FileStatus> {
+    async fn publish(&self, written: Written, change: &AttributeChange) -> Result<FileStatus> {
         let in_doubt = self.write.intent.in_doubt();
         let length = self.stats.bytes;
-        let published = self
-            .write
-            .publish(length, written, in_doubt, &self.change)
-            .await;
+        let published = self.write.publish(length, written, in_doubt, change).await;
         if let (Ok(_), Some(in_doubt)) = (&published, in_doubt) {
             self.write.clear_intent_after_expiry(in_doubt);
         }
@@ -409,10 +457,6 @@ impl WriteState {
             Ok(()) => {}
         }
         not_committed(error)
-    }
-
-    async fn abort(mut self) -> Result<()> {
-        self.clean_up().await
     }
 
     /// Aborts any multipart upload and then clears the intent. The order matters: the intent must

@@ -69,22 +69,25 @@ fn w3_a_dropped_blocking_writer_leaves_nothing() {
 }
 
 #[test]
-fn a_blocking_call_inside_a_runtime_fails_with_advice() {
-    let (runtime, cluster, fs) = start();
-    fs.write("/data/f", "x").unwrap();
-    let mut reader = fs.open("/data/f").unwrap();
-    let writer = fs.create("/data/g").unwrap();
-    let entries = fs.read_dir("/data").unwrap();
-    // The block also drops the client's runtime, which must not panic.
-    runtime.block_on(async move {
-        let error = assert_fails(fs.read("/data/f"), ErrorKind::Unsupported);
-        assert!(error.message().contains("use the async"), "{error}");
-        assert_fails(blocking::connect("127.0.0.1:1"), ErrorKind::Unsupported);
-        let error = reader.read(&mut [0]).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::Unsupported);
-        assert_fails(writer.commit(), ErrorKind::Unsupported);
-        let kinds: Vec<_> = entries.map(|entry| entry.unwrap_err().kind()).collect();
-        assert_eq!(kinds, [ErrorKind::Unsupported]);
+fn f3_blocking_calls_work_in_spawn_blocking_and_inside_a_runtime() {
+    let (runtime, cluster, _) = start();
+    let builder = Builder::isolated().config(cluster.client_config());
+    let connect = runtime.spawn_blocking(|| {
+        let fs = blocking::Client::from_builder(builder).unwrap();
+        fs.write("/data/f", "x").unwrap();
+        fs
     });
-    assert_eq!(cluster.keys(), ["f"]);
+    let fs = runtime.block_on(connect).unwrap();
+    let single_thread = tokio::runtime::Builder::new_current_thread().build();
+    single_thread.unwrap().block_on(async move {
+        // These are more calls than tokio lets a task make without yielding.
+        for _ in 0..200 {
+            assert_eq!(
+                io::read_to_string(fs.open("/data/f").unwrap()).unwrap(),
+                "x"
+            );
+        }
+        fs.create("/data/g").unwrap().commit().unwrap();
+    });
+    assert_eq!(cluster.keys(), ["f", "g"]);
 }

@@ -17,9 +17,9 @@ use arustio_client::types::meta::{
     Command, Consistency, Outcome, Query, QueryResponse, RequestContext,
 };
 use arustio_client::{
-    Builder, Client, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
-    FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem, Precondition,
-    RecoveryControl as _, RenameOptions, Result, SyncOptions,
+    Builder, CallerIdentity, Client, ClientConfig, Committed, CreateOptions, DeleteOptions,
+    ErrorKind, FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem,
+    Precondition, RecoveryControl as _, RenameOptions, Result, SyncOptions,
 };
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
@@ -27,6 +27,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 
@@ -81,6 +82,14 @@ pub(crate) async fn client_with_hook(
     connect(config, link, Box::new(hook)).await.unwrap()
 }
 
+/// Returns the builder of a client like [`client_with_hook`], with the settings `config`.
+pub(crate) fn builder_with_hook(
+    config: ClientConfig,
+    hook: impl Fn(&Command) + Send + Sync + 'static,
+) -> Builder {
+    builder(config, MetadataLink::default(), Box::new(hook))
+}
+
 /// Describes a metadata command that fails once, because either the request or its response is
 /// lost.
 pub(crate) struct CommandLoss {
@@ -112,12 +121,12 @@ pub(crate) async fn counted_client(cluster: &TestCluster) -> (Client, Arc<Atomic
 }
 
 async fn connect(config: ClientConfig, link: MetadataLink, hook: CommandHook) -> Result<Client> {
+    builder(config, link, hook).connect().await
+}
+
+fn builder(config: ClientConfig, link: MetadataLink, hook: CommandHook) -> Builder {
     let metadata = Arc::new(InterceptedMetadata::new(&config, link, hook));
-    Builder::isolated()
-        .config(config)
-        .metadata(metadata)
-        .connect()
-        .await
+    Builder::isolated().config(config).metadata(metadata)
 }
 
 /// The messages that a client has emitted to report what it is waiting for.
@@ -164,7 +173,9 @@ impl KillableClient {
                 up.send_replace(false);
             }
         };
-        let connecting = process.spawn(connect(config, link.clone(), Box::new(hook)));
+        let builder = builder(config, link.clone(), Box::new(hook));
+        let connecting =
+            process.spawn(async { builder.runtime(Handle::current()).connect().await });
         let fs = connecting.await.unwrap().unwrap();
         Self { process, fs, link }
     }
@@ -237,6 +248,73 @@ impl PausingClient {
     }
 }
 
+/// A client that delays one chosen message to or from the metadata service, and no other.
+pub(crate) struct DelayingClient {
+    pub(crate) fs: Client,
+    delay: MessageDelay,
+}
+
+impl DelayingClient {
+    pub(crate) async fn connect(cluster: &TestCluster) -> Self {
+        let link = MetadataLink::default();
+        let delay = link.delay.clone();
+        let fs = connect(cluster.client_config(), link, Box::new(|_| ())).await;
+        Self {
+            fs: fs.unwrap(),
+            delay,
+        }
+    }
+
+    /// Delays the message that follows `count` others. Requests, and responses to commands, count as
+    /// messages.
+    pub(crate) fn delay_after(&self, count: u64) {
+        self.delay.0.send_replace(DelayState::After(count));
+    }
+
+    /// Waits until a message is being delayed.
+    pub(crate) async fn delayed(&self) {
+        self.delay.wait_for(DelayState::Delaying).await;
+    }
+
+    /// Delivers the delayed message, and delays no other.
+    pub(crate) fn deliver(&self) {
+        self.delay.0.send_replace(DelayState::Off);
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct MessageDelay(watch::Sender<DelayState>);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum DelayState {
+    #[default]
+    Off,
+    After(u64),
+    Delaying,
+}
+
+impl MessageDelay {
+    async fn pass_message(&self) {
+        let mut is_delayed = false;
+        self.0.send_modify(|state| match state {
+            DelayState::After(0) => {
+                *state = DelayState::Delaying;
+                is_delayed = true;
+            }
+            DelayState::After(count) => *count -= 1,
+            DelayState::Off | DelayState::Delaying => {}
+        });
+        if is_delayed {
+            self.wait_for(DelayState::Off).await;
+        }
+    }
+
+    async fn wait_for(&self, wanted: DelayState) {
+        let mut state = self.0.subscribe();
+        state.wait_for(|state| *state == wanted).await.unwrap();
+    }
+}
+
 /// A switch for a client's connection to the metadata service, which also counts RPCs.
 #[derive(Debug, Clone)]
 struct MetadataLink {
@@ -248,6 +326,7 @@ struct MetadataLink {
     /// Held for reading while a guarded command is in flight, so that a background RPC such as a
     /// heartbeat does not start a pause that the command has already passed.
     guarded_commands: Arc<RwLock<()>>,
+    delay: MessageDelay,
 }
 
 impl Default for MetadataLink {
@@ -257,12 +336,14 @@ impl Default for MetadataLink {
             sent: Arc::default(),
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
             guarded_commands: Arc::default(),
+            delay: MessageDelay::default(),
         }
     }
 }
 
 impl MetadataLink {
     async fn wait_until_up(&self) {
+        self.delay.pass_message().await;
         let number = self.sent.fetch_add(1, Ordering::Relaxed);
         let should_pause = || number == self.pause_at.load(Ordering::Relaxed);
         if should_pause() {
@@ -326,6 +407,11 @@ impl MetadataClient for InterceptedMetadata {
         self.inner.identity().await
     }
 
+    async fn whoami(&self) -> Result<CallerIdentity> {
+        self.link.wait_until_up().await;
+        self.inner.whoami().await
+    }
+
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
         self.link.wait_until_up().await;
         let mut _in_flight = None;
@@ -342,6 +428,7 @@ impl MetadataClient for InterceptedMetadata {
             return Err(FsError::new(ErrorKind::Unknown, "the response was lost"));
         }
         let proposed = self.inner.propose(context, command).await?;
+        self.link.delay.pass_message().await;
         // These outcomes only request a sync or a wait, so nothing was applied.
         if !matches!(
             proposed.outcome,

@@ -1,7 +1,8 @@
 //! Recursive operations on very deep trees, with client and server on a small stack.
 
 use arustio_client::{
-    CacheControl as _, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
+    Builder, CacheControl as _, Client, FileSystem as _, ListOptions, LoadOptions, StatOptions,
+    UsageOptions,
 };
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -32,6 +33,14 @@ fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'sta
     thread.spawn(run).unwrap().join().unwrap();
 }
 
+/// Starts a cluster, and connects a client that works on the current runtime, with its small stack.
+async fn start() -> (TestCluster, Client) {
+    let (cluster, _) = TestCluster::mounted().await;
+    let builder = Builder::isolated().config(cluster.client_config());
+    let builder = builder.runtime(tokio::runtime::Handle::current());
+    (cluster, builder.connect().await.unwrap())
+}
+
 #[test]
 fn t5_recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
@@ -39,7 +48,7 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
         // of each request. The time therefore grows with the square of the depth: 4 s at 160, and
         // 30 s at 510, which gives the longest key that S3 accepts.
         let depth = test_size(160, 510);
-        let (cluster, fs) = TestCluster::mounted().await;
+        let (cluster, fs) = start().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
         let top = p("/data/t");
         let recursive = ListOptions::new().recursive(true);
@@ -92,7 +101,7 @@ fn deepest_below(top: &str) -> String {
 #[test]
 fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
     on_small_stack(async || {
-        let (_cluster, fs) = TestCluster::mounted().await;
+        let (_cluster, fs) = start().await;
         fs.create_dir_all(&deepest_below("/t")).await.unwrap();
         let usage = fs.usage(&p("/t"), UsageOptions::new().stale_ok(true)).await;
         assert_eq!(usage.unwrap().directories, MAX_PATH as u64 / 2);
@@ -107,7 +116,7 @@ fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() 
 #[test]
 fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
     on_small_stack(async || {
-        let (_cluster, fs) = TestCluster::mounted().await;
+        let (_cluster, fs) = start().await;
         let dir = tempfile::tempdir().unwrap();
         let [from, to, empty] = ["f", "t", "e"].map(|name| dir.path().join(name));
         std::fs::create_dir(&empty).unwrap();

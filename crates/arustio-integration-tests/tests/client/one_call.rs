@@ -257,12 +257,14 @@ async fn every_kind_of_call_after_close_fails_with_advice() {
 }
 
 #[test]
-fn calls_fail_with_advice_after_the_runtime_of_the_client_is_dropped() {
+fn calls_fail_with_advice_after_a_borrowed_runtime_is_dropped() {
     let runtime = Runtime::new().unwrap();
     let (cluster, _) = runtime.block_on(TestCluster::mounted());
     let short_lived = Runtime::new().unwrap();
     let (fs, reader, writer) = short_lived.block_on(async {
-        let fs = cluster.client_with(|_| {}).await;
+        let builder = Builder::isolated().config(cluster.client_config());
+        let builder = builder.runtime(short_lived.handle().clone());
+        let fs = builder.connect().await.unwrap();
         fs.write("/data/f", "x").await.unwrap();
         let reader = fs.open("/data/f").await.unwrap();
         let writer = fs.create("/data/g").await.unwrap();

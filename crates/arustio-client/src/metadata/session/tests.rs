@@ -120,7 +120,7 @@ impl Fixture {
             principal: Principal::default(),
             clock: Arc::new(SystemClock),
             entropy: Arc::new(Entropy::from_seed(1)),
-            tasks: ClientTasks::default(),
+            tasks: ClientTasks::on_current_runtime(),
             ttl: Duration::from_secs(60),
             request_timeout: Duration::from_secs(30),
             late_request,
