@@ -75,6 +75,7 @@ impl Connection {
 async fn connect(kind: ClientKind, config: ClientConfig, quiet: bool) -> Result<Client, FsError> {
     let mut builder = Builder::new()
         .config(config)
+        .runtime(tokio::runtime::Handle::current())
         .principal(principal())
         .kind(kind);
     if !quiet {

@@ -187,6 +187,7 @@ impl ReaderRefresher {
     async fn execute(&self, request: &RefreshRequest) -> Result<RefreshReport, FsError> {
         let connect = || {
             let builder = Builder::new().kind(ClientKind::Server);
+            let builder = builder.runtime(tokio::runtime::Handle::current());
             let builder = builder.credentials(self.credentials.clone());
             let builder = builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
             builder.addresses([&self.address]).connect()

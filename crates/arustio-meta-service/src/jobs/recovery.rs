@@ -79,6 +79,7 @@ impl Recovery {
             Some(client) => client,
             None => {
                 let builder = Builder::new().kind(ClientKind::Server);
+                let builder = builder.runtime(tokio::runtime::Handle::current());
                 let builder = builder.credentials(self.credentials.clone());
                 let builder =
                     builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client::internal::cancellation::CanceledChanges;
 use arustio_client::internal::shared_buffers::SharedBuffers;
 use arustio_client::{
     Builder, Client, ClientConfig, ClientKind, FsError, ResolvedS3Key, S3KeyControl as _,
@@ -16,6 +17,7 @@ use arustio_transport::credentials::Credentials;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::{ByteSize, ErrorKind};
 use arustio_ufs::uri::UfsUri;
+use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
@@ -37,6 +39,8 @@ pub(crate) struct ClusterLink {
     own_client: OnceCell<Client>,
     config: ClientConfig,
     buffers: SharedBuffers,
+    /// Shared by the clients of all keys, so that the endpoint orders requests as one client would.
+    canceled: CanceledChanges,
     /// The stores that users may access with the server's credentials and file permissions.
     allowed_stores: Vec<UfsUri>,
     insecure: bool,
@@ -67,6 +71,7 @@ impl ClusterLink {
             credentials,
             own_client: OnceCell::new(),
             buffers: SharedBuffers::new(&config.read),
+            canceled: CanceledChanges::default(),
             config,
             allowed_stores: settings.recovery.parsed_stores()?,
             insecure: settings.server.insecure,
@@ -104,6 +109,8 @@ impl ClusterLink {
             .kind(ClientKind::S3)
             .config(self.config.clone().token(key.token.reveal()))
             .addresses(self.servers())
+            .runtime(Handle::current())
+            .canceled_changes(self.canceled.clone())
             .shared_buffers(self.buffers.clone());
         let builder = if self.insecure {
             builder.credentials(Credentials::none())
@@ -145,7 +152,7 @@ impl ClusterLink {
     async fn try_resolve(&self, id: &str) -> Result<Option<ResolvedS3Key>, FsError> {
         let client = self.own_client.get_or_try_init(|| {
             let builder = Builder::isolated().config(self.config.clone());
-            let builder = builder.kind(ClientKind::Server);
+            let builder = builder.kind(ClientKind::Server).runtime(Handle::current());
             let builder = builder.credentials(self.credentials.clone());
             builder.addresses(self.servers()).connect()
         });
