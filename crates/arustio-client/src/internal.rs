@@ -24,6 +24,10 @@ pub mod identity {
     pub use crate::fs::identity::{decode_grants, invalid_response};
 }
 
+pub mod key_order {
+    pub use crate::key_order::*;
+}
+
 pub mod metadata {
     pub use crate::metadata::*;
 }

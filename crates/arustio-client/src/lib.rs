@@ -86,6 +86,7 @@ mod error;
 mod fs;
 #[doc(hidden)]
 pub mod internal;
+mod key_order;
 mod metadata;
 mod mounts;
 mod namespace;

@@ -4,6 +4,7 @@
 //! [`ArustioStore`] maps keys to the files under one directory. It is built on the [`FileSystem`]
 //! trait, so it reads through the cache and has the guarantees of a [`Client`].
 
+mod attributes;
 mod error;
 mod get;
 mod list;
@@ -20,11 +21,12 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    Attributes, CopyMode, CopyOptions, Error, Extensions, GetOptions, GetResult, ListResult,
-    MultipartUpload, ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload,
-    PutResult, RenameTargetMode, UpdateVersion,
+    CopyMode, CopyOptions, Error, Extensions, GetOptions, GetResult, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult,
+    RenameTargetMode, UpdateVersion,
 };
 
+use self::attributes::to_headers;
 use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
 use crate::error::{FsError, Result, not_found};
@@ -44,7 +46,8 @@ const TEMPORARY_PREFIX: &str = ".arustio-upload-";
 /// An [`ObjectStore`] whose objects are the files under one directory of the namespace.
 ///
 /// A put, a completed upload and a rename are atomic. Conditional puts hold across all clients. An
-/// object's ETag changes with every write and survives a rename.
+/// object's ETag changes with every write and survives a rename. Listings are in key order. Every
+/// method follows [the rule for cancellation](crate#cancellation).
 ///
 /// # Differences from S3
 ///
@@ -58,8 +61,7 @@ const TEMPORARY_PREFIX: &str = ".arustio-upload-";
 /// - Reading an object that is replaced or deleted fails, unless the rest of it is cached. It never
 ///   returns bytes of two versions.
 /// - A copy passes its data through this process. A rename does not, but cannot cross mounts.
-/// - Attributes fail with [`Error::NotImplemented`] and object versions with
-///   [`Error::NotSupported`]. Tags are ignored.
+/// - A storage class and object versions fail with [`Error::NotSupported`]. Tags are ignored.
 ///
 /// The source of an error from the cluster is an [`FsError`].
 ///
@@ -229,7 +231,6 @@ impl ObjectStore for ArustioStore {
         payload: PutPayload,
         opts: PutOptions,
     ) -> object_store::Result<PutResult> {
-        reject_attributes(&opts.attributes)?;
         let path = self.target_of(location)?;
         let precondition = match &opts.mode {
             PutMode::Create => Precondition::Absent,
@@ -238,6 +239,7 @@ impl ObjectStore for ArustioStore {
         };
         let options = CreateOptions::new()
             .precondition(precondition)
+            .headers(to_headers(&opts.attributes)?)
             .length(payload.content_length() as u64);
         let put = async {
             let mut writer = self.create(&path, options).await?;
@@ -261,8 +263,8 @@ impl ObjectStore for ArustioStore {
         location: &Path,
         opts: PutMultipartOptions,
     ) -> object_store::Result<Box<dyn MultipartUpload>> {
-        reject_attributes(&opts.attributes)?;
-        Ok(Box::new(self.start_upload(location).await?))
+        let headers = to_headers(&opts.attributes)?;
+        Ok(Box::new(self.start_upload(location, headers).await?))
     }
 
     async fn get_opts(
@@ -292,7 +294,15 @@ impl ObjectStore for ArustioStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
-        self.list_objects(prefix.cloned().unwrap_or_default())
+        self.list_objects(prefix.cloned().unwrap_or_default(), None)
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+        self.list_objects(prefix.cloned().unwrap_or_default(), Some(offset.clone()))
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> object_store::Result<ListResult> {
@@ -308,16 +318,21 @@ impl ObjectStore for ArustioStore {
     ) -> object_store::Result<()> {
         let source = self.path_of(from)?;
         let target = self.target_of(to)?;
-        let reader = self.client.open_with(&source, OpenOptions::new()).await;
-        let reader = reader.map_err(|error| read_error(from, error))?;
-        let options = CreateOptions::new()
-            .precondition(Precondition::overwrite_if(
-                options.mode == CopyMode::Overwrite,
-            ))
-            .length(reader.status().size);
+        let options = CreateOptions::new().precondition(Precondition::overwrite_if(
+            options.mode == CopyMode::Overwrite,
+        ));
+        let reader = (self.client).open_with(&source, OpenOptions::new().resolve_headers(true));
+        let reader = reader.await.map_err(|error| read_error(from, error))?;
+        let mut chunks = reader.stream(0..u64::MAX).fuse();
+        // Until the first read, the reader can switch to a newer version.
+        let first = chunks.next().await;
+        let mut chunks = futures::stream::iter(first).chain(chunks);
+        let status = reader.status();
+        let options = options
+            .length(status.size)
+            .headers(status.headers.as_deref().cloned());
         let to_error = |error| write_error(to, error);
         let mut writer = self.create(&target, options).await.map_err(to_error)?;
-        let mut chunks = reader.stream(0..u64::MAX);
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(|error| read_error(from, error))?;
             writer.write(chunk).await.map_err(to_error)?;
@@ -349,16 +364,6 @@ async fn write_payload(writer: &mut dyn FileWriter, payload: PutPayload) -> Resu
         writer.write(bytes).await?;
     }
     Ok(())
-}
-
-fn reject_attributes(attributes: &Attributes) -> object_store::Result<()> {
-    if attributes.is_empty() {
-        return Ok(());
-    }
-    Err(Error::NotImplemented {
-        operation: "`put` with attributes".to_owned(),
-        implementer: "ArustioStore".to_owned(),
-    })
 }
 
 /// Returns the ETag of a file version: its content id in quotes.

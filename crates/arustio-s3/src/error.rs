@@ -1,6 +1,7 @@
 //! Converts file system errors to S3 errors.
 
 use arustio_client::FsError;
+pub(crate) use arustio_client::internal::key_order::is_missing;
 use arustio_types::ErrorKind;
 use s3s::{S3Error, S3ErrorCode};
 
@@ -30,10 +31,4 @@ pub(crate) fn from_fs(error: FsError) -> S3Error {
         _ => S3ErrorCode::InternalError,
     };
     S3Error::with_message(code, error.to_string())
-}
-
-/// Returns whether `error` means that a path does not or cannot exist.
-pub(crate) fn is_missing(error: &FsError) -> bool {
-    use ErrorKind::{InvalidPath, NotADirectory, NotFound};
-    matches!(error.kind(), NotFound | NotADirectory | InvalidPath)
 }

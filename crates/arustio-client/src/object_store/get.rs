@@ -14,10 +14,10 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{
-    Attributes, Error, Extensions, GetOptions, GetRange, GetResult, GetResultPayload,
-    coalesce_ranges,
+    Error, Extensions, GetOptions, GetRange, GetResult, GetResultPayload, coalesce_ranges,
 };
 
+use super::attributes::from_headers;
 use super::error::{generic_error, read_error};
 use super::{ArustioStore, MAX_LOOKUPS, object_meta};
 use crate::error::Result;
@@ -46,6 +46,7 @@ impl ArustioStore {
                 Some(range) => range.as_range(meta.size).map_err(generic_error)?,
                 None => 0..meta.size,
             };
+            let attributes = from_headers(status.headers.as_deref().cloned().unwrap_or_default());
             let body = if options.head {
                 Ok(stream::empty().boxed())
             } else {
@@ -58,11 +59,12 @@ impl ArustioStore {
                 ),
                 meta,
                 range,
-                attributes: Attributes::new(),
+                attributes,
                 extensions: Extensions::new(),
             }))
         };
-        self.read_current_version(key, get).await
+        self.read_current_version(key, StatOptions::new().resolve_headers(true), get)
+            .await
     }
 
     pub(super) async fn get_object_ranges(
@@ -83,7 +85,8 @@ impl ArustioStore {
             }
             Ok(self.read_ranges(status, &clamped).await)
         };
-        self.read_current_version(key, get).await
+        self.read_current_version(key, StatOptions::new(), get)
+            .await
     }
 
     /// Looks up `key` and calls `read` with its status, until the version that was found can be
@@ -92,6 +95,7 @@ impl ArustioStore {
     async fn read_current_version<T, F>(
         &self,
         key: &Path,
+        lookup: StatOptions,
         read: impl Fn(FileStatus) -> F,
     ) -> object_store::Result<T>
     where
@@ -101,7 +105,7 @@ impl ArustioStore {
         let mut lookups = 0;
         loop {
             let status = self
-                .stat_file(&path, StatOptions::new().refresh(lookups > 0))
+                .stat_file(&path, lookup.clone().refresh(lookups > 0))
                 .await;
             lookups += 1;
             let status = status.map_err(|error| read_error(key, error))?;

@@ -8,30 +8,68 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{Extensions, ListResult, ObjectMeta};
+use tokio::sync::mpsc;
 
 use super::error::{is_absent, read_error};
 use super::{ArustioStore, TEMPORARY_PREFIX, object_meta};
 use crate::error::Result;
 use crate::fs::{FileSystem as _, ListOptions};
+use crate::key_order::{KeyQuery, KeyWalk};
+use crate::runtime::cancellation::Reach;
 
 /// The maximum number of subdirectories that a delimited listing searches for a file concurrently.
 const MAX_CONCURRENT_SEARCHES: usize = 16;
+/// The maximum number of files that a listing reads ahead of its consumer.
+const MAX_QUEUED_FILES: usize = 64;
 
 impl ArustioStore {
+    /// Lists the objects under `prefix` in key order, starting after the key `offset`.
     pub(super) fn list_objects(
         &self,
         prefix: Path,
+        offset: Option<Path>,
     ) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
         let store = self.clone();
-        // A listing spawns a task, so it starts only when the stream is polled.
-        let start = async move {
-            let files = store.files_under(store.path_of(&prefix)?);
-            object_store::Result::<_>::Ok(files.map(move |file| {
-                let file = file.map_err(|error| read_error(&prefix, error))?;
-                Ok(object_meta(store.key_of(&file.path)?, &file))
-            }))
+        let listed = prefix.clone();
+        let walk = |sender| Box::pin(store.send_files(listed, offset, sender)) as _;
+        // The listing of each directory waits for the canceled changes there.
+        let files = self
+            .client
+            .tasks()
+            .stream(&[], Reach::Entry, MAX_QUEUED_FILES, walk);
+        let store = self.clone();
+        let to_object = move |file: Result<FileStatus>| {
+            let file = file.map_err(|error| read_error(&prefix, error))?;
+            Ok(object_meta(store.key_of(&file.path)?, &file))
         };
-        stream::once(start).try_flatten().boxed()
+        files.map(to_object).boxed()
+    }
+
+    async fn send_files(
+        self,
+        prefix: Path,
+        offset: Option<Path>,
+        sender: mpsc::Sender<FileStatus>,
+    ) -> Result<()> {
+        let prefix: String = prefix
+            .parts()
+            .map(|part| format!("{}/", part.as_ref()))
+            .collect();
+        let query = KeyQuery {
+            prefix: &prefix,
+            after: offset.as_ref().map_or("", Path::as_ref),
+            skip_markers: true,
+            sync_tree: true,
+            ..KeyQuery::default()
+        };
+        let mut walk = KeyWalk::start(&self.client, &self.root, query).await?;
+        while let Some(entry) = walk.next().await? {
+            if let Some(file) = entry.status.filter(|file| !is_temporary(file)) {
+                // If the receiver was dropped, this task is about to be aborted.
+                let _ = sender.send(file).await;
+            }
+        }
+        walk.check_complete().await
     }
 
     pub(super) async fn list_directory(&self, prefix: Path) -> object_store::Result<ListResult> {
@@ -46,6 +84,7 @@ impl ArustioStore {
                 objects.push(object_meta(self.key_of(&entry.path)?, &entry));
             }
         }
+        dirs.sort_by_cached_key(|dir| format!("{dir}/"));
         let search = |dir: FsPath| async move {
             let first_file = self.files_under(dir.clone()).try_next().await;
             match first_file {
@@ -82,8 +121,7 @@ impl ArustioStore {
         let mut is_visible = move |entry: &Result<FileStatus>| match entry {
             Ok(entry) => {
                 has_started = true;
-                let name = entry.path.name().unwrap_or_default();
-                entry.path != dir && (entry.is_dir() || !name.starts_with(TEMPORARY_PREFIX))
+                entry.path != dir && !is_temporary(entry)
             }
             // A directory that disappears later would make a partial listing look complete.
             Err(error) => has_started || !is_absent(error),
@@ -100,4 +138,10 @@ impl ArustioStore {
             path.relative_to(&self.root).unwrap_or_default(),
         )?)
     }
+}
+
+/// Returns whether `entry` is the temporary file of an upload.
+fn is_temporary(entry: &FileStatus) -> bool {
+    let name = entry.path.name().unwrap_or_default();
+    !entry.is_dir() && name.starts_with(TEMPORARY_PREFIX)
 }

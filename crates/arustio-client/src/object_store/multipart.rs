@@ -11,19 +11,21 @@
 
 use std::sync::{Arc, Weak};
 
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::{ErrorKind, FsPath, ObjectHeaders};
 use async_trait::async_trait;
+use futures::FutureExt as _;
 use object_store::path::Path;
 use object_store::{MultipartUpload, PutPayload, PutResult, RenameTargetMode, UploadPart};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::error::{generic_error, write_error};
 use super::{ArustioStore, TEMPORARY_PREFIX, put_result, write_payload};
+use crate::client::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter, Precondition};
+use crate::runtime::tasks::{CallTask, ClientTasks};
 
 /// The data of a part, and where to report that the writer has accepted it.
 type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);
@@ -31,7 +33,8 @@ type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);
 type WrittenParts = (Box<dyn FileWriter>, Result<()>);
 
 /// An open multipart upload. Dropping it aborts the upload.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("Upload {{ key: {:?}, .. }}", key.as_ref())]
 pub(super) struct Upload {
     store: ArustioStore,
     key: Path,
@@ -43,22 +46,75 @@ pub(super) struct Upload {
     is_publishing: bool,
 }
 
-#[derive(Debug)]
 struct PartQueue {
     /// Unbounded because `put_part` cannot wait. The entries do not own their data.
     parts: mpsc::UnboundedSender<Part>,
+    writing: PartWriter,
+}
+
+/// The task that writes the queue, and owns the writer. Dropping this aborts the write.
+struct PartWriter {
     cancellation: CancellationToken,
-    task: AbortOnDropHandle<WrittenParts>,
+    /// `None` once the task has returned the writer.
+    task: Option<CallTask<WrittenParts>>,
+    tasks: ClientTasks,
+}
+
+impl PartWriter {
+    async fn finish(mut self) -> Result<WrittenParts> {
+        let written = self.task.as_mut().ok_or_else(upload_ended)?.await;
+        self.task = None;
+        written
+    }
+}
+
+impl Drop for PartWriter {
+    fn drop(&mut self) {
+        // Unlike an abort of the task, this is something that closing the client waits for.
+        if let Some(task) = self.task.take() {
+            self.cancellation.cancel();
+            self.tasks.required(async move { drop(task.await) });
+        }
+    }
+}
+
+/// The temporary file of an upload that is being published. Dropping this removes the file, after the
+/// canceled commit or rename that may still be in flight.
+struct TemporaryFile<'a> {
+    client: &'a Client,
+    /// `None` once the file has been renamed or removed.
+    path: Option<&'a FsPath>,
+}
+
+impl Drop for TemporaryFile<'_> {
+    fn drop(&mut self) {
+        if let Some(path) = self.path {
+            let remove = remove_temporary(self.client.clone(), path.clone());
+            self.client.tasks().required(remove);
+        }
+    }
+}
+
+async fn remove_temporary(client: Client, path: FsPath) {
+    if let Err(error) = client.remove_file(path).await {
+        tracing::debug!(%error, "did not remove the temporary file of an upload");
+    }
 }
 
 impl ArustioStore {
-    pub(super) async fn start_upload(&self, key: &Path) -> object_store::Result<Upload> {
+    pub(super) async fn start_upload(
+        &self,
+        key: &Path,
+        headers: Option<ObjectHeaders>,
+    ) -> object_store::Result<Upload> {
         let target = self.target_of(key)?;
         let mut temporary = None;
-        let options = CreateOptions::new()
+        let options = CreateOptions::new().headers(headers);
+        let direct = options
+            .clone()
             .precondition(Precondition::Any)
             .no_wait(true);
-        let mut writer = self.create(&target, options).await;
+        let mut writer = self.create(&target, direct).await;
         if writer
             .as_ref()
             .is_err_and(|error| error.kind() == ErrorKind::AlreadyExists)
@@ -67,12 +123,16 @@ impl ArustioStore {
             let name = format!("{TEMPORARY_PREFIX}{id}");
             let dir = target.parent().unwrap_or_else(FsPath::root);
             let path = temporary.insert(dir.join(&name).map_err(generic_error)?);
-            writer = self.create(path, CreateOptions::new()).await;
+            writer = self.create(path, options).await;
         }
         let writer = writer.map_err(|error| write_error(key, error))?;
         let (parts, queued) = mpsc::unbounded_channel();
         let cancellation = CancellationToken::new();
-        let task = tokio::spawn(write_parts(writer, queued, cancellation.clone()));
+        let tasks = self.client.tasks().clone();
+        let task = tasks.spawn(Box::pin(
+            write_parts(writer, queued, cancellation.clone()).map(Ok),
+        ));
+        let task = Some(task.map_err(generic_error)?);
         Ok(Upload {
             store: self.clone(),
             key: key.clone(),
@@ -80,8 +140,11 @@ impl ArustioStore {
             is_publishing: false,
             queue: Some(PartQueue {
                 parts,
-                cancellation,
-                task: AbortOnDropHandle::new(task),
+                writing: PartWriter {
+                    cancellation,
+                    task,
+                    tasks,
+                },
             }),
         })
     }
@@ -93,11 +156,11 @@ impl Upload {
         let queue = self.queue.take();
         let queue = queue.ok_or_else(|| write_error(&self.key, upload_ended()))?;
         drop(queue.parts);
-        queue.task.await.map_err(generic_error)
+        queue.writing.finish().await.map_err(generic_error)
     }
 
-    /// Waits until the key has no other writer. Unlike the wait inside a rename, this one ends if
-    /// its future is dropped.
+    /// Waits until the key has no other writer. If `complete` is dropped during this wait, nothing has
+    /// been published, so `abort` still succeeds.
     async fn wait_for_key(&self) -> object_store::Result<()> {
         let target = self.store.path_of(&self.key)?;
         let wait = async {
@@ -117,21 +180,23 @@ impl Upload {
     async fn publish(&self, writer: Box<dyn FileWriter>) -> object_store::Result<PutResult> {
         let store = &self.store;
         let key = &self.key;
+        let client = &store.client;
+        let path = self.temporary.as_ref();
+        let mut unfinished = TemporaryFile { client, path };
         let committed = writer
             .commit()
             .await
             .map_err(|error| write_error(key, error))?;
-        if let Some(temporary) = &self.temporary {
+        if let Some(temporary) = path {
             let target = store.path_of(key)?;
             let renamed = store
                 .rename_file(temporary, &target, RenameTargetMode::Overwrite)
                 .await;
-            if let Err(error) = renamed {
-                if let Err(error) = store.client.remove_file(temporary).await {
-                    tracing::debug!(%error, "failed to remove the temporary file of an upload");
-                }
-                return Err(write_error(key, error));
+            if renamed.is_err() {
+                remove_temporary(client.clone(), temporary.clone()).await;
             }
+            unfinished.path = None;
+            renamed.map_err(|error| write_error(key, error))?;
         }
         Ok(put_result(committed))
     }
@@ -175,7 +240,7 @@ impl MultipartUpload for Upload {
         let Some(queue) = &self.queue else {
             return Ok(());
         };
-        queue.cancellation.cancel();
+        queue.writing.cancellation.cancel();
         let (writer, _) = self.finish_parts().await?;
         writer
             .abort()

@@ -1,10 +1,9 @@
 //! ListObjects, ListObjectsV2 and ListObjectVersions, which differ only in their parameter names.
 
-mod walk;
-
 use std::time::Duration;
 
 use arustio_client::FileStatus;
+use arustio_client::internal::key_order::{KeyQuery, KeyWalk};
 use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::dto::{
@@ -18,7 +17,6 @@ use crate::account::Account;
 use crate::error::from_fs;
 use crate::handlers::bucket;
 use crate::{names, object};
-use walk::{Query, Walk};
 
 /// The default and maximum number of keys and common prefixes in a response.
 const MAX_KEYS: i32 = 1000;
@@ -98,14 +96,14 @@ impl Page {
     async fn read(
         account: &Account,
         bucket: &str,
-        query: Query<'_>,
+        query: KeyQuery<'_>,
         max_keys: Option<i32>,
         encoding: Encoding,
     ) -> S3Result<Self> {
         let limit = usize::try_from(max_keys.unwrap_or(MAX_KEYS).min(MAX_KEYS))
             .map_err(|_| s3_error!(InvalidArgument, "max-keys must not be negative"))?;
         let path = names::bucket_path(bucket)?;
-        let walk = Walk::start(&account.client, &path, query).await;
+        let walk = KeyWalk::start(&account.client, &path, query).await;
         let mut walk = walk.map_err(from_fs)?;
         let mut page = Self::default();
         let mut last = None;
@@ -156,11 +154,11 @@ pub(crate) async fn list_objects(
     input: ListObjectsInput,
 ) -> S3Result<ListObjectsOutput> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
-    let query = Query {
+    let query = KeyQuery {
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
         after: text(input.marker.as_ref()),
-        elapsed: Duration::ZERO,
+        ..KeyQuery::default()
     };
     let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     Ok(ListObjectsOutput {
@@ -193,11 +191,12 @@ pub(crate) async fn list_objects_v2(
         token => Continuation::decode(token)
             .ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not valid"))?,
     };
-    let query = Query {
+    let query = KeyQuery {
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
         after: &after,
         elapsed: now.since(started).min(MAX_LISTING_DURATION),
+        ..KeyQuery::default()
     };
     let mut page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     if input.fetch_owner != Some(true) {
@@ -228,11 +227,11 @@ pub(crate) async fn list_object_versions(
     input: ListObjectVersionsInput,
 ) -> S3Result<ListObjectVersionsOutput> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
-    let query = Query {
+    let query = KeyQuery {
         prefix: text(input.prefix.as_ref()),
         delimiter: text(input.delimiter.as_ref()),
         after: text(input.key_marker.as_ref()),
-        elapsed: Duration::ZERO,
+        ..KeyQuery::default()
     };
     let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
     let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);

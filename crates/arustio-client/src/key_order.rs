@@ -1,4 +1,5 @@
-//! Walks a directory tree in the order of S3 keys (guarantee S5).
+//! Walks a directory tree in the order of S3 keys (guarantee S5), for the S3 endpoint and the
+//! `object_store` adapter.
 //!
 //! The namespace sorts a directory by name, but S3 sorts by the whole key, in which a directory's
 //! name is followed by `/`. So `a-b` comes before `a/c`, although `a` comes before `a-b`. The walk
@@ -10,18 +11,18 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::time::Duration;
 
-use arustio_client::{
-    Client, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, ListOptions, Result,
-    StatOptions,
-};
+use arustio_types::meta::FileStatus;
 use arustio_types::path::MAX_NAME;
-use futures::stream::{self, BoxStream};
+use arustio_types::{ErrorKind, FsPath};
+use futures::stream::{self, BoxStream, Fuse};
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::task::JoinError;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::is_missing;
+use crate::client::Client;
+use crate::error::{FsError, Result};
+use crate::fs::{FileSystem as _, ListOptions, StatOptions};
+use crate::runtime::tasks::CallTask;
 
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
 const LOOKAHEAD: usize = 16;
@@ -29,19 +30,31 @@ const LOOKAHEAD: usize = 16;
 const MAX_PREFETCHES: usize = 32;
 /// The number of entries that are read when a directory is opened.
 const FIRST_ENTRIES: usize = 256;
+/// The number of subdirectories that a walk enters before [`KeyQuery::sync_tree`] applies.
+const DIRECTORIES_BEFORE_TREE_SYNC: usize = 4;
+/// The number of entries by which a tree sync advances at a time, which is one page in S3.
+const TREE_SYNC_STEP: usize = 1000;
 
 /// Selects the keys of a listing. An empty string means that a parameter is not set.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Query<'a> {
-    pub(super) prefix: &'a str,
-    pub(super) delimiter: &'a str,
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KeyQuery<'a> {
+    /// Only keys that start with this are returned.
+    pub prefix: &'a str,
+    /// Keys that contain this after the prefix are represented by their common prefix.
+    pub delimiter: &'a str,
     /// Only keys and common prefixes that sort after this one are returned.
-    pub(super) after: &'a str,
+    pub after: &'a str,
     /// The time since the listing's first page was requested, or zero if that is not known.
-    pub(super) elapsed: Duration,
+    pub elapsed: Duration,
+    /// Whether to omit directory markers, which can take a store request to find.
+    pub skip_markers: bool,
+    /// Whether to also sync the whole tree under the prefix, by one page for each subdirectory that is
+    /// entered. Once that is complete, the others need no store request. The walk thus takes about
+    /// twice as many requests as the cheaper of the two ways (the ski rental strategy).
+    pub sync_tree: bool,
 }
 
-impl Query<'_> {
+impl KeyQuery<'_> {
     /// Returns the common prefix that represents `key`, if there is one.
     fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
         let rest = key.strip_prefix(self.prefix)?;
@@ -53,17 +66,18 @@ impl Query<'_> {
 
 /// An entry of a listing.
 #[derive(Debug)]
-pub(super) struct Item {
-    pub(super) key: String,
+pub struct KeyEntry {
+    /// The key or the common prefix.
+    pub key: String,
     /// The file, or the directory whose marker this is. `None` for a common prefix.
-    pub(super) status: Option<FileStatus>,
+    pub status: Option<FileStatus>,
 }
 
 /// An entry of a directory that the walk has not visited yet.
 struct Upcoming {
     key: String,
     status: FileStatus,
-    prefetch: Option<AbortOnDropHandle<Result<OpenDir>>>,
+    prefetch: Option<CallTask<OpenDir>>,
 }
 
 /// A directory that is being read.
@@ -92,12 +106,13 @@ impl OpenDir {
         status: FileStatus,
         name_prefix: String,
         after: String,
+        skip_markers: bool,
     ) -> Result<Self> {
         let path = status.path.clone();
         let after_name = after.split('/').next().unwrap_or_default();
         let first_name = after_name.max(&name_prefix).to_owned();
         let mut earlier = Vec::new();
-        let may_return_marker = first_name.is_empty() && !key.is_empty();
+        let may_return_marker = first_name.is_empty() && !key.is_empty() && !skip_markers;
         if !first_name.is_empty() {
             load(&client, &path, started).await?;
             earlier = earlier_directories(&client, &path, after_name, &name_prefix).await?;
@@ -162,26 +177,33 @@ impl OpenDir {
 }
 
 /// Returns the keys and common prefixes of a bucket in S3's order.
-pub(super) struct Walk<'a> {
+#[derive(derive_more::Debug)]
+#[debug("KeyWalk {{ query: {query:?}, position: {position:?}, .. }}")]
+pub struct KeyWalk<'a> {
     client: &'a Client,
-    query: Query<'a>,
+    query: KeyQuery<'a>,
     /// The open directories, outermost first.
     dirs: Vec<OpenDir>,
     /// When the listing's first page was requested.
     started: Instant,
     /// The last key or common prefix that was returned, or the start of the walk.
     position: String,
+    /// The top directory and the mount points that the walk has entered.
+    roots: Vec<FileStatus>,
+    /// The number of subdirectories that the walk has entered.
+    entered: usize,
+    /// The recursive listing that syncs the tree of the top directory, once it has started.
+    tree_sync: Option<Fuse<BoxStream<'static, Result<FileStatus>>>>,
     /// Whether a directory was missing, which may be because the whole bucket is.
-    pub(super) saw_missing_directory: bool,
+    pub saw_missing_directory: bool,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> KeyWalk<'a> {
     /// Starts a walk of the bucket whose directory is `bucket`.
-    pub(super) async fn start(
-        client: &'a Client,
-        bucket: &FsPath,
-        query: Query<'a>,
-    ) -> Result<Self> {
+    ///
+    /// # Errors
+    /// Fails if the directory of the prefix exists but cannot be listed.
+    pub async fn start(client: &'a Client, bucket: &FsPath, query: KeyQuery<'a>) -> Result<Self> {
         let now = Instant::now();
         let mut walk = Self {
             client,
@@ -189,6 +211,9 @@ impl<'a> Walk<'a> {
             dirs: Vec::new(),
             started: now.checked_sub(query.elapsed).unwrap_or(now),
             position: query.after.to_owned(),
+            roots: Vec::new(),
+            entered: 0,
+            tree_sync: None,
             saw_missing_directory: false,
         };
         let name_start = query.prefix.rfind('/').map_or(0, |slash| slash + 1);
@@ -200,6 +225,13 @@ impl<'a> Walk<'a> {
         };
         match top.zip(walk.start_within(key)) {
             Some((status, after)) => {
+                walk.roots.push(status.clone());
+                if query.after.is_empty() {
+                    // One page covers a small tree. The sync of a larger one must not stay paused,
+                    // because it holds the lock that the listing of the top directory needs.
+                    walk.advance_tree_sync().await;
+                    walk.tree_sync.take_if(|entries| !entries.is_done());
+                }
                 let opened = OpenDir::open(
                     client.clone(),
                     walk.started,
@@ -207,6 +239,7 @@ impl<'a> Walk<'a> {
                     status,
                     name_prefix.into(),
                     after,
+                    query.skip_markers,
                 );
                 walk.enter(opened.await)?;
             }
@@ -215,10 +248,14 @@ impl<'a> Walk<'a> {
         Ok(walk)
     }
 
-    pub(super) async fn next(&mut self) -> Result<Option<Item>> {
+    /// Returns the next entry, or `None` after the last one.
+    ///
+    /// # Errors
+    /// Fails if a directory cannot be listed. One that has been deleted is skipped.
+    pub async fn next(&mut self) -> Result<Option<KeyEntry>> {
         while let Some(mut item) = self.next_unfiltered().await? {
             if let Some(prefix) = self.query.common_prefix(&item.key) {
-                item = Item {
+                item = KeyEntry {
                     key: prefix.to_owned(),
                     status: None,
                 };
@@ -232,11 +269,11 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns the next file, marker, or directory that a common prefix represents.
-    async fn next_unfiltered(&mut self) -> Result<Option<Item>> {
+    async fn next_unfiltered(&mut self) -> Result<Option<KeyEntry>> {
         while let Some(dir) = self.dirs.last_mut() {
             if let status @ Some(_) = dir.marker.take() {
                 let key = dir.key.clone();
-                return Ok(Some(Item { key, status }));
+                return Ok(Some(KeyEntry { key, status }));
             }
             let entry = match dir.fill().await {
                 Ok(()) => dir.upcoming.pop_front(),
@@ -249,15 +286,56 @@ impl<'a> Walk<'a> {
             if !entry.status.is_dir() || self.query.common_prefix(&entry.key).is_some() {
                 let key = entry.key;
                 let status = Some(entry.status);
-                return Ok(Some(Item { key, status }));
+                return Ok(Some(KeyEntry { key, status }));
             }
-            if let Some(task) = entry.prefetch.take().or_else(|| self.spawn_open(&entry)) {
+            let task = match entry.prefetch.take() {
+                None => self.spawn_open(&entry)?,
+                task => task,
+            };
+            if let Some(task) = task {
+                self.roots
+                    .extend(entry.status.mount_point.then_some(entry.status));
+                self.entered += 1;
+                if self.entered > DIRECTORIES_BEFORE_TREE_SYNC {
+                    self.advance_tree_sync().await;
+                }
                 self.prefetch();
-                let opened = task.await.map_err(task_failed)?;
-                self.enter(opened)?;
+                self.enter(task.await)?;
             }
         }
         Ok(None)
+    }
+
+    /// Fails with `Moved` if the walk has skipped directories because its top directory, or a mount
+    /// in it, was renamed, deleted or unmounted. Its entries are then not a complete listing.
+    ///
+    /// # Errors
+    /// Also fails if those directories cannot be looked up.
+    pub async fn check_complete(self) -> Result<()> {
+        if !self.saw_missing_directory {
+            return Ok(());
+        }
+        for root in self.roots {
+            let now = stat_directory(self.client, &root.path).await?;
+            if now.is_none_or(|now| now.id != root.id || now.mount != root.mount) {
+                let message = "it was renamed, deleted or unmounted during the listing; try again";
+                return Err(FsError::on(ErrorKind::Moved, &root.path, message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances the sync of the top directory's tree by one page, for [`KeyQuery::sync_tree`].
+    async fn advance_tree_sync(&mut self) {
+        let Some(top) = self.roots.first().filter(|_| self.query.sync_tree) else {
+            return;
+        };
+        let options = ListOptions::new().recursive(true);
+        let options = options.elapsed(self.started.elapsed());
+        let start = || self.client.list(&top.path, options).fuse();
+        let entries = self.tree_sync.get_or_insert_with(start);
+        // If an error matters, the walk's own listing reports it.
+        entries.take(TREE_SYNC_STEP).count().await;
     }
 
     fn enter(&mut self, opened: Result<OpenDir>) -> Result<()> {
@@ -289,11 +367,11 @@ impl<'a> Walk<'a> {
     }
 
     /// Starts opening `entry` if it is a directory that the walk has to enter.
-    fn spawn_open(&self, entry: &Upcoming) -> Option<AbortOnDropHandle<Result<OpenDir>>> {
-        if !entry.status.is_dir() || self.query.common_prefix(&entry.key).is_some() {
-            return None;
-        }
-        let after = self.start_within(&entry.key)?;
+    fn spawn_open(&self, entry: &Upcoming) -> Result<Option<CallTask<OpenDir>>> {
+        let is_entered = entry.status.is_dir() && self.query.common_prefix(&entry.key).is_none();
+        let Some(after) = self.start_within(&entry.key).filter(|_| is_entered) else {
+            return Ok(None);
+        };
         let open = OpenDir::open(
             self.client.clone(),
             self.started,
@@ -301,8 +379,9 @@ impl<'a> Walk<'a> {
             entry.status.clone(),
             String::new(),
             after,
+            self.query.skip_markers,
         );
-        Some(AbortOnDropHandle::new(tokio::spawn(open)))
+        self.client.tasks().spawn(Box::pin(open)).map(Some)
     }
 
     /// Starts opening the next subdirectories of the innermost directory, so that a tree of small
@@ -315,7 +394,8 @@ impl<'a> Walk<'a> {
         };
         for entry in &mut dir.upcoming {
             if running < MAX_PREFETCHES && entry.prefetch.is_none() {
-                entry.prefetch = self.spawn_open(entry);
+                // An error is reported when the walk reaches the entry.
+                entry.prefetch = self.spawn_open(entry).unwrap_or_default();
                 running += usize::from(entry.prefetch.is_some());
             }
         }
@@ -333,8 +413,17 @@ async fn load(client: &Client, dir: &FsPath, started: Instant) -> Result<()> {
     let last_name = char::MAX.to_string();
     let options = ListOptions::new().start_after(last_name);
     let entries = client.list(dir, options.elapsed(started.elapsed()));
-    let task = tokio::spawn(entries.try_for_each(|_| ready(Ok(()))));
-    task.await.map_err(task_failed)?
+    let (sender, synced) = oneshot::channel();
+    client.tasks().background(async move {
+        let _ = sender.send(entries.try_for_each(|_| ready(Ok(()))).await);
+    });
+    let closed = || {
+        FsError::new(
+            ErrorKind::Closed,
+            "the client was closed during the listing",
+        )
+    };
+    synced.await.unwrap_or_else(|_| Err(closed()))
 }
 
 /// Returns the status of `dir` if it has a marker. The namespace learns of a marker only at the end
@@ -394,6 +483,8 @@ fn name_of(status: &FileStatus) -> &str {
     status.path.name().unwrap_or_default()
 }
 
-fn task_failed(error: JoinError) -> FsError {
-    FsError::new(ErrorKind::Internal, format!("the listing failed: {error}"))
+/// Returns whether `error` means that a path does not exist, or cannot.
+pub fn is_missing(error: &FsError) -> bool {
+    use ErrorKind::{InvalidPath, NotADirectory, NotFound};
+    matches!(error.kind(), NotFound | NotADirectory | InvalidPath)
 }
