@@ -3,8 +3,10 @@
 //! The `cli` tests cover whole processes. In these tests, several clients share one namespace, are
 //! killed at chosen requests, and are disconnected from the metadata service.
 
+mod async_io;
 mod blocking;
 mod cache_control;
+mod cancellation;
 mod clients;
 mod deep_trees;
 mod errors;
@@ -32,6 +34,7 @@ mod process;
 mod read_many;
 mod reads;
 mod requests;
+mod runtimes;
 mod stores;
 mod takeover;
 mod thundering_herd;

@@ -297,6 +297,24 @@ def test_y1_ctrl_c_in_write_discards_the_file(client, root, fake_s3):
         client.close()
 
 
+@pytest.mark.parametrize("method", ["rename", "remove"])
+def test_f1_an_interrupted_change_spares_a_later_write(client, root, fake_s3, method):
+    source, target = f"{root}/s3/source", f"{root}/s3/target"
+    call = {
+        "rename": lambda: client.rename(source, target),
+        "remove": lambda: client.remove(target),
+    }[method]
+    with proxied_mount(client, f"{root}/s3", fake_s3()) as proxy:
+        client.write(source, b"source")
+        client.write(target, b"old")
+        # The call is interrupted while it checks the store, before it has proposed anything.
+        with ctrl_c_when_stalled(proxy):
+            call()
+        assert client.read(target) == b"old"
+        client.write(target, b"new")
+        assert (client.read(source), client.read(target)) == (b"source", b"new")
+
+
 def test_y3_exit_does_not_wait_for_a_stalled_store(server, client, root, fake_s3):
     code = """
         import signal

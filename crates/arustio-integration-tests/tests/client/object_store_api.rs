@@ -280,3 +280,88 @@ async fn get_ranges_accepts_an_empty_range() {
     let ranges = store.get_ranges(&"k".into(), &[0..3, 1..1]).await;
     assert_eq!(ranges.unwrap(), ["abc", ""]);
 }
+
+#[tokio::test]
+async fn listings_are_in_key_order_and_paging_with_an_offset_skips_nothing() {
+    let (cluster, _fs, store) = start().await;
+    let sorted = [
+        "a-b", "a-c/d", "a.txt", "a/b", "a/b0/c", "a0", "b/a!/x", "b/a/x",
+    ];
+    sorted.iter().for_each(|key| cluster.put(key, "x"));
+    cluster.put("a/", "");
+    let mut paged: Vec<String> = Vec::new();
+    loop {
+        let offset = Path::from(paged.last().map_or("", String::as_str));
+        let next = store.list_with_offset(None, &offset).try_next().await;
+        let Some(object) = next.unwrap() else { break };
+        paged.push(object.location.to_string());
+    }
+    assert_eq!(paged, sorted);
+    assert_eq!(keys(&store).await, sorted);
+    assert_eq!(prefixes(&store).await, ["a-c", "a", "b"]);
+}
+
+#[tokio::test]
+async fn listing_many_directories_takes_few_store_requests() {
+    let (cluster, fs, store) = start().await;
+    let key_of = |shape: &str, n: usize| match shape {
+        "wide" | "wide-offset" => format!("{shape}/{n:03}/f"),
+        _ => format!(
+            "{shape}/{}/{}/{}/{}/f",
+            n / 64,
+            n / 16 % 4,
+            n / 4 % 4,
+            n % 4
+        ),
+    };
+    let shapes = [
+        ("wide", 5),
+        ("deep", 5),
+        ("wide-offset", 100),
+        ("deep-offset", 100),
+    ];
+    for (shape, _) in shapes {
+        (0..256).for_each(|n| cluster.put(&key_of(shape, n), "x"));
+    }
+    for (shape, max_requests) in shapes {
+        let before = fs.traffic().ufs_total().requests;
+        let prefix = Path::from(shape);
+        let listing = if shape.ends_with("offset") {
+            store.list_with_offset(Some(&prefix), &prefix)
+        } else {
+            store.list(Some(&prefix))
+        };
+        assert_eq!(listing.try_collect::<Vec<_>>().await.unwrap().len(), 256);
+        let requests = fs.traffic().ufs_total().requests - before;
+        assert!(requests <= max_requests, "{shape}: {requests}");
+    }
+}
+
+#[tokio::test]
+async fn attributes_are_stored_by_puts_uploads_and_copies() {
+    use object_store::{Attribute, Attributes};
+
+    let (cluster, _fs, store) = start().await;
+    let attributes = Attributes::from_iter([
+        (Attribute::ContentType, "text/csv"),
+        (Attribute::CacheControl, "no-cache"),
+        (Attribute::Metadata("rows".into()), "7"),
+    ]);
+    let [put, uploaded, copied] = ["put", "uploaded", "copied"].map(Path::from);
+    let written = store.put_opts(&put, "x".into(), attributes.clone().into());
+    written.await.unwrap();
+    let upload = store.put_multipart_opts(&uploaded, attributes.clone().into());
+    upload.await.unwrap().complete().await.unwrap();
+    store.copy(&put, &copied).await.unwrap();
+
+    // A namespace that has never seen the objects gets the attributes from the store.
+    let (_server, fresh) = cluster.fresh_namespace().await;
+    for store in [store.clone(), ArustioStore::new(fresh, "/data").unwrap()] {
+        for key in [&put, &uploaded, &copied] {
+            assert_eq!(store.get(key).await.unwrap().attributes, attributes);
+        }
+    }
+    let class = Attributes::from_iter([(Attribute::StorageClass, "GLACIER")]);
+    let rejected = store.put_opts(&put, "x".into(), class.into()).await;
+    assert!(matches!(rejected, Err(Error::NotSupported { .. })));
+}

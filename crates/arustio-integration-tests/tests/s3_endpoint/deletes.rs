@@ -269,3 +269,25 @@ async fn deleting_a_marker_in_a_local_store_succeeds_while_its_directory_is_prun
         marker.success();
     }
 }
+
+#[tokio::test]
+async fn f1_a_delete_whose_client_has_disconnected_spares_a_later_write() {
+    let fixture = Fixture::start().await;
+    fixture.put("/bucket/f", "old").await.success();
+    let fs = fixture.cluster.client().await;
+    let mut writer = fs.create("/bucket/f").await.unwrap();
+    writer.write("new".into()).await.unwrap();
+    // The delete checks the object before it waits for the writer.
+    let no_delay = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
+    let check = fixture.cluster.fault(no_delay.on(S3Operation::HeadObject));
+    let deleting = fixture.request("DELETE", "/bucket/f").start().await;
+    fixture.cluster.wait_for_fault(check).await;
+    deleting.disconnect().await;
+
+    writer.commit().await.unwrap();
+    assert_eq!(fixture.get("/bucket/f").await.success().text(), "new");
+    // Stopping the endpoint waits for any change that is still running.
+    let mut cluster = fixture.cluster;
+    cluster.servers[0].stop().await;
+    assert_eq!(cluster.object("bucket/f").unwrap(), "new");
+}

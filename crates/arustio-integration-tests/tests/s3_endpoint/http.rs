@@ -206,6 +206,12 @@ impl Connection {
         }
     }
 
+    /// Closes this side of the connection, and waits until the server has closed the other.
+    pub(crate) async fn disconnect(mut self) {
+        self.0.shutdown().await.unwrap();
+        self.read_until_closed().await;
+    }
+
     /// Sends `bytes`. Errors are ignored, because the server may respond and close the connection
     /// before it has read the body.
     pub(crate) async fn write(&mut self, bytes: &[u8]) {
