@@ -138,6 +138,8 @@ struct CachedEntry {
     parent: u64,
     at: Instant,
     ttl: Duration,
+    /// The file size in bytes that the kernel received with the entry.
+    size: u64,
 }
 
 impl CachedEntry {
@@ -320,6 +322,14 @@ impl Inode {
     /// Returns whether the kernel may have reached this file without a lookup.
     pub(crate) fn is_entry_cached(&self) -> bool {
         self.state.lock().cached_entry.is_some()
+    }
+
+    /// Returns whether the kernel may have reached this file without a lookup, and with a size that
+    /// has changed since.
+    pub(crate) fn is_cached_size_outdated(&self) -> bool {
+        let state = self.state.lock();
+        let size = state.attributes.size;
+        state.cached_entry.is_some_and(|cached| cached.size != size)
     }
 
     /// Returns the attributes, including local changes.

@@ -402,7 +402,13 @@ impl InodeTable {
             let at = Instant::now();
             let entry = attributes;
             let ttl = DEFAULT_TTL.max(state.settings.names_ttl);
-            state.cached_entry = Some(CachedEntry { parent, at, ttl });
+            let size = state.attributes.size;
+            state.cached_entry = Some(CachedEntry {
+                parent,
+                at,
+                ttl,
+                size,
+            });
             return Lease { attributes, entry };
         }
         if let Source::Lookup(started) = source {

@@ -131,6 +131,10 @@ impl Files {
         let mode = request.write_mode();
         let grant = request.grant(inode.attributes().permissions.uid, self.umask);
         self.entries.validate(&inode, mode.is_some()).await?;
+        if inode.is_cached_size_outdated() {
+            // Otherwise the kernel would end reads at the size from a listing (M1).
+            self.kernel.invalidate_attributes(inode.number);
+        }
         if mode.is_some() {
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
             let deadline = Instant::now() + RELEASE_TIMEOUT;

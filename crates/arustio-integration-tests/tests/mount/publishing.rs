@@ -1,7 +1,7 @@
 //! When written data is published, and what it may replace.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -12,7 +12,9 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 
-use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open, read, write};
+use crate::fixture::{
+    Cluster, Mount, MountOptions, append, assert_errno, eventually, open, read, write,
+};
 use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::{close, truncate};
 
@@ -334,5 +336,31 @@ fn u5_open_for_writing_fails_where_no_file_can_be_stored() {
         }
         File::create(mount.path("outside-every-store")).unwrap_err();
         assert_eq!(read(mount.path("readonly/old")), "old");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m1_an_open_just_after_a_listing_sees_what_another_host_has_appended() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let list_and_append = |dir: &str, first: &str| {
+            let name = format!("{dir}/f");
+            fs::create_dir(other.path(dir)).unwrap();
+            write(other.path(&name), first).unwrap();
+            assert_eq!(fs::read_dir(here.path(dir)).unwrap().count(), 1);
+            append(other.path(&name), "last ").unwrap();
+            here.path(&name)
+        };
+        assert_eq!(read(list_and_append("read", "first ")), "first last ");
+        assert_eq!(read(list_and_append("empty", "")), "last ");
+
+        let mut file = open(list_and_append("edited", "first "), OFlags::RDWR).unwrap();
+        file.seek(SeekFrom::End(0)).unwrap();
+        file.write_all(b"mine").unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("edited/f"), "first last mine");
     });
 }
