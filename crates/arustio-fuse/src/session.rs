@@ -530,8 +530,10 @@ impl Filesystem for Session {
         };
         // Writeback of a mapping has an exact offset, and its caller is not the application.
         let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let appends = OFlags::from_bits_retain(flags.0 as u32).contains(OFlags::APPEND);
-        let mode = if appends && !is_writeback {
+        let flags = OFlags::from_bits_retain(flags.0 as u32);
+        // The kernel sends `FSYNC` for `O_SYNC` and `O_DSYNC` only if the write used the page cache.
+        let must_sync = handle.direct && !is_writeback && flags.intersects(OFlags::SYNC);
+        let mode = if flags.contains(OFlags::APPEND) && !is_writeback {
             WriteMode::Append.into()
         } else {
             handle.positional_mode()
@@ -544,14 +546,20 @@ impl Filesystem for Session {
         }
         let _runtime = self.runtime.enter();
         let change = Change::Write(offset, data);
-        if let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode) {
+        if !must_sync && let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode)
+        {
             return send(result);
         }
         let files = Arc::clone(&self.files);
         let data = data.to_vec();
         self.run(async move {
             let change = Change::Write(offset, &data);
-            send(files.writes.apply(&handle.inode, change, mode).await);
+            send(
+                match files.writes.apply(&handle.inode, change, mode).await {
+                    Ok(()) if must_sync => files.fsync(&handle.inode).await,
+                    written => written,
+                },
+            );
         });
     }
 

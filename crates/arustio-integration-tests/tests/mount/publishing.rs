@@ -364,3 +364,36 @@ fn m1_an_open_just_after_a_listing_sees_what_another_host_has_appended() {
         assert_eq!(cluster.text("edited/f"), "first last mine");
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m3_a_synchronous_write_is_stored_when_it_returns() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let modes = [
+            OFlags::WRONLY,
+            OFlags::RDWR,
+            OFlags::WRONLY | OFlags::APPEND,
+        ];
+        for flags in modes
+            .into_iter()
+            .flat_map(|mode| [mode | OFlags::SYNC, mode | OFlags::DSYNC])
+        {
+            let name = format!("{:o}", flags.bits());
+            let mut file = open(mount.path(&name), flags | OFlags::CREATE | OFlags::TRUNC).unwrap();
+            for stored in ["a", "aa"] {
+                file.write_all(b"a").unwrap();
+                assert_eq!(cluster.text(&name), stored, "{flags:?}");
+            }
+        }
+
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::SYNC;
+        let mut file = open(mount.path("denied"), flags).unwrap();
+        cluster
+            .s3
+            .faults()
+            .add(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
+        assert_errno(file.write_all(b"a"), Errno::ACCESS);
+    });
+}
