@@ -21,6 +21,19 @@ use crate::staging::{Change, Rejected, Staging};
 
 /// After this many open-append-close cycles of one file, the log suggests `append.delay`.
 const APPENDS_BEFORE_HINT: u32 = 50;
+/// The maximum size of a file that is written through the mount, in bytes. It is the limit of most
+/// stores, and bounds the size of the parts that an upload holds in memory.
+const MAX_FILE_BYTES: u64 = 5 << 40;
+
+/// Returns whether `change` would make a file larger than [`MAX_FILE_BYTES`].
+fn is_too_large(change: Change<'_>) -> bool {
+    let end = match change {
+        Change::Write(offset, data) => offset.saturating_add(data.len() as u64),
+        Change::Resize(size) | Change::Extend(size) => size,
+        Change::Zero(..) => 0,
+    };
+    end > MAX_FILE_BYTES
+}
 
 /// Applies applications' writes to staging files, the local files that hold the data until it is
 /// uploaded.
@@ -44,7 +57,7 @@ impl Writes {
         access: Access,
     ) -> Option<Result<()>> {
         let staging = inode.staging()?;
-        if staging.record().state.streamable() > MAX_UNSENT_BYTES {
+        if is_too_large(change) || staging.record().state.streamable() > MAX_UNSENT_BYTES {
             return None;
         }
         match self.apply_to(inode, &staging, change, access) {
@@ -62,12 +75,22 @@ impl Writes {
         change: Change<'_>,
         access: Access,
     ) -> Result<()> {
+        // A rejected resize leaves the contents intact, but a rejected write does not.
+        if is_too_large(change) && !matches!(change, Change::Write(..)) {
+            return Err(Errno::FBIG);
+        }
         loop {
             let staging = self.staging(inode).map_err(|error| {
                 // Later writes must not be published without this one.
                 inode.io().failed_write = Some(errno::number(&error));
                 errno::log(error)
             })?;
+            if is_too_large(change) {
+                let message = "a write went beyond 5 TiB; split the data into several files";
+                let error = FsError::new(ErrorKind::InvalidArgument, message);
+                self.fail(inode, &staging, &error);
+                return Err(Errno::FBIG);
+            }
             while staging.record().state.streamable() > MAX_UNSENT_BYTES {
                 self.publisher
                     .stream_part(inode, &staging, PART_BYTES)

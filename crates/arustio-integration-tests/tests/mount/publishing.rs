@@ -397,3 +397,29 @@ fn m3_a_synchronous_write_is_stored_when_it_returns() {
         assert_errno(file.write_all(b"a"), Errno::ACCESS);
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m15_a_size_that_no_store_accepts_is_rejected() {
+    const PETABYTE: u64 = 1 << 50;
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        mount.limit_memory();
+        write(mount.path("f"), "old").unwrap();
+        let mut file = open(mount.path("f"), OFlags::RDWR).unwrap();
+        assert_errno(file.set_len(PETABYTE), Errno::FBIG);
+        let allocated =
+            rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, PETABYTE);
+        assert_eq!(allocated, Err(Errno::FBIG));
+        file.write_all(b"new").unwrap();
+        file.sync_all().unwrap();
+
+        // After a failed write, the file does not replace the stored version (M3).
+        file.write_all(b"er").unwrap();
+        file.seek(SeekFrom::Start(PETABYTE)).unwrap();
+        assert_errno(file.write_all(b"x"), Errno::FBIG);
+        assert!(close(file).is_err());
+        assert_eq!(cluster.text("f"), "new");
+    });
+}
