@@ -25,7 +25,7 @@ use super::{ArustioStore, TEMPORARY_PREFIX, put_result, write_payload};
 use crate::client::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter, Precondition};
-use crate::runtime::tasks::{CallTask, ClientTasks};
+use crate::runtime::tasks::CallTask;
 
 /// The data of a part, and where to report that the writer has accepted it.
 type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);
@@ -49,33 +49,9 @@ pub(super) struct Upload {
 struct PartQueue {
     /// Unbounded because `put_part` cannot wait. The entries do not own their data.
     parts: mpsc::UnboundedSender<Part>,
-    writing: PartWriter,
-}
-
-/// The task that writes the queue, and owns the writer. Dropping this aborts the write.
-struct PartWriter {
     cancellation: CancellationToken,
-    /// `None` once the task has returned the writer.
-    task: Option<CallTask<WrittenParts>>,
-    tasks: ClientTasks,
-}
-
-impl PartWriter {
-    async fn finish(mut self) -> Result<WrittenParts> {
-        let written = self.task.as_mut().ok_or_else(upload_ended)?.await;
-        self.task = None;
-        written
-    }
-}
-
-impl Drop for PartWriter {
-    fn drop(&mut self) {
-        // Unlike an abort of the task, this is something that closing the client waits for.
-        if let Some(task) = self.task.take() {
-            self.cancellation.cancel();
-            self.tasks.required(async move { drop(task.await) });
-        }
-    }
+    /// Writes the queue, and owns the writer. Dropping this drops the writer, which aborts the write.
+    task: CallTask<WrittenParts>,
 }
 
 /// The temporary file of an upload that is being published. Dropping this removes the file, after the
@@ -128,11 +104,9 @@ impl ArustioStore {
         let writer = writer.map_err(|error| write_error(key, error))?;
         let (parts, queued) = mpsc::unbounded_channel();
         let cancellation = CancellationToken::new();
-        let tasks = self.client.tasks().clone();
-        let task = tasks.spawn(Box::pin(
-            write_parts(writer, queued, cancellation.clone()).map(Ok),
-        ));
-        let task = Some(task.map_err(generic_error)?);
+        let write = write_parts(writer, queued, cancellation.clone()).map(Ok);
+        let tasks = self.client.tasks();
+        let task = tasks.spawn(Box::pin(write)).map_err(generic_error)?;
         Ok(Upload {
             store: self.clone(),
             key: key.clone(),
@@ -140,11 +114,8 @@ impl ArustioStore {
             is_publishing: false,
             queue: Some(PartQueue {
                 parts,
-                writing: PartWriter {
-                    cancellation,
-                    task,
-                    tasks,
-                },
+                cancellation,
+                task,
             }),
         })
     }
@@ -156,7 +127,7 @@ impl Upload {
         let queue = self.queue.take();
         let queue = queue.ok_or_else(|| write_error(&self.key, upload_ended()))?;
         drop(queue.parts);
-        queue.writing.finish().await.map_err(generic_error)
+        queue.task.await.map_err(generic_error)
     }
 
     /// Waits until the key has no other writer. If `complete` is dropped during this wait, nothing has
@@ -240,7 +211,7 @@ impl MultipartUpload for Upload {
         let Some(queue) = &self.queue else {
             return Ok(());
         };
-        queue.writing.cancellation.cancel();
+        queue.cancellation.cancel();
         let (writer, _) = self.finish_parts().await?;
         writer
             .abort()

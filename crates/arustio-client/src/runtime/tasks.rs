@@ -255,7 +255,7 @@ impl ClientTasks {
 
     /// Returns the client's runtime. Fails with `Closed` if the client has been closed or its runtime
     /// has shut down.
-    pub(crate) fn runtime(&self) -> Result<Arc<ClientRuntime>> {
+    fn runtime(&self) -> Result<Arc<ClientRuntime>> {
         let has_stopped = self.0.sentinel.is_finished();
         match self.0.runtime.lock().clone() {
             Some(runtime) if !has_stopped => Ok(runtime),
