@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -80,7 +81,47 @@ impl Backdoor {
         bytes: impl Into<Bytes>,
         attributes: ObjectAttributes,
     ) -> String {
-        let blob = Blob::from_bytes(bytes.into());
+        self.put_blob(bucket, key, Blob::from_bytes(bytes.into()), attributes)
+    }
+
+    /// Puts a sparse object of `len` bytes, which takes almost no memory. It is zero except for
+    /// `extents`: data by its offset, in ascending order and without overlaps. Returns its ETag,
+    /// which is not an MD5.
+    pub fn put_sparse(
+        &self,
+        bucket: &str,
+        key: &str,
+        len: u64,
+        extents: &[(u64, Bytes)],
+    ) -> String {
+        let blob = Blob::sparse(len, extents);
+        self.put_blob(bucket, key, blob, ObjectAttributes::default())
+    }
+
+    /// Returns the extents of a [sparse object](Self::put_sparse) or of its copy, if it exists. An
+    /// extent that crosses the boundary of a copied part is split there.
+    #[must_use]
+    pub fn extents(&self, bucket: &str, key: &str) -> Option<Vec<(u64, Bytes)>> {
+        Some(self.store.object(bucket, key).ok()?.blob.extents())
+    }
+
+    /// Moves an object to an archive storage class, so that its data cannot be read or copied.
+    /// Returns whether it exists.
+    pub fn archive(&self, bucket: &str, key: &str) -> bool {
+        let object = self.store.object(bucket, key);
+        object.is_ok_and(|object| {
+            object.is_archived.store(true, Ordering::Relaxed);
+            true
+        })
+    }
+
+    fn put_blob(
+        &self,
+        bucket: &str,
+        key: &str,
+        blob: Blob,
+        attributes: ObjectAttributes,
+    ) -> String {
         let md5 = blob.md5_blocking();
         let object = Arc::new(Object::new(blob, md5, attributes));
         let etag = object.etag.clone();

@@ -3,10 +3,13 @@
 //! A body is split into segments of [`SEGMENT_BYTES`] bytes as it arrives. A gigabyte object
 //! therefore needs no contiguous memory, and a reader retains no more than it is sending. Reading,
 //! slicing and concatenating share the segments without copying.
+//!
+//! A *hole* is a segment of zeros that shares one static buffer, so a sparse object of 100 GB takes
+//! a few megabytes. Holes are not hashed, so the digest of a blob with holes is not its MD5.
 
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
 use bytes::{Bytes, BytesMut};
@@ -18,6 +21,9 @@ use s3s::stream::{ByteStream, RemainingLength};
 /// Size of a segment in bytes. It is large enough to keep a socket write full, and small enough to
 /// allocate quickly.
 pub(crate) const SEGMENT_BYTES: usize = 1 << 20;
+
+/// The contents of every hole.
+static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; SEGMENT_BYTES]);
 
 /// An MD5 digest, from which ETags are derived.
 pub(crate) type Md5Digest = [u8; 16];
@@ -45,6 +51,35 @@ impl Blob {
         }
         segments.push(bytes);
         Self::from_segments(segments)
+    }
+
+    /// Creates a blob of `len` bytes that are zero, except for `extents`: data by its offset, in
+    /// ascending order and without overlaps.
+    pub(crate) fn sparse(len: u64, extents: &[(u64, Bytes)]) -> Self {
+        let hole = |range: Range<u64>| {
+            let end = range.end;
+            let starts = range.step_by(SEGMENT_BYTES);
+            starts.map(move |start| {
+                let len = (end - start).min(SEGMENT_BYTES as u64);
+                Bytes::from_static(&ZEROS[..len as usize])
+            })
+        };
+        let mut segments = Vec::new();
+        let mut end = 0;
+        for (offset, data) in extents {
+            segments.extend(hole(end..*offset));
+            segments.push(data.clone());
+            end = offset + data.len() as u64;
+        }
+        segments.extend(hole(end..len));
+        Self::from_segments(segments)
+    }
+
+    /// Returns the data outside the holes, by its offset.
+    pub(crate) fn extents(&self) -> Vec<(u64, Bytes)> {
+        let data = self.segments.iter().filter(|segment| !segment.is_hole());
+        data.map(|segment| (segment.start, segment.bytes.clone()))
+            .collect()
     }
 
     fn from_segments(segments: impl IntoIterator<Item = Bytes>) -> Self {
@@ -119,8 +154,10 @@ impl Blob {
     pub(crate) async fn md5(&self) -> Md5Digest {
         let mut digest = Md5::new();
         for segment in &*self.segments {
-            digest.update(&segment.bytes);
-            tokio::task::yield_now().await;
+            segment.hash(&mut digest);
+            if !segment.is_hole() {
+                tokio::task::yield_now().await;
+            }
         }
         digest.finalize().into()
     }
@@ -129,13 +166,26 @@ impl Blob {
     pub(crate) fn md5_blocking(&self) -> Md5Digest {
         let mut digest = Md5::new();
         for segment in &*self.segments {
-            digest.update(&segment.bytes);
+            segment.hash(&mut digest);
         }
         digest.finalize().into()
     }
 }
 
 impl Segment {
+    fn is_hole(&self) -> bool {
+        ZEROS.as_ptr_range().contains(&self.bytes.as_ptr())
+    }
+
+    /// Adds the segment's data to `digest`, or only its length if it is a hole.
+    fn hash(&self, digest: &mut Md5) {
+        if self.is_hole() {
+            digest.update(self.bytes.len().to_le_bytes());
+        } else {
+            digest.update(&self.bytes);
+        }
+    }
+
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }

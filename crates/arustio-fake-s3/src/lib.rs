@@ -32,6 +32,7 @@ mod clock_and_ids;
 mod condition;
 mod connection;
 mod control;
+mod copy_rate;
 pub mod direct_s3;
 mod exchange;
 mod faults;
@@ -49,6 +50,7 @@ mod throttle;
 mod upload;
 
 pub use self::backdoor::{Backdoor, ObjectInfo, UploadSummary};
+pub use self::copy_rate::CopyRate;
 pub use self::faults::{FaultAction, FaultRule, Faults, RuleId};
 pub use self::object::ObjectAttributes;
 pub use self::operation::S3Operation;

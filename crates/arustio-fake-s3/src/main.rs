@@ -50,6 +50,9 @@ struct Arguments {
     /// Limit each connection to this many bytes per second in each direction.
     #[arg(long, value_name = "BYTES")]
     connection_bandwidth: Option<NonZeroU64>,
+    /// Limit each server-side copy request to this many bytes per second.
+    #[arg(long, value_name = "BYTES")]
+    copy_rate: Option<NonZeroU64>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -117,6 +120,7 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_fake_s3::StartE
         builder = builder.connection_bandwidth(bytes_per_second);
     }
     let server = builder.start().await?;
+    server.copy_rate().set(arguments.copy_rate);
     if arguments.delay_ms > 0 {
         let delay = Duration::from_millis(arguments.delay_ms);
         let rule = FaultRule::new(FaultAction::Delay(delay));

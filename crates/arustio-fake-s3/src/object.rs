@@ -1,9 +1,11 @@
 //! A stored object and its attributes.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use percent_encoding::percent_decode_str;
+use s3s::{S3Result, s3_error};
 
 use super::blob::{Blob, Md5Digest};
 use super::clock_and_ids::now;
@@ -19,6 +21,8 @@ pub(crate) struct Object {
     pub(crate) modified: SystemTime,
     /// The headers, metadata and tags stored with the object.
     pub(crate) attributes: ObjectAttributes,
+    /// Whether the object is in an archive storage class.
+    pub(crate) is_archived: AtomicBool,
 }
 
 impl Object {
@@ -34,7 +38,16 @@ impl Object {
             etag,
             modified: now(),
             attributes,
+            is_archived: AtomicBool::new(false),
         }
+    }
+
+    /// Fails with `InvalidObjectState` if the object is archived.
+    pub(crate) fn check_readable(&self) -> S3Result<()> {
+        if self.is_archived.load(Ordering::Relaxed) {
+            return Err(s3_error!(InvalidObjectState));
+        }
+        Ok(())
     }
 }
 

@@ -17,6 +17,7 @@ use super::access::{AcceptedKeys, AccessCheck, KeyLookup, RequestRequirements};
 use super::backdoor::Backdoor;
 use super::connection;
 use super::control::{self, Control};
+use super::copy_rate::CopyRate;
 use super::faults::Faults;
 use super::frontend::Frontend;
 use super::profile::Profile;
@@ -321,6 +322,12 @@ impl S3Server {
         if let Some(listener) = control {
             drop(self.tasks.spawn(control::serve(listener, control_state)));
         }
+    }
+
+    /// Returns the handle that sets the speed of server-side copies, and counts their bytes.
+    #[must_use]
+    pub fn copy_rate(&self) -> CopyRate {
+        self.store.copy_rate.clone()
     }
 
     /// Returns the server's URL, without a trailing slash.

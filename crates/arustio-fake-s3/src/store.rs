@@ -12,6 +12,7 @@ use s3s::{S3Result, s3_error};
 
 use super::clock_and_ids::now;
 use super::condition::Conditions;
+use super::copy_rate::CopyRate;
 use super::object::Object;
 use super::profile::Profile;
 use super::upload::Uploads;
@@ -62,6 +63,7 @@ pub(crate) struct Store {
     min_part_bytes: u64,
     page_size: usize,
     buckets: RwLock<BTreeMap<String, Bucket>>,
+    pub(crate) copy_rate: CopyRate,
 }
 
 impl Store {
@@ -72,6 +74,7 @@ impl Store {
             min_part_bytes,
             page_size,
             buckets: RwLock::default(),
+            copy_rate: CopyRate::default(),
         }
     }
 

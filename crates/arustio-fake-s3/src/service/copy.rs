@@ -9,8 +9,12 @@ use super::multipart::check_part_number;
 use super::{Store, check_version, exchange};
 use crate::clock_and_ids::now;
 use crate::condition::Conditions;
-use crate::object::{Object as Stored, ObjectAttributes};
+use crate::exchange::Exchange;
+use crate::object::{Object as Stored, ObjectAttributes, parse_tags};
 use crate::upload::Part as StoredPart;
+
+/// The most bytes that one request can copy, as in S3.
+const MAX_COPY_BYTES: u64 = 5 << 30;
 
 pub(super) async fn copy(
     store: &Store,
@@ -31,7 +35,7 @@ pub(super) async fn copy(
     let replaces = input
         .metadata_directive
         .is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
-    let attributes = if replaces {
+    let mut attributes = if replaces {
         ObjectAttributes {
             content_type: input.content_type,
             content_encoding: input.content_encoding,
@@ -45,6 +49,11 @@ pub(super) async fn copy(
     } else {
         source.attributes.clone()
     };
+    let directive = input.tagging_directive;
+    if directive.is_some_and(|directive| directive.as_str() == TaggingDirective::REPLACE) {
+        attributes.tags = parse_tags(input.tagging.as_deref());
+    }
+    wait_for_copy(store, &exchange, source.blob.len()).await?;
     // A copy is a single-part object even if its source was multipart, so its ETag is the plain
     // MD5.
     let md5 = source.blob.md5().await;
@@ -63,6 +72,17 @@ pub(super) async fn copy(
         }),
         ..Default::default()
     })
+}
+
+/// Waits for as long as copying `bytes` takes. Fails if one request cannot copy that many.
+async fn wait_for_copy(store: &Store, exchange: &Exchange, bytes: u64) -> S3Result<()> {
+    if bytes > MAX_COPY_BYTES {
+        return Err(s3_error!(
+            InvalidRequest,
+            "one request can copy at most 5 GiB"
+        ));
+    }
+    store.copy_rate.copy(exchange, bytes).await
 }
 
 fn find_source(
@@ -84,6 +104,7 @@ fn find_source(
     check_version(version_id.as_deref())?;
     let object = store.object(bucket, key)?;
     conditions.check_source(&object)?;
+    object.check_readable()?;
     Ok(object)
 }
 
@@ -106,6 +127,7 @@ pub(super) async fn part(
     let source = find_source(store, &input.copy_source, &conditions)?;
     let range = source_range(input.copy_source_range.as_deref(), source.blob.len())?;
     let blob = source.blob.slice(range);
+    wait_for_copy(store, &exchange, blob.len()).await?;
     let md5 = blob.md5().await;
     let part = StoredPart::new(blob, md5);
     let etag = part.etag();

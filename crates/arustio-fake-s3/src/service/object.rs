@@ -24,6 +24,7 @@ pub(super) async fn get(
         if_none_match: input.if_none_match,
     };
     conditions.check_read(&object)?;
+    object.check_readable()?;
     let (range, content_range) = resolve_range(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
     Ok(GetObjectOutput {
