@@ -21,7 +21,7 @@ use arustio_types::meta::command::{
     Rejection, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -352,8 +352,9 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
         (
             (key(), version(), key(), of(version())),
             (write_id(), inode(), path(), path()),
+            (any::<u64>(), any::<u64>(), of(TEXT)),
         )
-            .prop_map(|(objects, names)| EffectKind::Rename {
+            .prop_map(|(objects, names, progress)| EffectKind::Rename {
                 from: objects.0,
                 version: objects.1,
                 to: objects.2,
@@ -362,6 +363,11 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
                 inode: names.1,
                 old_path: names.2,
                 new_path: names.3,
+                progress: MoveProgress {
+                    size: progress.0,
+                    copied: progress.1,
+                    upload_id: progress.2,
+                },
             }),
         (
             (key(), key(), inode(), write_id()),
@@ -773,6 +779,13 @@ fn pending_op_command() -> impl Strategy<Value = Command> {
         effect_id().prop_map(|effect| Command::UndoEffect { effect }),
         (effect_id(), any::<bool>())
             .prop_map(|(effect, report)| Command::DropRename { effect, report }),
+        (effect_id(), TEXT, any::<u64>()).prop_map(|(effect, upload_id, copied)| {
+            Command::CopyProgress {
+                effect,
+                upload_id,
+                copied,
+            }
+        }),
         (effect_id(), TEXT).prop_map(|(effect, error)| Command::EffectFailed { effect, error }),
     ]
 }

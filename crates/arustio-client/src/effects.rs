@@ -13,7 +13,6 @@ pub(crate) mod abandoned;
 pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
-pub(crate) mod store_retry;
 mod undo;
 mod uploads;
 
@@ -30,20 +29,19 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cache::BlockCache;
 use crate::config::ClientConfig;
-use crate::effects::store_retry::StoreRetry;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
 pub(crate) use crate::metadata::session::SentRequest;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::runtime::entropy::Entropy;
+use crate::runtime::store_retry::StoreRetry;
+pub(crate) use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
 use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
 use pending::recover_abandoned_work;
 
-/// The maximum deadline of a mutating store request that transfers little or no data.
-pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
 /// The minimum delay between attempts to mark an intent or effect as complete. The metadata service
 /// postpones completion for as long as the store could still execute a request that got no
 /// response.
@@ -52,9 +50,6 @@ const MAX_QUIESCE_DELAY: Duration = Duration::from_secs(5);
 
 /// The maximum deadline of a store request that transfers or copies a lot of data.
 pub(crate) const LARGE_REQUEST_DEADLINE: Duration = Duration::from_secs(50);
-/// The deadline for uploading one part. It is long to allow for slow links. A request that stalls
-/// or gets no response fails much earlier.
-pub(crate) const PART_DEADLINE: Duration = Duration::from_secs(60 * 60);
 
 /// Returns whether any attempt of a write got no response, even if a later one succeeded.
 pub(crate) fn has_attempt_in_doubt(result: &arustio_ufs::Result<Written>) -> bool {

@@ -94,6 +94,7 @@ mod namespace;
 pub mod object_store;
 mod read;
 mod runtime;
+mod store_copy;
 mod telemetry;
 mod ufs_sync;
 mod write;

@@ -37,6 +37,7 @@ use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::{MetadataClient, unexpected};
 use crate::runtime::budget::Budget;
+use crate::runtime::copy_limits::CopyLimits;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
@@ -89,8 +90,8 @@ pub(crate) struct OpenedMount {
     /// Limits the bytes of upload parts in flight, and is created with the first part. Each mount
     /// has its own budget, so a store that hangs does not block the others.
     pub(crate) upload_budget: OnceLock<Budget>,
-    /// Limits the bytes that renames buffer, if the store cannot copy objects itself.
-    pub(crate) copy_budget: OnceLock<Budget>,
+    /// Limits the copies within this store.
+    pub(crate) copy_limits: CopyLimits,
     secrets: SecretOptions,
     mode: StoreAccessMode,
     /// The credential of a writer who is not an administrator.
@@ -364,7 +365,7 @@ impl MountTable {
             usage,
             round_trip: Mutex::default(),
             upload_budget: OnceLock::new(),
-            copy_budget: OnceLock::new(),
+            copy_limits: CopyLimits::default(),
             secrets,
             mode,
             issued,

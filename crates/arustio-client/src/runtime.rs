@@ -2,7 +2,9 @@
 
 pub(crate) mod budget;
 pub(crate) mod cancellation;
+pub(crate) mod copy_limits;
 pub(crate) mod entropy;
 pub(crate) mod shared_buffers;
+pub(crate) mod store_retry;
 pub(crate) mod tasks;
 pub(crate) mod threads;

@@ -14,6 +14,7 @@ mod fake_blocks;
 mod headers;
 mod identity;
 mod in_doubt;
+mod large_moves;
 mod links;
 mod listing;
 mod load;

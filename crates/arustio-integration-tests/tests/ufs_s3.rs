@@ -481,13 +481,12 @@ async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
     let key = UfsKey::new("k");
     let new = UfsKey::new("new");
     let write = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), short_deadline);
-    let copy = UfsCopyOptions {
-        source_version: version.clone(),
-        mode: WriteMode::CreateOnly,
-        write_id: WriteId::new(2),
-        deadline: short_deadline,
-        condition_check: ConditionCheck::WithFallback,
-    };
+    let copy = UfsCopyOptions::new(
+        version.clone(),
+        WriteMode::CreateOnly,
+        WriteId::new(2),
+        short_deadline,
+    );
     let complete = CompleteOptions::new(WriteMode::CreateOnly, short_deadline);
     let delete = UfsDeleteOptions::new(Some(version), short_deadline);
     let (written, copied, completed, deleted) = tokio::join!(
@@ -667,13 +666,12 @@ async fn copy_handles_unusual_keys_and_sets_the_new_write_id() {
     let ufs = open(&server, "s3://bucket");
     server.backdoor().put("bucket", "a//b", "hostile");
     let source = ufs.head(&UfsKey::new("a//b")).await.unwrap().unwrap();
-    let options = UfsCopyOptions {
-        source_version: source.version,
-        mode: WriteMode::CreateOnly,
-        write_id: WriteId::new(77),
-        deadline: DEADLINE,
-        condition_check: ConditionCheck::WithFallback,
-    };
+    let options = UfsCopyOptions::new(
+        source.version,
+        WriteMode::CreateOnly,
+        WriteId::new(77),
+        DEADLINE,
+    );
     ufs.copy(&UfsKey::new("a//b"), &UfsKey::new("c d+e"), options)
         .await
         .unwrap();
@@ -693,13 +691,12 @@ async fn u4_directory_marker_is_copied_without_a_multipart_upload() {
         let written = ufs.write(&UfsKey::new("old/"), "".into(), options).await;
         let marker = written.unwrap().version;
         let copy = async || {
-            let options = UfsCopyOptions {
-                source_version: marker.clone(),
-                mode: WriteMode::CreateOnly,
-                write_id: WriteId::new(9),
-                deadline: DEADLINE,
-                condition_check: ConditionCheck::WithFallback,
-            };
+            let options = UfsCopyOptions::new(
+                marker.clone(),
+                WriteMode::CreateOnly,
+                WriteId::new(9),
+                DEADLINE,
+            );
             ufs.copy(&UfsKey::new("old/"), &UfsKey::new("new/"), options)
                 .await
         };

@@ -32,6 +32,17 @@ pub enum IdentityKind {
     Weak,
 }
 
+/// How a store copies an object that is too large for the deadline of one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LargeCopy {
+    /// The store copies ranges of the object into the parts of an upload.
+    Parts,
+    /// The store copies an object of any size with one call, usually without moving its data.
+    Whole,
+    /// The caller reads the object and uploads it in parts.
+    ThroughClient,
+}
+
 /// The preconditions, features and size limits of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
@@ -51,9 +62,10 @@ pub struct Capabilities {
     pub delete_if: Support,
     /// Whether the store can rename an object atomically.
     pub atomic_rename: bool,
-    /// Whether a copy transfers the data through the client. A large object then cannot be copied
-    /// within the deadline of one request, and must be read and uploaded in parts instead.
-    pub copies_through_client: bool,
+    /// How large objects are copied.
+    pub large_copy: LargeCopy,
+    /// Whether this backend reads and writes the tags of objects.
+    pub tags: bool,
     /// How reliably version identifiers distinguish versions of an object.
     pub identity: IdentityKind,
     /// Whether the store can save a write ID in an object's metadata and return it from `head`. A
@@ -91,7 +103,8 @@ impl Capabilities {
             copy_target_if: Support::Atomic,
             delete_if: Support::Atomic,
             atomic_rename: true,
-            copies_through_client: false,
+            large_copy: LargeCopy::Whole,
+            tags: false,
             identity: IdentityKind::Unique,
             write_id: true,
             list_uploads_by_prefix: true,

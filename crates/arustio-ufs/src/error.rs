@@ -133,6 +133,12 @@ pub enum UfsError {
         /// The store's error message.
         detail: String,
     },
+    /// The object is in an archive storage class, so its data cannot be read or copied.
+    #[error("{at}: the object is archived; restore it with the store's own tools first")]
+    Archived {
+        /// The archived object.
+        at: KeyLocation,
+    },
     /// The credentials lack permissions that the mount requires.
     #[error("{ufs}: the credentials lack {rights}{}; {instead}", Detail(.detail))]
     MissingPermissions {
@@ -382,6 +388,7 @@ impl UfsError {
             | Self::InvalidRange { at, .. }
             | Self::InvalidArgument { at, .. }
             | Self::Unsupported { at, .. }
+            | Self::Archived { at }
             | Self::PermissionDenied { at, .. }
             | Self::Unauthenticated { at, .. }
             | Self::NotAuthorized { at, .. }
@@ -417,9 +424,9 @@ impl Classify for UfsError {
                 ErrorKind::InvalidArgument
             }
             Self::Unsupported { .. } => ErrorKind::Unsupported,
-            Self::PermissionDenied { .. } | Self::MissingPermissions { .. } => {
-                ErrorKind::PermissionDenied
-            }
+            Self::PermissionDenied { .. }
+            | Self::MissingPermissions { .. }
+            | Self::Archived { .. } => ErrorKind::PermissionDenied,
             Self::Unauthenticated { .. } => ErrorKind::Unauthenticated,
             Self::NotAuthorized { kind, .. } => *kind,
             Self::NoSpace { .. } => ErrorKind::NoSpace,

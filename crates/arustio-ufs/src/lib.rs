@@ -46,13 +46,14 @@ pub mod upload;
 pub mod uri;
 mod write;
 
-pub use capability::{Capabilities, IdentityKind, Support};
+pub use capability::{Capabilities, IdentityKind, LargeCopy, Support};
 pub use error::{KeyLocation, Result, UfsError};
 pub use resume::{PartBody, PartInfo, ResumedUpload};
 pub use ufs::{
     ConditionCheck, DeleteRequest, DeleteResult, Deleted, EntryKind, ListPage,
-    MAX_DELETES_PER_BATCH, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, delete_many,
+    MAX_DELETES_PER_BATCH, MAX_REWRITE_BYTES, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    delete_many,
 };
-pub use upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
+pub use upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};

@@ -46,7 +46,7 @@ use self::commit::StagedObject;
 use self::resume::ResumedLocalUpload;
 use self::tree::{LocalPath, Tree};
 use self::upload::{LocalUpload, write_at};
-use crate::capability::{Capabilities, IdentityKind, Support};
+use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
@@ -161,7 +161,6 @@ async fn blocking<T: Send + 'static>(
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for LocalUfs {
     fn describe(&self) -> &UfsDescription {
         &self.description
@@ -180,6 +179,7 @@ impl UnderFileSystem for LocalUfs {
             atomic_rename: true,
             identity: IdentityKind::Unique,
             write_id: self.tree.supports_xattrs(),
+            large_copy: LargeCopy::ThroughClient,
             ..Capabilities::full()
         }
     }

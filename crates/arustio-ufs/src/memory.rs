@@ -200,7 +200,6 @@ impl MemoryUfs {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for MemoryUfs {
     fn describe(&self) -> &UfsDescription {
         &self.description

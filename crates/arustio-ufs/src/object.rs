@@ -42,6 +42,8 @@ mod s3_list;
 #[cfg(any(feature = "azure", feature = "s3"))]
 mod s3_metadata;
 #[cfg(feature = "s3")]
+mod s3_part_copy;
+#[cfg(feature = "s3")]
 mod s3_permissions;
 #[cfg(feature = "s3")]
 mod s3_policy;

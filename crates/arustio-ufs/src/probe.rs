@@ -272,11 +272,8 @@ impl<'a> Probe<'a> {
 
     async fn copy(&self, source_version: &ObjectVersion, mode: WriteMode) -> Result<Written> {
         let options = UfsCopyOptions {
-            source_version: source_version.clone(),
-            mode,
-            write_id: self.write_id,
-            deadline: self.deadline,
             condition_check: ConditionCheck::StoreOnly,
+            ..UfsCopyOptions::new(source_version.clone(), mode, self.write_id, self.deadline)
         };
         self.ufs.copy(&self.key, &self.copy_key, options).await
     }

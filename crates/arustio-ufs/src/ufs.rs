@@ -22,7 +22,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectHeaders, ObjectVersion, Timestamp, UfsKey, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, Source, Timestamp, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -30,14 +30,20 @@ use futures::stream::{self, BoxStream};
 
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::resume::ResumedUpload;
-use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
+use crate::resume::{PartInfo, ResumedUpload};
+use crate::upload::{
+    AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId, part_copy_unsupported,
+};
 
-pub use crate::write::{ConditionCheck, Payload, WriteMode, Written};
+pub use crate::write::{ConditionCheck, ObjectTags, Payload, WriteMode, Written};
 
 /// Maximum number of objects per call to [`UnderFileSystem::delete_batch`]. It equals the size of
 /// an S3 listing page.
 pub const MAX_DELETES_PER_BATCH: usize = 1000;
+/// The size in bytes up to which [`UnderFileSystem::copy`] enforces both preconditions on a store
+/// whose own copy ignores one, by reading and writing the object. Even on a slow link, that is faster
+/// than the two extra round trips of a multipart copy.
+pub const MAX_REWRITE_BYTES: u64 = 256 << 10;
 /// Maximum number of concurrent batches in one [`delete_many`] call.
 const DELETE_BATCH_CONCURRENCY: usize = 4;
 /// Maximum number of concurrent single-object deletes per batch, when [`delete_many`] cannot use
@@ -89,6 +95,12 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     /// Returns the metadata of the object `key`, or `None` if it does not exist.
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>>;
 
+    /// Returns the tags of one version of an object, or none unless [`Capabilities::tags`] is set.
+    /// Fails with [`UfsError::Stale`] if that version no longer exists.
+    async fn tags(&self, _object: &Source) -> Result<ObjectTags> {
+        Ok(ObjectTags::new())
+    }
+
     /// Streams an object or a range of it. The body yields exactly the bytes of
     /// [`ReadBody::range`], or an error.
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody>;
@@ -116,6 +128,18 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         upload: &UploadId,
         write_id: WriteId,
     ) -> Box<dyn ResumedUpload>;
+
+    /// Stores a range of another object as a part of a [detached](Upload::detach) upload to `key`.
+    /// Behaves like [`Upload::copy_part`], and also fails with [`UfsError::Unsupported`] if the store
+    /// does not enforce the version of the source.
+    async fn copy_part(
+        &self,
+        key: &UfsKey,
+        _upload: &UploadId,
+        _part: PartCopy,
+    ) -> Result<PartInfo> {
+        Err(part_copy_unsupported(self.describe().location(key)))
+    }
 
     /// Lists the incomplete multipart uploads of all clients whose key starts with `prefix`. Some
     /// stores only return uploads whose key equals `prefix`. [Sequential](Upload::is_sequential)
@@ -149,8 +173,9 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>>;
 
-    /// Copies an object within the store. Fails with [`UfsError::Stale`] if the source no longer
-    /// has `source_version`.
+    /// Copies an object within the store, in one step that has to meet the deadline. Fails with
+    /// [`UfsError::Stale`] if the source no longer has `source_version`. Copy a large object as
+    /// [`Capabilities::large_copy`] specifies.
     ///
     /// The copy gets the `write_id` from `options`, never the source's. It keeps the source's
     /// symbolic link flag, HTTP headers, user metadata and tags.
@@ -302,6 +327,8 @@ pub struct UfsWriteOptions {
     /// If set, the new object gets exactly these HTTP headers and user metadata, and no tags. This
     /// overrides `keep_headers`. Stores without headers ignore it.
     pub headers: Option<Arc<ObjectHeaders>>,
+    /// If set, the new object gets exactly these tags. Stores without tags ignore it.
+    pub tags: Option<ObjectTags>,
 }
 
 impl UfsWriteOptions {
@@ -316,6 +343,7 @@ impl UfsWriteOptions {
             link: false,
             keep_headers: false,
             headers: None,
+            tags: None,
         }
     }
 }
@@ -452,6 +480,31 @@ pub struct UfsCopyOptions {
     /// Whether the client checks the preconditions itself when the store is not known to enforce
     /// them.
     pub condition_check: ConditionCheck,
+    /// If set, the copy gets these HTTP headers and user metadata instead of the source's.
+    pub headers: Option<Arc<ObjectHeaders>>,
+    /// If set, the copy gets these tags instead of the source's.
+    pub tags: Option<ObjectTags>,
+}
+
+impl UfsCopyOptions {
+    /// Creates options for a copy that keeps the headers and tags of its source. The client checks
+    /// the preconditions itself unless the store is known to enforce them.
+    pub fn new(
+        source_version: ObjectVersion,
+        mode: WriteMode,
+        write_id: WriteId,
+        deadline: Duration,
+    ) -> Self {
+        Self {
+            source_version,
+            mode,
+            write_id,
+            deadline,
+            condition_check: ConditionCheck::WithFallback,
+            headers: None,
+            tags: None,
+        }
+    }
 }
 
 /// Options for [`UnderFileSystem::rename`].

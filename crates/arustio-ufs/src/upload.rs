@@ -8,11 +8,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectHeaders, ObjectVersion, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, Source, WriteId};
 use async_trait::async_trait;
 
-use crate::error::Result;
-use crate::write::{ConditionCheck, Payload, WriteMode, Written};
+use crate::error::{KeyLocation, Result, UfsError};
+use crate::write::{ConditionCheck, ObjectTags, Payload, WriteMode, Written};
 
 /// The opaque ID that a store assigns to a multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
@@ -47,6 +47,12 @@ pub struct UfsUploadOptions {
     /// If set, the new object gets exactly these HTTP headers and user metadata, and no tags. This
     /// overrides `keep_headers_of`. Stores without headers ignore it.
     pub headers: Option<Arc<ObjectHeaders>>,
+    /// If set, the new object gets exactly these tags. Stores without tags ignore it.
+    pub tags: Option<ObjectTags>,
+    /// The object of which the upload is a copy, for [`Upload::copy_part`]. The new object gets its
+    /// tags unless `tags` is set. Set `headers` too: if they equal those of the source, the ones
+    /// that [`ObjectHeaders`] cannot represent are also kept.
+    pub copy_of: Option<Source>,
     /// The precondition that the caller will pass to [`Upload::complete`], if it is known. Setting
     /// it allows a [sequential](Upload::is_sequential) upload. If the precondition does not hold,
     /// starting the upload or sending a part can already fail.
@@ -62,8 +68,34 @@ impl UfsUploadOptions {
             deadline,
             keep_headers_of: None,
             headers: None,
+            tags: None,
+            copy_of: None,
             mode: None,
         }
+    }
+}
+
+/// The arguments of [`UnderFileSystem::copy_part`](crate::UnderFileSystem::copy_part).
+#[derive(Debug, Clone)]
+pub struct PartCopy {
+    /// The number of the part, counted from 1.
+    pub number: u32,
+    /// The object version to copy from.
+    pub source: Source,
+    /// The bytes to copy. The range must not be empty.
+    pub range: Range<u64>,
+    /// Whether `range` is the whole object. S3 accepts no explicit range for a small source.
+    pub is_whole: bool,
+    /// Maximum lifetime of the request, measured from the call.
+    pub deadline: Duration,
+}
+
+/// Returns the error of a store that cannot copy a range of an object into a part.
+pub(crate) fn part_copy_unsupported(at: KeyLocation) -> UfsError {
+    UfsError::Unsupported {
+        at,
+        what: "copying a part",
+        instead: "read and upload the data",
     }
 }
 
@@ -150,6 +182,20 @@ pub trait Upload: Send + Sync + fmt::Debug {
         _number: u32,
         _version: &ObjectVersion,
         _range: Range<u64>,
+        _deadline: Duration,
+    ) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Fills part `number` by a server-side copy of `range` from [`UfsUploadOptions::copy_of`], or
+    /// of all of it for `None`. The request fails early if the store stays silent.
+    ///
+    /// Returns `false` if the store cannot do this. If the source version no longer exists, this
+    /// call or the completion fails with [`Stale`](UfsError::Stale).
+    async fn copy_part(
+        &self,
+        _number: u32,
+        _range: Option<Range<u64>>,
         _deadline: Duration,
     ) -> Result<bool> {
         Ok(false)

@@ -1,9 +1,13 @@
 //! The payload, precondition and result types shared by writes, multipart uploads and copies.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arustio_types::{ObjectHeaders, ObjectVersion};
 use bytes::Bytes;
+
+/// The tags of an object, by key.
+pub type ObjectTags = BTreeMap<String, String>;
 
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
 #[derive(Clone, Default, derive_more::Debug)]

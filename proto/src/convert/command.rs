@@ -205,6 +205,15 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             report: *report,
             effect: effect.get(),
         }),
+        Command::CopyProgress {
+            effect,
+            upload_id,
+            copied,
+        } => Kind::CopyProgress(wire::CopyProgress {
+            effect: effect.get(),
+            upload_id: upload_id.clone(),
+            copied: *copied,
+        }),
         Command::EffectFailed { effect, error } => Kind::EffectFailed(wire::EffectFailed {
             effect: effect.get(),
             error: error.clone(),
@@ -352,6 +361,11 @@ impl TryFrom<wire::Command> for Command {
             Kind::DropRename(dropped) => Self::DropRename {
                 effect: EffectId::new(dropped.effect),
                 report: dropped.report,
+            },
+            Kind::CopyProgress(progress) => Self::CopyProgress {
+                effect: EffectId::new(progress.effect),
+                upload_id: text(progress.upload_id, MAX_TEXT_LEN, "copy_progress.upload_id")?,
+                copied: progress.copied,
             },
             Kind::EffectFailed(failed) => Self::EffectFailed {
                 effect: EffectId::new(failed.effect),

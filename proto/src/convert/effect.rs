@@ -5,7 +5,7 @@
 //! here.
 
 use arustio_types::meta::command::{PendingOp, Proof};
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey};
 
@@ -163,7 +163,11 @@ impl From<&EffectKind> for wire::effect::Kind {
                 inode,
                 old_path,
                 new_path,
+                progress,
             } => Self::Rename(wire::EffectRename {
+                size: progress.size,
+                copied: progress.copied,
+                upload_id: progress.upload_id.clone(),
                 from: from.as_str().to_owned(),
                 version: Some(version.into()),
                 to: to.as_str().to_owned(),
@@ -225,6 +229,11 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 inode: InodeId::new(rename.inode),
                 old_path: path(&rename.old_path, "effect.rename.old_path")?,
                 new_path: path(&rename.new_path, "effect.rename.new_path")?,
+                progress: MoveProgress {
+                    size: rename.size,
+                    copied: rename.copied,
+                    upload_id: rename.upload_id,
+                },
             },
             Kind::RenameTree(tree) => Self::RenameTree(TreeRename {
                 from: UfsKey::new(&tree.from),

@@ -14,7 +14,7 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
     Rejection, WriteGrant,
 };
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
@@ -635,6 +635,7 @@ fn rename_effect() -> Effect {
         inode: InodeId::new(30),
         old_path: path("/data/a"),
         new_path: path("/data/b"),
+        progress: MoveProgress::default(),
     })
 }
 

@@ -11,7 +11,7 @@ use futures::TryStreamExt;
 use serde_json::json;
 
 use super::batch::EXIT_PARTIAL_FAILURE;
-use crate::output::{Output, age, printable};
+use crate::output::{Output, age, printable, size};
 use crate::path_args::fs_path;
 
 /// Runs `fs sync`, which refreshes metadata from the object store. With `report`, it instead lists
@@ -136,6 +136,7 @@ pub(crate) async fn settle(
 pub(crate) async fn pending(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
     for item in fs.pending().await? {
         if out.is_json() {
+            let progress = item.progress.as_ref();
             out.object(&json!({
                 "kind": item.kind.name(),
                 "id": item.id,
@@ -143,14 +144,24 @@ pub(crate) async fn pending(fs: &Client, out: &mut Output) -> Result<u8, FsError
                 "what": item.description,
                 "age_s": item.age.as_secs_f64(),
                 "last_error": item.last_error,
+                "copied_bytes": progress.map(|progress| progress.copied),
+                "total_bytes": progress.map(|progress| progress.size),
             }))?;
             continue;
         }
         let error = item
             .last_error
             .map_or_else(String::new, |e| format!("  last error: {}", printable(&e)));
+        let progress = item.progress.filter(|progress| progress.size > 0);
+        let progress = progress.map_or_else(String::new, |progress| {
+            format!(
+                "  copied {} of {}",
+                size(progress.copied, true),
+                size(progress.size, true)
+            )
+        });
         out.line(&format!(
-            "{} {}  {}  {}  age {}{error}",
+            "{} {}  {}  {}{progress}  age {}{error}",
             item.kind.name(),
             item.id,
             printable(&item.subject),

@@ -8,7 +8,6 @@
 
 mod delete_tree;
 mod rename;
-mod staged_copy;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -34,11 +33,11 @@ use super::abandoned::Abandoned;
 use super::{
     EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt, undo,
 };
-use crate::effects::store_retry::StoreRetry;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 use crate::runtime::cancellation;
+use crate::runtime::store_retry::StoreRetry;
 use rename::RenameParams;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes
@@ -482,9 +481,11 @@ impl EffectExecutor {
                 write_id,
                 old_path,
                 new_path,
+                progress,
                 ..
             } => {
                 let step = RenameParams {
+                    progress,
                     recorded_at: effect.recorded_time,
                     from,
                     version,

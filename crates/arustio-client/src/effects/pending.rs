@@ -606,6 +606,7 @@ impl EffectRunner {
                 },
                 age: age(intent.recorded_time),
                 last_error: None,
+                progress: None,
             };
             items.push(PendingOpEntry {
                 pending_op: PendingOp::Intent(intent.id),
@@ -629,6 +630,10 @@ impl EffectRunner {
                 description: what,
                 age: age(effect.recorded_time),
                 last_error: effect.last_error,
+                progress: match &effect.kind {
+                    EffectKind::Rename { progress, .. } => Some(progress.clone()),
+                    _ => None,
+                },
             };
             items.push(PendingOpEntry {
                 pending_op: PendingOp::Effect(effect.id),
@@ -717,6 +722,7 @@ mod tests {
                 description: String::new(),
                 age: Duration::ZERO,
                 last_error: None,
+                progress: None,
             },
         }
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::effect::MoveProgress;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::{FileStatus, Guard};
@@ -521,6 +522,8 @@ pub struct PendingItem {
     pub age: Duration,
     /// The store's error from the most recent failed attempt, if any.
     pub last_error: Option<String>,
+    /// For the move of one object, its size and how much of it has been copied.
+    pub progress: Option<MoveProgress>,
 }
 
 impl PendingItem {
@@ -534,6 +537,7 @@ impl PendingItem {
             description: String::new(),
             age: Duration::ZERO,
             last_error: None,
+            progress: None,
         }
     }
 }

@@ -15,6 +15,12 @@ use crate::error::{FsError, Result};
 use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
 
+/// The maximum deadline of a mutating store request that transfers little or no data.
+pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
+/// The deadline for uploading one part. It is long to allow for slow links. A request that stalls
+/// or gets no response fails much earlier.
+pub(crate) const PART_DEADLINE: Duration = Duration::from_secs(60 * 60);
+
 /// The backoff between retries of a store request. The maximum delay is short, so that an operation
 /// resumes soon after an outage ends.
 const BACKOFF: Backoff = Backoff {
@@ -45,6 +51,12 @@ impl StoreRetry {
             first_failure: None,
             failures: 0,
         }
+    }
+
+    /// Returns this state with `timeout` if it has none.
+    pub(crate) fn or_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout.get_or_insert(timeout);
+        self
     }
 
     /// Returns whether retries are enabled, which they are if a timeout is configured.

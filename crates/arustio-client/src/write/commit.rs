@@ -18,13 +18,13 @@ use arustio_types::meta::{Command, FileStatus, Outcome};
 use arustio_ufs::Written;
 
 use super::PendingWrite;
-use crate::effects::store_retry::StoreRetry;
 use crate::effects::{
     LARGE_REQUEST_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
 };
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::namespace::SyncPolicy;
+use crate::runtime::store_retry::StoreRetry;
 
 /// If a store request got no response, the commit reports how much longer the store might execute
 /// that request. This is the minimum reported time. It is not zero, so that the metadata record of

@@ -15,8 +15,8 @@ use arustio_ufs::registry::{Environment, OpenRequest, UfsProvider as _, UfsRegis
 use arustio_ufs::testing::UfsExt as _;
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
 use arustio_ufs::{
-    CompleteOptions, ConditionCheck, PartBody, UfsCopyOptions, UfsListOptions, UfsReadOptions,
-    UfsUploadOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
+    CompleteOptions, PartBody, UfsCopyOptions, UfsListOptions, UfsReadOptions, UfsUploadOptions,
+    UfsWriteOptions, UnderFileSystem, WriteMode,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
@@ -109,13 +109,12 @@ async fn a_copy_of_several_blocks_keeps_the_data_and_the_headers() {
         ..replace()
     };
     let written = ufs.write(&source, data.clone().into(), options).await;
-    let options = UfsCopyOptions {
-        source_version: written.unwrap().version,
-        mode: WriteMode::CreateOnly,
-        write_id: WriteId::new(2),
-        deadline: DEADLINE,
-        condition_check: ConditionCheck::WithFallback,
-    };
+    let options = UfsCopyOptions::new(
+        written.unwrap().version,
+        WriteMode::CreateOnly,
+        WriteId::new(2),
+        DEADLINE,
+    );
     ufs.copy(&source, &target, options).await.unwrap();
     let copy = ufs.head(&target).await.unwrap().unwrap();
     assert_eq!((copy.headers, copy.link), (Some(headers), false));

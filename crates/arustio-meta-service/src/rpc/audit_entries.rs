@@ -136,6 +136,7 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::ExpandRename { effect: id } => effect("pending.expand", id),
         Command::UndoEffect { effect: id } => effect("pending.undo", id),
         Command::DropRename { effect: id, .. } => effect("pending.drop", id),
+        Command::CopyProgress { effect: id, .. } => effect("pending.progress", id),
         Command::EffectFailed { effect: id, .. } => effect("pending.fail", id),
         Command::RegisterNode { address, .. } => ("node.register", address.clone()),
         Command::ChangeNode { node, change } => ("node.change", format!("{node} {change:?}")),

@@ -382,7 +382,11 @@ fn effect(effect: &Effect) -> Value {
             inode,
             old_path,
             new_path,
+            progress,
         } => json!({
+            "size": progress.size,
+            "copied": progress.copied,
+            "upload_id": progress.upload_id,
             "from": from.as_str(),
             "version": version(object_version),
             "to": to.as_str(),

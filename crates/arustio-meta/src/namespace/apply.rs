@@ -118,6 +118,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::ExpandRename { .. }
         | Command::UndoEffect { .. }
         | Command::DropRename { .. }
+        | Command::CopyProgress { .. }
         | Command::EffectFailed { .. }
         | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
@@ -288,6 +289,11 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::ExpandRename { effect } => rename::expand(txn, ctx, *effect),
         Command::UndoEffect { effect } => effect::undo(txn, ctx, *effect),
         Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
+        Command::CopyProgress {
+            effect,
+            upload_id,
+            copied,
+        } => pending_ops::record_progress(txn, ctx, *effect, upload_id, *copied),
         Command::EffectFailed { effect, error } => effect::record_failure(txn, ctx, *effect, error),
         Command::ChangeAccess(change) => users::change(txn, ctx, change),
         Command::RegisterNode {

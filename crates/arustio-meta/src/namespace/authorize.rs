@@ -101,6 +101,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
         | Command::ExpandRename { effect }
         | Command::UndoEffect { effect }
         | Command::DropRename { effect, .. }
+        | Command::CopyProgress { effect, .. }
         | Command::EffectFailed { effect, .. } => Pending(PendingOp::Effect(*effect)),
     }
 }

@@ -416,6 +416,23 @@ pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<In
     }
 }
 
+/// Records the upload and the progress of a rename that the caller is executing.
+pub(crate) fn record_progress(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    id: EffectId,
+    upload_id: &str,
+    copied: u64,
+) -> Step<Outcome> {
+    let mut effect = held_effect(txn, ctx, id)?;
+    if let EffectKind::Rename { progress, .. } = &mut effect.kind {
+        progress.upload_id = Some(upload_id.to_owned());
+        progress.copied = copied.min(progress.size);
+        put_effect(txn, &effect);
+    }
+    Ok(Outcome::Done)
+}
+
 /// Returns the effect `id`, which the caller's session must be executing. Aborts with
 /// `Outcome::Superseded` if it no longer exists or another session has taken it over.
 pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {

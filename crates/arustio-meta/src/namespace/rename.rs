@@ -12,7 +12,7 @@ mod large;
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
 
 use super::proof::Proofs;
@@ -232,6 +232,7 @@ fn move_file(
             inode: source.id,
             old_path: object_path.unwrap_or_else(|| request.from.clone()),
             new_path: request.to.clone(),
+            progress: MoveProgress::new(file.size),
         };
         moved = Some((mount_ctx.id(), (kind, undo)));
     }
@@ -469,7 +470,9 @@ fn pin_source(
         )?,
         replaced: None,
     };
+    let size = resolved.file().map_or(0, |file| file.size);
     let kind = EffectKind::Rename {
+        progress: MoveProgress::new(size),
         from: source.key,
         version: source.version,
         to,

@@ -183,6 +183,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::UndoEffect { .. } => ["HDAHDUA" "undo e1"],
         Command::DropRename { .. } => ["HDAHDUA" "drop e1 report"],
         Command::FinishEffect { .. } => ["HDAHDUA" "finish e2"],
+        Command::CopyProgress { .. } => ["HDAHDUA" "progress e1 upload"],
         Command::EffectFailed { .. } => ["HDAHDUA" "fail e2 no space"],
         Command::FreeDetached { .. } => ["HDAHDUA" "free e3 13"],
         Command::ExpandRename { .. } => ["HDAHDUA" "expand e4"],

@@ -846,6 +846,11 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             effect: effect(args.at(2)),
             report: args.flag("report"),
         },
+        "progress" => Command::CopyProgress {
+            effect: effect(args.at(2)),
+            upload_id: args.rest(3),
+            copied: 1,
+        },
         "fail" => Command::EffectFailed {
             effect: effect(args.at(2)),
             error: args.rest(3),

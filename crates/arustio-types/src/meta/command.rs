@@ -350,6 +350,15 @@ pub enum Command {
         /// an error.
         report: bool,
     },
+    /// Records the progress of a rename whose object is copied in parts.
+    CopyProgress {
+        /// The rename effect.
+        effect: EffectId,
+        /// The store's ID of the multipart upload, which the next executor aborts after a crash.
+        upload_id: String,
+        /// The number of bytes in the finished parts of that upload.
+        copied: u64,
+    },
     /// Records that the store rejected the request of an effect. The effect stays pending, with the
     /// error attached.
     EffectFailed {

@@ -71,6 +71,8 @@ pub enum EffectKind {
         old_path: FsPath,
         /// The path after the rename.
         new_path: FsPath,
+        /// How much of the object has been copied.
+        progress: MoveProgress,
     },
     /// Moves every object of a directory that has already been renamed in the namespace.
     ///
@@ -100,6 +102,28 @@ pub enum EffectKind {
         /// was reached. They are only counted here.
         others: u64,
     },
+}
+
+/// The progress of copying one object to its new key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MoveProgress {
+    /// The size of the object in bytes.
+    pub size: u64,
+    /// The number of bytes in the finished parts of the upload. A copy that takes one request
+    /// reports none.
+    pub copied: u64,
+    /// The store's ID of the multipart upload that receives the parts, once it has been started.
+    pub upload_id: Option<String>,
+}
+
+impl MoveProgress {
+    /// Returns the progress of an object of `size` bytes whose copy has not started.
+    pub fn new(size: u64) -> Self {
+        Self {
+            size,
+            ..Self::default()
+        }
+    }
 }
 
 /// The parameters and progress of a directory rename in a store.

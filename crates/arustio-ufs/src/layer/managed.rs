@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey, WriteId};
+use arustio_types::{ObjectVersion, Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
@@ -28,11 +28,11 @@ use crate::error::{Result, UfsError};
 use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::secrets::Secrets;
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
 };
-use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
+use crate::upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// A store wrapper that retries requests, limits their concurrency and counts them.
 #[derive(Debug, Clone)]
@@ -157,6 +157,28 @@ impl ManagedUfs {
         }
     }
 
+    /// Runs a server-side copy of a part, retrying transient failures. It takes no permit: its
+    /// response can take many seconds to start, which would block short requests, and the caller
+    /// limits the number of such copies.
+    async fn retry_part_copy<T, R>(
+        &self,
+        deadline: Duration,
+        request: impl Fn(Duration) -> R,
+    ) -> Result<T>
+    where
+        R: Future<Output = Result<T>>,
+    {
+        let mut retry_state = self.retry.begin(deadline);
+        loop {
+            let _phase = crate::timing::store();
+            let copied = request(retry_state.remaining());
+            match self.metrics.count(Operation::Copy, copied).await {
+                Err(error) => retry_state.wait_for_retry(error).await?,
+                done => return done,
+            }
+        }
+    }
+
     /// Runs a request that creates or replaces the object `key`, retrying transient failures.
     ///
     /// A retry can fail because an earlier attempt has already written the object.
@@ -237,6 +259,12 @@ fn is_precondition_failure(error: &UfsError) -> bool {
     )
 }
 
+/// Returns whether `error` reports a changed source or target. An earlier attempt of a rename, or of
+/// a copy onto itself, changes both.
+fn is_changed(error: &UfsError) -> bool {
+    is_precondition_failure(error) || matches!(error, UfsError::Stale { .. })
+}
+
 /// Maps `NotFound` from a request on an upload to `UploadGone`.
 fn map_upload_not_found(error: UfsError) -> UfsError {
     match error {
@@ -278,6 +306,13 @@ impl UnderFileSystem for ManagedUfs {
             }),
             found => Ok(found),
         }
+    }
+
+    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
+        let mut retry_state = self.retry.begin_read();
+        let tags = || self.inner.tags(object);
+        self.retry_read(&mut retry_state, Operation::Head, tags)
+            .await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
@@ -369,6 +404,17 @@ impl UnderFileSystem for ManagedUfs {
         })
     }
 
+    async fn copy_part(&self, key: &UfsKey, upload: &UploadId, part: PartCopy) -> Result<PartInfo> {
+        let copy = |deadline| {
+            let part = PartCopy {
+                deadline,
+                ..part.clone()
+            };
+            self.inner.copy_part(key, upload, part)
+        };
+        self.retry_part_copy(part.deadline, copy).await
+    }
+
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
         // Uploads are not listed in a stable order, so this listing cannot be resumed. After an
         // error, the caller has to restart it.
@@ -458,7 +504,7 @@ impl UnderFileSystem for ManagedUfs {
             let copied = self.inner.copy(source, target, options);
             self.metrics.count(Operation::Copy, copied)
         };
-        self.retry_put(target, write_id, deadline, is_precondition_failure, copy)
+        self.retry_put(target, write_id, deadline, is_changed, copy)
             .await
     }
 
@@ -478,10 +524,7 @@ impl UnderFileSystem for ManagedUfs {
             let renamed = self.inner.rename(source, target, options);
             self.metrics.count(Operation::Copy, renamed)
         };
-        let may_be_own_retry = |error: &UfsError| {
-            is_precondition_failure(error) || matches!(error, UfsError::Stale { .. })
-        };
-        self.retry_put(target, write_id, deadline, may_be_own_retry, rename)
+        self.retry_put(target, write_id, deadline, is_changed, rename)
             .await
     }
 }
@@ -619,6 +662,16 @@ impl Upload for ManagedUpload {
         self.ufs
             .retry_mutation(&mut retry_state, &self.key, keep)
             .await
+    }
+
+    async fn copy_part(
+        &self,
+        number: u32,
+        range: Option<Range<u64>>,
+        deadline: Duration,
+    ) -> Result<bool> {
+        let copy = |deadline| self.inner.copy_part(number, range.clone(), deadline);
+        self.ufs.retry_part_copy(deadline, copy).await
     }
 
     async fn detach(&self) -> Result<()> {

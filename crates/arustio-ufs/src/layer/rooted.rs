@@ -6,20 +6,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{UfsKey, WriteId};
+use arustio_types::{Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use crate::capability::Capabilities;
 use crate::error::Result;
-use crate::resume::ResumedUpload;
+use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
 };
-use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
+use crate::upload::{AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// A view of a store in which every key is relative to a fixed prefix.
 #[derive(Debug)]
@@ -99,6 +99,14 @@ impl UnderFileSystem for Rooted {
         Ok(found.map(|entry| self.strip_entry_prefix(entry)))
     }
 
+    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
+        let object = Source {
+            key: self.add_prefix(&object.key),
+            version: object.version.clone(),
+        };
+        self.inner.tags(&object).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let mut read = self.inner.read(&self.add_prefix(key), options).await?;
         read.entry = self.strip_entry_prefix(read.entry);
@@ -119,8 +127,11 @@ impl UnderFileSystem for Rooted {
     async fn begin_upload(
         &self,
         key: &UfsKey,
-        options: UfsUploadOptions,
+        mut options: UfsUploadOptions,
     ) -> Result<Box<dyn Upload>> {
+        if let Some(source) = &mut options.copy_of {
+            source.key = self.add_prefix(&source.key);
+        }
         self.inner
             .begin_upload(&self.add_prefix(key), options)
             .await
@@ -134,6 +145,18 @@ impl UnderFileSystem for Rooted {
     ) -> Box<dyn ResumedUpload> {
         self.inner
             .resume_upload(&self.add_prefix(key), upload, write_id)
+    }
+
+    async fn copy_part(
+        &self,
+        key: &UfsKey,
+        upload: &UploadId,
+        mut part: PartCopy,
+    ) -> Result<PartInfo> {
+        part.source.key = self.add_prefix(&part.source.key);
+        self.inner
+            .copy_part(&self.add_prefix(key), upload, part)
+            .await
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {

@@ -13,9 +13,9 @@ use crate::capability::Capabilities;
 use crate::error::Result;
 use crate::memory::{MemoryStore, MemoryUfs};
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody,
-    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
-    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
@@ -206,13 +206,12 @@ async fn run_all_mutations(
             .map(drop),
     );
     delay_next().await;
-    let copy = UfsCopyOptions {
-        source_version: stale_version.clone(),
-        mode: WriteMode::Replace,
+    let copy = UfsCopyOptions::new(
+        stale_version.clone(),
+        WriteMode::Replace,
         write_id,
         deadline,
-        condition_check: ConditionCheck::WithFallback,
-    };
+    );
     results.push(ufs.copy(&key, &other, copy).await.map(drop));
     delay_next().await;
     let rename = UfsRenameOptions {

@@ -244,6 +244,13 @@ impl RequestContext {
                 what: format!("the bucket {:?}", self.route.bucket),
             },
             ("NoSuchUpload", _) => UfsError::NotFound { at },
+            (
+                "InvalidObjectState"
+                | "ObjectNotInActiveTierError"
+                | "BlobArchived"
+                | "BlobBeingRehydrated",
+                _,
+            ) => UfsError::Archived { at },
             ("PreconditionFailed", _) | (_, 412 | 304) => self.precondition_error(),
             (_, 404) => UfsError::NotFound { at },
             (

@@ -93,7 +93,6 @@ struct RewriteResponse {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for GcsUfs {
     fn describe(&self) -> &UfsDescription {
         &self.bucket.description
@@ -233,7 +232,11 @@ impl UnderFileSystem for GcsUfs {
         let is_current = |object: &Object| object.version() == options.source_version;
         let found = bucket.get(source, source.as_str()).await?;
         let found = found.filter(|found| check == ConditionCheck::StoreOnly || is_current(found));
-        let attributes = found.ok_or_else(stale)?.attributes;
+        let kept = found.ok_or_else(stale)?.attributes;
+        let attributes = options
+            .headers
+            .as_deref()
+            .map_or(kept, Attributes::from_headers);
         let attributes = attributes.with_write_id(options.write_id);
         let support = bucket.capabilities.copy_target_if;
         bucket

@@ -40,19 +40,19 @@ use super::s3_resume::ResumedS3Upload;
 use super::s3_settings::{S3Settings, client_setup};
 use super::s3_upload::S3Upload;
 use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_write};
-use crate::capability::{Capabilities, IdentityKind, Support};
+use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::read_signer::ReadSigner;
-use crate::resume::ResumedUpload;
+use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody,
-    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    ConditionCheck, DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, ObjectTags, Payload,
+    ReadBody, UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
     resolve_range,
 };
-use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
+use crate::upload::{AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// The user metadata header that holds the ID of the write that created an object. A retry compares
 /// the ID to detect that an earlier attempt already succeeded (guarantee W2).
@@ -189,7 +189,8 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         copy_target_if: Support::Checked,
         delete_if: Support::Checked,
         atomic_rename: false,
-        copies_through_client: false,
+        large_copy: LargeCopy::Parts,
+        tags: true,
         identity: IdentityKind::Content,
         write_id: true,
         list_uploads_by_prefix: !settings.is_third_party,
@@ -513,6 +514,11 @@ impl UnderFileSystem for S3Ufs {
         self.shared.head(key).await
     }
 
+    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
+        let source = s3_copy::stat_source(&self.shared, &object.key, Some(&object.version));
+        source.await?.tags(&self.shared).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let shared = &self.shared;
         if let Some(range) = options.range.clone().filter(Range::is_empty) {
@@ -560,6 +566,7 @@ impl UnderFileSystem for S3Ufs {
         } else {
             WriteHeaders::for_write(shared, key, options.headers.as_deref(), keep_from).await?
         };
+        let headers = headers.with_tags(options.tags.as_ref());
         let options = UfsWriteOptions {
             deadline: deadline_timer.check(shared.location(key))?,
             ..options
@@ -574,12 +581,24 @@ impl UnderFileSystem for S3Ufs {
     ) -> Result<Box<dyn Upload>> {
         let shared = &self.shared;
         let deadline_timer = DeadlineTimer::new(options.deadline);
-        let keep_from = options.keep_headers_of.as_ref();
-        let headers =
-            WriteHeaders::for_write(shared, key, options.headers.as_deref(), keep_from).await?;
+        let explicit = options.headers.as_deref();
+        let tags = options.tags.as_ref();
+        let headers = if let Some(Source { key, version }) = &options.copy_of {
+            let source = s3_copy::stat_source(shared, key, Some(version)).await?;
+            source.headers_with_tags(shared, explicit, tags).await?
+        } else {
+            let keep_from = options.keep_headers_of.as_ref();
+            let headers = WriteHeaders::for_write(shared, key, explicit, keep_from).await?;
+            headers.with_tags(tags)
+        };
         let deadline = deadline_timer.check(shared.location(key))?;
-        let started = S3Upload::begin(shared, key, options.write_id, headers, deadline);
-        Ok(Box::new(started.await?))
+        let mut upload = S3Upload::begin(shared, key, options.write_id, headers, deadline).await?;
+        upload.copy_of = options.copy_of;
+        Ok(Box::new(upload))
+    }
+
+    async fn copy_part(&self, key: &UfsKey, upload: &UploadId, part: PartCopy) -> Result<PartInfo> {
+        super::s3_part_copy::copy_detached_part(&self.shared, key, upload, &part).await
     }
 
     fn resume_upload(

@@ -1,29 +1,26 @@
-//! Copies an object within a bucket, with preconditions on both source and target (U4).
+//! Copies an object within a bucket in one step, with preconditions on source and target (U4).
 //!
 //! If the store enforces both preconditions of `CopyObject`, a copy is one request. If it ignores
-//! the one on the target, as MinIO does, a small object is read and rewritten in two requests, and
-//! a larger one is copied as a multipart upload with a conditional completion. If the store cannot
-//! copy parts either, as with Google Cloud Storage, the fallback is a `HEAD` followed by
-//! `CopyObject`.
+//! one, as MinIO does, a small object is read and rewritten in two requests. Callers copy a larger
+//! one as a multipart upload with a conditional completion. If the store cannot copy parts either,
+//! as with Google Cloud Storage, it is copied here, with a `HEAD` followed by `CopyObject`.
 //!
 //! The copy keeps the source's user-visible headers (content type, encoding, user metadata) and
 //! tags, but never its write ID.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey};
+use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use http::{HeaderMap, Method};
 
 use super::fault::Fault;
 use super::messages::{quoted_etag, version_from_etag, with_timeout};
 use super::s3::{Shared, WRITE_ID_HEADER};
-use super::s3_features::Feature;
-use super::s3_headers::{WriteHeaders, add_tags, kept_by_copy, tag_count};
+use super::s3_headers::{WriteHeaders, kept_by_copy, read_tags, tag_count};
+use super::s3_metadata::{from_http, to_http};
 use super::s3_requests::{Header, S3Request};
-use super::s3_upload::S3Upload;
 use super::s3_write::{
     delete, map_not_found_to_conflict, precondition_failure, precondition_header, write,
 };
@@ -32,35 +29,57 @@ use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{
-    ConditionCheck, Payload, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions,
-    Written,
+    ConditionCheck, MAX_REWRITE_BYTES, ObjectTags, Payload, UfsCopyOptions, UfsDeleteOptions,
+    UfsReadOptions, UfsWriteOptions, Written,
 };
-use crate::upload::{AbortOptions, CompleteOptions, Upload};
 
-/// Size of each part of a multipart copy, in bytes. The copy is server-side, so large parts cost
-/// the client nothing.
-const COPY_PART_BYTES: u64 = 512 << 20;
-/// Maximum object size for a single `CopyObject`, in bytes.
-const MAX_COPY_OBJECT_BYTES: u64 = 5 << 30;
-/// Maximum number of concurrent `UploadPartCopy` requests per copy.
-const PART_COPY_CONCURRENCY: usize = 4;
-/// Objects up to this many bytes can be copied by downloading and uploading them. Even on a slow
-/// link, that is faster than the two extra round trips of a multipart copy.
-const MAX_REWRITE_BYTES: u64 = 256 << 10;
 /// Deadline for the cleanup request after a failed copy.
 const ABORT_DEADLINE: Duration = Duration::from_secs(5);
+/// The permissions that `CopyObject` requires if the source has tags.
+const TAGGED_COPY_PERMISSIONS: &str = "s3:PutObject and s3:PutObjectTagging, or s3:GetObject and \
+                                       s3:GetObjectTagging on the copy source";
 
 /// The key, size and headers of the object being copied.
-struct Source<'a> {
+pub(super) struct SourceObject<'a> {
     key: &'a UfsKey,
     size: u64,
     headers: HeaderMap,
     has_tags: bool,
 }
 
+impl SourceObject<'_> {
+    /// Returns the object's tags. Sends no request for an object without any.
+    pub(super) async fn tags(&self, shared: &Shared) -> Result<ObjectTags> {
+        if self.has_tags {
+            read_tags(shared, self.key).await
+        } else {
+            Ok(ObjectTags::new())
+        }
+    }
+
+    /// Returns the headers and tags of a copy: the given ones, or else those of this object.
+    pub(super) async fn headers_with_tags(
+        &self,
+        shared: &Shared,
+        headers: Option<&ObjectHeaders>,
+        tags: Option<&ObjectTags>,
+    ) -> Result<WriteHeaders> {
+        let tags = match tags {
+            Some(tags) => tags.clone(),
+            None => self.tags(shared).await?,
+        };
+        Ok(self.headers_of_copy(headers).with_tags(Some(&tags)))
+    }
+
+    fn headers_of_copy(&self, requested: Option<&ObjectHeaders>) -> WriteHeaders {
+        let changed = requested.filter(|headers| **headers != from_http(&self.headers));
+        WriteHeaders::new(changed.map_or_else(|| self.headers.clone(), to_http))
+    }
+}
+
 /// Copies `source` to `target`, choosing a method that enforces the preconditions in `options`.
 pub(super) async fn copy(
-    shared: &Arc<Shared>,
+    shared: &Shared,
     source: &UfsKey,
     target: &UfsKey,
     options: UfsCopyOptions,
@@ -72,8 +91,9 @@ pub(super) async fn copy(
     let capabilities = shared.capabilities();
     let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
+    let needs_checks = use_fallback && !enforces_both;
     let required = &options.source_version;
-    let (found, content) = if use_fallback && !enforces_both {
+    let (found, content) = if needs_checks {
         fetch_source(shared, source, required).await?
     } else {
         (
@@ -88,33 +108,20 @@ pub(super) async fn copy(
         options,
         until: deadline_timer,
     };
-    let fits_copy_object = job.source.size <= MAX_COPY_OBJECT_BYTES;
-    if !use_fallback || (enforces_both && fits_copy_object) {
-        return job.copy_object(true).await;
-    }
-    if let Some(content) = content {
-        return job.rewrite(content).await;
-    }
-    if fits_copy_object && shared.unsupported.contains(Feature::PartCopy) {
-        return job.copy_object_with_checks().await;
-    }
-    match job.multipart_copy().await {
-        Err(UfsError::Unsupported { .. }) if fits_copy_object => {
-            let copied = job.copy_object_with_checks().await?;
-            shared.unsupported.insert(Feature::PartCopy);
-            Ok(copied)
-        }
-        done => done,
+    match content {
+        Some(content) => job.rewrite(content).await,
+        None if needs_checks => job.copy_object_with_checks().await,
+        None => job.copy_object(true).await,
     }
 }
 
 /// Fetches the source's metadata with a `HEAD`. Fails with `Stale` if the object is missing or does
 /// not have the `required` version.
-async fn stat_source<'a>(
+pub(super) async fn stat_source<'a>(
     shared: &Shared,
     key: &'a UfsKey,
     required: Option<&ObjectVersion>,
-) -> Result<Source<'a>> {
+) -> Result<SourceObject<'a>> {
     let stale = || UfsError::Stale {
         at: shared.location(key),
     };
@@ -123,7 +130,7 @@ async fn stat_source<'a>(
     if required.is_some_and(|required| *required != entry.version) {
         return Err(stale());
     }
-    Ok(Source {
+    Ok(SourceObject {
         key,
         size: entry.size,
         headers: kept_by_copy(&headers),
@@ -137,7 +144,7 @@ async fn fetch_source<'a>(
     shared: &Shared,
     key: &'a UfsKey,
     required: &ObjectVersion,
-) -> Result<(Source<'a>, Option<Payload>)> {
+) -> Result<(SourceObject<'a>, Option<Payload>)> {
     let options = UfsReadOptions {
         range: Some(0..MAX_REWRITE_BYTES),
         required: Some(required.clone()),
@@ -160,7 +167,7 @@ async fn fetch_source<'a>(
             at: shared.location(key),
         });
     }
-    let source = Source {
+    let source = SourceObject {
         key,
         size: read.entry.size,
         headers: kept_by_copy(&headers),
@@ -176,8 +183,8 @@ async fn fetch_source<'a>(
 }
 
 struct CopyJob<'a> {
-    shared: &'a Arc<Shared>,
-    source: Source<'a>,
+    shared: &'a Shared,
+    source: SourceObject<'a>,
     target: &'a UfsKey,
     options: UfsCopyOptions,
     until: DeadlineTimer,
@@ -186,16 +193,6 @@ struct CopyJob<'a> {
 impl CopyJob<'_> {
     fn remaining_time(&self) -> Result<Duration> {
         self.until.check(self.shared.location(self.target))
-    }
-
-    /// Returns the source object's headers and tags, to be written with the copy. A `CopyObject`
-    /// request does not need them, because the store copies the tags itself.
-    async fn headers_with_tags(&self) -> Result<WriteHeaders> {
-        let mut headers = self.source.headers.clone();
-        if self.source.has_tags {
-            add_tags(self.shared, self.source.key, &mut headers).await?;
-        }
-        Ok(WriteHeaders::new(headers))
     }
 
     /// Fails with `Stale` if the source no longer has the version to be copied.
@@ -217,7 +214,9 @@ impl CopyJob<'_> {
             .check_precondition(self.target, mode, Support::Checked, condition_check)
             .await?;
         let copied = self.copy_object(false).await?;
+        // A copy onto itself has replaced its source, which the check of the target has covered.
         if shared.capabilities().copy_source_if != Support::Atomic
+            && self.source.key != self.target
             && let Err(changed) = self.verify_source().await
         {
             // The target may hold another version of the source, so delete it.
@@ -248,11 +247,18 @@ impl CopyJob<'_> {
             (WRITE_ID_HEADER, self.options.write_id.to_string()),
         ];
         headers.extend(precondition_header(&self.options.mode).filter(|_| send_target_condition));
+        // Without this directive, the store copies the tags itself.
+        let tags = self.options.tags.as_ref();
+        headers.extend(tags.map(|_| ("x-amz-tagging-directive", "REPLACE".to_owned())));
+        let object_headers = self.source.headers_of_copy(self.options.headers.as_deref());
+        let object_headers = object_headers.with_tags(tags);
+        // The copy can have the ETag of the object that it replaces, but other headers.
+        self.shared.header_cache.remove(self.target);
         let request = S3Request {
             method: Method::PUT,
             key: Some(self.target),
             headers,
-            object_headers: self.source.headers.clone(),
+            object_headers: object_headers.headers.clone(),
             apply_encryption: true,
             ..S3Request::default()
         };
@@ -260,114 +266,44 @@ impl CopyJob<'_> {
             parse::<ETagResponse>(&self.shared.client.request(request).await?)
         });
         match done.await {
-            Ok(done) => Ok(Written::acknowledged(version_from_etag(&done.e_tag, None))),
+            Ok(done) => Ok(object_headers.written(version_from_etag(&done.e_tag, None))),
             Err(fault) => Err(self.map_copy_error(fault).await),
         }
     }
 
-    /// Converts a failed `CopyObject` to an error. After a 412, it rechecks the source to determine
-    /// which of the two preconditions failed.
+    /// Converts a failed `CopyObject` to an error. After a 404 or 412, it rechecks the source to
+    /// determine which of the two objects has changed.
     async fn map_copy_error(&self, fault: Fault) -> UfsError {
         let mode = &self.options.mode;
-        let precondition =
-            matches!(&fault, Fault::Rejected(response_error) if response_error.status == 412);
-        if precondition && let Err(error) = self.verify_source().await {
+        let is_ambiguous =
+            matches!(&fault, Fault::Rejected(response) if matches!(response.status, 404 | 412));
+        if is_ambiguous && let Err(error) = self.verify_source().await {
             return error;
         }
         let context = self
             .shared
             .context(self.target, true, precondition_failure(mode));
-        map_not_found_to_conflict(context.into_error(fault), mode)
-    }
-
-    /// Copies the object with a multipart upload whose parts the store copies server-side. The
-    /// precondition on the target is checked when the upload is completed.
-    async fn multipart_copy(&self) -> Result<Written> {
-        let target = self.target;
-        let write_id = self.options.write_id;
-        let headers = self.headers_with_tags().await?;
-        let upload = S3Upload::begin(
-            self.shared,
-            target,
-            write_id,
-            headers,
-            self.remaining_time()?,
-        )
-        .await?;
-        let done = self.copy_parts_and_complete(&upload).await;
-        if done.is_err() {
-            // Abort even if the completion is in doubt. If it is still in flight, it will find no
-            // upload; if it was applied, there is nothing to abort.
-            let options = AbortOptions {
-                deadline: ABORT_DEADLINE,
-            };
-            if let Err(error) = upload.abort(options).await {
-                tracing::warn!(%error, "failed to abort the upload of a failed copy");
+        match context.into_error(fault) {
+            UfsError::Archived { .. } => UfsError::Archived {
+                at: self.shared.location(self.source.key),
+            },
+            UfsError::PermissionDenied { at, detail, .. } if self.source.has_tags => {
+                let right = TAGGED_COPY_PERMISSIONS;
+                UfsError::PermissionDenied { at, right, detail }
             }
+            error => map_not_found_to_conflict(error, mode),
         }
-        done
-    }
-
-    async fn copy_parts_and_complete(&self, upload: &S3Upload) -> Result<Written> {
-        let ranges = part_ranges(self.source.size);
-        let single = ranges.len() == 1;
-        futures::stream::iter(ranges)
-            .map(|(number, first, last)| {
-                let range = (!single).then_some(first..last + 1);
-                let version = &self.options.source_version;
-                upload.copy_part(number, self.source.key, version, range, &self.until)
-            })
-            .buffer_unordered(PART_COPY_CONCURRENCY)
-            .try_collect::<()>()
-            .await?;
-        if self.shared.capabilities().copy_source_if != Support::Atomic
-            || self.shared.unsupported.contains(Feature::PartSource)
-        {
-            self.verify_source().await?;
-        }
-        let mut options = CompleteOptions::new(self.options.mode.clone(), self.remaining_time()?);
-        options.condition_check = self.options.condition_check;
-        upload.complete(options).await
     }
 
     /// Writes `content` to the target. Only the target's precondition is needed, because `content`
     /// was read from the required version of the source.
     async fn rewrite(&self, content: Payload) -> Result<Written> {
         let shared = self.shared;
-        let object_headers = &self.headers_with_tags().await?;
+        let headers = self.options.headers.as_deref();
+        let tags = self.options.tags.as_ref();
+        let object_headers = &self.source.headers_with_tags(shared, headers, tags).await?;
         let mode = self.options.mode.clone();
         let options = UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?);
         write(shared, self.target, content, &options, object_headers).await
-    }
-}
-
-/// Splits an object of `size` bytes into `(part number, first byte, last byte)` ranges, with
-/// inclusive bounds.
-fn part_ranges(size: u64) -> Vec<(u32, u64, u64)> {
-    // S3 allows at most 10,000 parts, so very large objects need larger ones.
-    let part = COPY_PART_BYTES.max(size.div_ceil(10_000));
-    let starts = (0..size).step_by(usize::try_from(part).unwrap_or(usize::MAX));
-    let numbered = (1..).zip(starts);
-    numbered
-        .map(|(number, first)| (number, first, (first + part).min(size) - 1))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parts_cover_every_byte_once() {
-        assert_eq!(part_ranges(1), [(1, 0, 0)]);
-        assert_eq!(part_ranges(COPY_PART_BYTES), [(1, 0, COPY_PART_BYTES - 1)]);
-        assert_eq!(
-            part_ranges(COPY_PART_BYTES + 1),
-            [
-                (1, 0, COPY_PART_BYTES - 1),
-                (2, COPY_PART_BYTES, COPY_PART_BYTES)
-            ]
-        );
-        assert!(part_ranges(5 << 40).len() <= 10_000);
     }
 }

@@ -1,6 +1,6 @@
 //! Tracks the optional S3 features that a store does not implement.
 //!
-//! Some stores respond with `501 NotImplemented` to a precondition header or to a part copy. Such a
+//! Some stores respond with `501 NotImplemented` to a precondition header or an operation. Such a
 //! precondition is omitted from then on and checked with a `HEAD` before the request, as for a
 //! store that ignores it. An unsupported operation is replaced by a fallback.
 
@@ -27,10 +27,8 @@ pub(super) enum Feature {
     /// A version precondition on the source of a part copy, with `x-amz-copy-source-if-match` on
     /// `UploadPartCopy`.
     PartSource = 32,
-    /// Server-side copying into a part of a multipart upload, with `UploadPartCopy`.
-    PartCopy = 64,
     /// The `DeleteObjects` operation, which deletes several objects in one request.
-    DeleteBatch = 128,
+    DeleteBatch = 64,
 }
 
 impl Feature {

@@ -27,7 +27,7 @@ use super::s3_metadata::{METADATA_PREFIX, from_http, to_http, to_text};
 use super::s3_requests::S3Request;
 use super::s3_xml::{TaggingResponse, parse};
 use crate::error::{Result, UfsError};
-use crate::write::Written;
+use crate::write::{ObjectTags, Written};
 
 /// A header that an edit or a copy carries over, although it is not one of the [`ObjectHeaders`].
 const REDIRECT_HEADER: &str = "x-amz-website-redirect-location";
@@ -59,6 +59,23 @@ impl WriteHeaders {
             headers,
             known_since: Instant::now(),
         }
+    }
+
+    /// Replaces the tags, unless `tags` is `None`.
+    pub(super) fn with_tags(mut self, tags: Option<&ObjectTags>) -> Self {
+        let Some(tags) = tags else {
+            return self;
+        };
+        self.headers.remove(TAGS_HEADER);
+        if !tags.is_empty() {
+            let encode = |text| utf8_percent_encode(text, QUERY_ENCODE_SET);
+            let pairs = tags.iter();
+            let pairs = pairs.map(|(key, value)| format!("{}={}", encode(key), encode(value)));
+            let value = HeaderValue::try_from(pairs.collect::<Vec<_>>().join("&"));
+            let value = value.expect("percent-encoded text is a valid header value");
+            self.headers.insert(TAGS_HEADER, value);
+        }
+        self
     }
 
     /// Returns the result of a write that stored `version` with these headers.
@@ -96,14 +113,14 @@ impl WriteHeaders {
         let found = shared.head_with_headers(key).await?;
         let found = found.filter(|(entry, _)| entry.version == *version);
         let (_, response) = found.ok_or_else(conflict)?;
-        let mut headers = kept_by_edit(&response);
-        if tag_count(&response) > 0 {
-            match add_tags(shared, key, &mut headers).await {
-                Err(UfsError::Stale { .. }) => return Err(conflict()),
-                added => added?,
-            }
+        let headers = Self::new(kept_by_edit(&response));
+        if tag_count(&response) == 0 {
+            return Ok(headers);
         }
-        Ok(Self::new(headers))
+        match read_tags(shared, key).await {
+            Err(UfsError::Stale { .. }) => Err(conflict()),
+            tags => Ok(headers.with_tags(Some(&tags?))),
+        }
     }
 }
 
@@ -152,8 +169,8 @@ pub(super) fn tag_count(response: &HeaderMap) -> usize {
     count.unwrap_or(0)
 }
 
-/// Reads the tags of `key` and adds them to `headers`. Fails with `Stale` if the object is gone.
-pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut HeaderMap) -> Result<()> {
+/// Returns the tags of `key`. Fails with `Stale` if the object is gone.
+pub(super) async fn read_tags(shared: &Shared, key: &UfsKey) -> Result<ObjectTags> {
     let request = S3Request {
         method: Method::GET,
         key: Some(key),
@@ -170,18 +187,8 @@ pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut Header
             UfsError::NotFound { at } => UfsError::Stale { at },
             error => error,
         })?;
-    let encode = |text| utf8_percent_encode(text, QUERY_ENCODE_SET);
-    let tags = response.tag_set.tag.iter();
-    let tags: Vec<_> = tags
-        .map(|tag| format!("{}={}", encode(&tag.key), encode(&tag.value)))
-        .collect();
-    if !tags.is_empty() {
-        let value = HeaderValue::try_from(tags.join("&"));
-        let value =
-            value.map_err(|_| shared.invalid_response(key, "the object's tags are invalid"))?;
-        headers.insert(TAGS_HEADER, value);
-    }
-    Ok(())
+    let tags = response.tag_set.tag.into_iter();
+    Ok(tags.map(|tag| (tag.key, tag.value)).collect())
 }
 
 /// A cache of the headers of objects that this client wrote recently. An append rewrites the object
@@ -220,6 +227,11 @@ impl HeaderCache {
             },
         };
         entries.put(key.clone(), entry);
+    }
+
+    /// Evicts the cached headers of `key`.
+    pub(super) fn remove(&self, key: &UfsKey) {
+        self.0.lock().pop(key);
     }
 
     /// Evicts the cached headers of `key` if they differ from the headers in `response`, a `HEAD`

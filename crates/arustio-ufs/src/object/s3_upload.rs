@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey, WriteId};
+use arustio_types::{ObjectVersion, Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Method;
@@ -19,10 +19,10 @@ use super::messages::{quoted_etag, version_from_etag, with_timeout};
 use super::s3::{Shared, WRITE_ID_HEADER};
 use super::s3_features::Feature;
 use super::s3_headers::WriteHeaders;
+use super::s3_part_copy::{enforces_source_version, send_part_copy, verify_source};
 use super::s3_requests::{Header, S3Request};
 use super::s3_write::{map_not_found_to_conflict, precondition_failure, precondition_header};
 use super::s3_xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
-use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{ConditionCheck, Payload, Written};
@@ -38,6 +38,8 @@ pub(super) struct S3Upload {
     key: UfsKey,
     id: UploadId,
     headers: WriteHeaders,
+    /// The object that [`Upload::copy_part`] copies from.
+    pub(super) copy_of: Option<Source>,
     /// The ETags of the uploaded parts, by part number.
     part_etags: Mutex<BTreeMap<u32, String>>,
     /// Whether dropping this handle should abort the upload.
@@ -72,6 +74,7 @@ impl S3Upload {
             key: key.clone(),
             id: UploadId::new(&started.upload_id),
             headers: object_headers,
+            copy_of: None,
             part_etags: Mutex::default(),
             abort_on_drop: AtomicBool::new(true),
         })
@@ -82,69 +85,31 @@ impl S3Upload {
         self.part_etags.lock().insert(number, etag);
     }
 
-    /// Copies `range` of the given source version into part `number` on the server side. A `range`
-    /// of `None` copies the whole object.
-    pub(super) async fn copy_part(
+    /// Copies `range` of `source`, or all of it, into part `number` on the server side. Returns
+    /// `false` if the store cannot do that.
+    async fn copy_from(
         &self,
         number: u32,
-        source: &UfsKey,
-        version: &ObjectVersion,
+        source: &Source,
         range: Option<Range<u64>>,
-        deadline_timer: &DeadlineTimer,
-    ) -> Result<()> {
-        let shared = &self.shared;
-        let text = number.to_string();
-        let range =
-            range.map(|range| format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
-        let copied = loop {
-            let sent_feature = shared.unsupported.if_supported(Some(Feature::PartSource));
-            let mut headers = vec![("x-amz-copy-source", shared.client.copy_source(source))];
-            headers
-                .extend(sent_feature.map(|_| ("x-amz-copy-source-if-match", quoted_etag(version))));
-            headers.extend(
-                range
-                    .clone()
-                    .map(|range| ("x-amz-copy-source-range", range)),
-            );
-            let request = S3Request {
-                method: Method::PUT,
-                key: Some(&self.key),
-                query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
-                headers,
-                ..S3Request::default()
-            };
-            let sent = with_timeout(deadline_timer.check(shared.location(&self.key))?, async {
-                parse::<ETagResponse>(&shared.client.request(request).await?)
-            });
-            match sent.await {
-                Err(fault)
-                    if shared
-                        .unsupported
-                        .record_if_unsupported(sent_feature, &fault) => {}
-                copied => break copied,
+        deadline: Duration,
+    ) -> Result<bool> {
+        let copied = send_part_copy(
+            &self.shared,
+            &self.key,
+            &self.id,
+            number,
+            source,
+            range,
+            deadline,
+        );
+        match copied.await {
+            Err(UfsError::Unsupported { .. }) => Ok(false),
+            part => {
+                self.record_part(number, format!("\"{}\"", part?.etag));
+                Ok(true)
             }
-        };
-        if matches!(&copied, Err(Fault::Rejected(response_error)) if response_error.code == "NoSuchUpload")
-        {
-            let at = shared.location(&self.key);
-            return Err(UfsError::UploadGone { at });
         }
-        // A part has no precondition of its own, so a failed precondition is about the source.
-        let context = shared.context(source, true, PreconditionFailure::Stale);
-        let copied = copied.map_err(|fault| match context.into_error(fault) {
-            UfsError::NotFound { at } => UfsError::Stale { at },
-            // Stores without `UploadPartCopy` report it with a variety of errors.
-            UfsError::InvalidArgument { at, .. } | UfsError::InvalidResponse { at, .. } => {
-                UfsError::Unsupported {
-                    at,
-                    what: "copying a part",
-                    instead: "copy the whole object",
-                }
-            }
-            error => error,
-        })?;
-        self.record_part(number, copied.e_tag);
-        Ok(())
     }
 
     fn completion_document(&self) -> Result<String> {
@@ -197,20 +162,28 @@ impl Upload for S3Upload {
     ) -> Result<bool> {
         // Unless the store enforces the precondition on the source, the part could come from
         // another version.
-        let enforces_source_version = || {
-            self.shared.capabilities().copy_source_if == Support::Atomic
-                && !self.shared.unsupported.contains(Feature::PartSource)
-        };
-        if !enforces_source_version() {
+        if !enforces_source_version(&self.shared) {
             return Ok(false);
         }
-        let deadline_timer = DeadlineTimer::new(deadline);
-        match self
-            .copy_part(number, &self.key, version, Some(range), &deadline_timer)
-            .await
-        {
-            Err(UfsError::Unsupported { .. } | UfsError::PermissionDenied { .. }) => Ok(false),
-            copied => copied.map(|()| enforces_source_version()),
+        let source = Source {
+            key: self.key.clone(),
+            version: version.clone(),
+        };
+        match self.copy_from(number, &source, Some(range), deadline).await {
+            Err(UfsError::PermissionDenied { .. } | UfsError::Archived { .. }) => Ok(false),
+            copied => Ok(copied? && enforces_source_version(&self.shared)),
+        }
+    }
+
+    async fn copy_part(
+        &self,
+        number: u32,
+        range: Option<Range<u64>>,
+        deadline: Duration,
+    ) -> Result<bool> {
+        match &self.copy_of {
+            Some(source) => self.copy_from(number, source, range, deadline).await,
+            None => Ok(false),
         }
     }
 
@@ -224,6 +197,11 @@ impl Upload for S3Upload {
         if self.part_etags.lock().is_empty() {
             self.put_part(1, Payload::default(), options.deadline)
                 .await?;
+        }
+        if let Some(source) = &self.copy_of
+            && !enforces_source_version(&self.shared)
+        {
+            verify_source(&self.shared, source).await?;
         }
         let document = self.completion_document()?;
         let options = CompleteOptions {

@@ -513,13 +513,12 @@ pub async fn link_flag_is_stored_and_copied(fixture: &StoreUnderTest) {
         let key = fixture.key(name);
         let copy = fixture.key(&format!("{name}-copy"));
         let written = fixture.ufs.write(&key, "../a".into(), options(link)).await;
-        let options = UfsCopyOptions {
-            source_version: written.expect("create succeeds").version,
-            mode: WriteMode::CreateOnly,
-            write_id: fixture.write_id(),
-            deadline: DEADLINE,
-            condition_check: crate::ConditionCheck::WithFallback,
-        };
+        let options = UfsCopyOptions::new(
+            written.expect("create succeeds").version,
+            WriteMode::CreateOnly,
+            fixture.write_id(),
+            DEADLINE,
+        );
         let copied = fixture.ufs.copy(&key, &copy, options).await;
         copied.expect("the copy succeeds");
         let expected = link && fixture.ufs.capabilities().write_id;
@@ -538,13 +537,7 @@ pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
     let new = fixture.put("copy/source", "second!").await;
     let id = fixture.write_id();
     let copy = |source_version: &ObjectVersion, target: &str, mode| {
-        let options = UfsCopyOptions {
-            source_version: source_version.clone(),
-            mode,
-            write_id: id,
-            deadline: DEADLINE,
-            condition_check: crate::ConditionCheck::WithFallback,
-        };
+        let options = UfsCopyOptions::new(source_version.clone(), mode, id, DEADLINE);
         let target = fixture.key(target);
         async move {
             fixture
@@ -605,13 +598,12 @@ pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
         .head(&fixture.key("copy/nothing"))
         .await
         .expect("head succeeds");
-    let options = UfsCopyOptions {
-        source_version: empty.expect("the object exists").version,
-        mode: WriteMode::CreateOnly,
-        write_id: fixture.write_id(),
-        deadline: DEADLINE,
-        condition_check: crate::ConditionCheck::WithFallback,
-    };
+    let options = UfsCopyOptions::new(
+        empty.expect("the object exists").version,
+        WriteMode::CreateOnly,
+        fixture.write_id(),
+        DEADLINE,
+    );
     let from = fixture.key("copy/nothing");
     let to = fixture.key("copy/nothing-too");
     fixture

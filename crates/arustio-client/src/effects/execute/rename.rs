@@ -2,22 +2,19 @@
 //!
 //! The old object is returned to the parent module, which deletes it together with others.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::PendingOn;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
     Classify, ErrorKind, FsPath, ObjectVersion, RetryAdvice, Source, UfsKey, WriteId,
 };
-use arustio_ufs::{
-    CompleteOptions, ConditionCheck, EntryKind, UfsCopyOptions, UfsError, UfsRenameOptions, Upload,
-    WriteMode, Written,
-};
+use arustio_ufs::{EntryKind, UfsError, UfsRenameOptions, WriteMode, Written};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 
-use super::staged_copy::{self, stage_copy};
 use super::{
     EffectExecutor, EffectOrigin, MAX_ATTEMPTS, StepResult, StopReason, blocked_error,
     has_real_directories,
@@ -26,6 +23,7 @@ use crate::effects::pending::PendingWait;
 use crate::effects::{LARGE_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
+use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// The parameters for moving one object in the store after it was renamed in the namespace.
 pub(super) struct RenameParams<'a> {
@@ -39,6 +37,7 @@ pub(super) struct RenameParams<'a> {
     pub(super) write_id: WriteId,
     pub(super) old_path: &'a FsPath,
     pub(super) new_path: &'a FsPath,
+    pub(super) progress: &'a MoveProgress,
 }
 
 impl RenameParams<'_> {
@@ -61,10 +60,32 @@ impl EffectExecutor {
     /// Copies the object to its new key and records the copy in the metadata service, with retries
     /// during an outage. Returns the old object if the caller still has to delete it.
     pub(super) async fn rename(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
+        let request = CopyRequest {
+            source: Source {
+                key: params.from.clone(),
+                version: params.version.clone(),
+            },
+            size: params.progress.size,
+            target: params.to.clone(),
+            write_id: params.write_id,
+            headers: None,
+            tags: None,
+        };
+        let copy = StoreCopy::new(Arc::clone(&self.mounted), request, self.retry.clone());
+        let renamed = self.rename_with_retries(params, &copy).await;
+        copy.abort().await;
+        renamed
+    }
+
+    async fn rename_with_retries(
+        &self,
+        params: &RenameParams<'_>,
+        copy: &StoreCopy,
+    ) -> StepResult<Option<Source>> {
         let mut retry = self.retry.clone();
         let mut resumed = self.origin.taken_over;
         loop {
-            match self.try_rename(params, resumed).await {
+            match self.try_rename(params, copy, resumed).await {
                 Err(StopReason::Failed(error)) if retry.backoff(&error).await => resumed = true,
                 Err(StopReason::Failed(error))
                     if self.origin.undo_requested
@@ -108,13 +129,14 @@ impl EffectExecutor {
     async fn try_rename(
         &self,
         params: &RenameParams<'_>,
+        copy: &StoreCopy,
         resumed: bool,
     ) -> StepResult<Option<Source>> {
         // If no earlier attempt can have started, the destination's precondition is sufficient.
         let mut needs_check = resumed;
         let replace = params.expected.cloned().map(WriteMode::ReplaceIf);
         let mut mode = replace.unwrap_or(WriteMode::CreateOnly);
-        if needs_check {
+        if needs_check && !copy.has_upload() {
             match self.abort_uploads(params).await {
                 // Listing uploads is an optional permission, and our own requests have expired.
                 Err(error)
@@ -136,13 +158,13 @@ impl EffectExecutor {
                 }
             }
             needs_check = true;
-            let staging = Box::pin(stage_copy(
-                &self.mounted,
-                params.from,
-                params.version,
-                params.to,
-                params.write_id,
-            ));
+            let report = |progress| self.record_progress(progress).boxed();
+            let staging = async {
+                if self.renames_atomically(params) {
+                    return Ok(());
+                }
+                copy.stage(&report).await
+            };
             let staged = self
                 .runner
                 .sessions
@@ -151,7 +173,7 @@ impl EffectExecutor {
             let deadline = self.deadline(LARGE_REQUEST_DEADLINE).await?;
             let sent = SentRequest::now(deadline);
             let copied = match staged {
-                Ok(upload) => self.copy(params, upload, mode.clone(), deadline).await,
+                Ok(()) => self.copy(params, copy, mode.clone(), deadline).await,
                 Err(error) => Err(error),
             };
             let (in_doubt, error) = match copied {
@@ -161,7 +183,9 @@ impl EffectExecutor {
             };
             if in_doubt {
                 self.wait_for_request_expiry(sent, params.to).await?;
-                self.abort_uploads(params).await?;
+                if !copy.has_upload() {
+                    self.abort_uploads(params).await?;
+                }
             }
             let Some(error) = error else {
                 continue;
@@ -200,8 +224,9 @@ impl EffectExecutor {
         let max_age = self.runner.max_upload_age(params.recorded_at).await?;
         let mounted = &self.mounted;
         let to = params.to;
+        let known = params.progress.upload_id.as_slice();
         self.runner
-            .abort_uploads(mounted, to, &[], max_age, self.session)
+            .abort_uploads(mounted, to, known, max_age, self.session)
             .await
     }
 
@@ -241,23 +266,32 @@ impl EffectExecutor {
             .boxed()
     }
 
-    /// Creates the object at the destination, by completing `staged` if the data was uploaded.
+    /// Records the progress of the copy. A failure is harmless: the copy stops with the lease.
+    async fn record_progress(&self, progress: CopyProgress) {
+        let command = Command::CopyProgress {
+            effect: self.effect,
+            upload_id: progress.upload.as_str().to_owned(),
+            copied: progress.copied,
+        };
+        if let Err(reason) = self.record(command).await {
+            tracing::debug!(?reason, "failed to record the progress of a rename");
+        }
+    }
+
+    fn renames_atomically(&self, params: &RenameParams<'_>) -> bool {
+        self.mounted.ufs.capabilities().atomic_rename && !params.is_marker()
+    }
+
+    /// Sends the request that creates the object at the destination.
     async fn copy(
         &self,
         params: &RenameParams<'_>,
-        staged: Option<Box<dyn Upload>>,
+        copy: &StoreCopy,
         mode: WriteMode,
         deadline: Duration,
     ) -> Result<Written, UfsError> {
-        if let Some(upload) = staged {
-            let completed = upload.complete(CompleteOptions::new(mode, deadline)).await;
-            if completed.as_ref().is_err_and(|error| !error.in_doubt()) {
-                staged_copy::abort(&*upload).await;
-            }
-            return completed;
-        }
         let ufs = &self.mounted.ufs;
-        if ufs.capabilities().atomic_rename && !params.is_marker() {
+        if self.renames_atomically(params) {
             let options = UfsRenameOptions {
                 source_version: params.version.clone(),
                 mode,
@@ -266,14 +300,7 @@ impl EffectExecutor {
             };
             return ufs.rename(params.from, params.to, options).await;
         }
-        let options = UfsCopyOptions {
-            source_version: params.version.clone(),
-            mode,
-            write_id: params.write_id,
-            deadline,
-            condition_check: ConditionCheck::WithFallback,
-        };
-        ufs.copy(params.from, params.to, options).await
+        copy.commit(mode, deadline).await
     }
 
     async fn check_destination(&self, params: &RenameParams<'_>) -> Result<Destination> {

@@ -9,7 +9,7 @@ use arustio_types::access::Access;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::s3_keys::S3KeyRecord;
@@ -165,6 +165,7 @@ fn rename() -> EffectKind {
         inode: InodeId::new(8),
         old_path: FsPath::new("/data/a").unwrap(),
         new_path: FsPath::new("/data/b").unwrap(),
+        progress: MoveProgress::default(),
     }
 }
 

@@ -20,7 +20,7 @@ use super::hierarchy::directory_version;
 use super::metadata::{self, Attributes, DIRECTORY_HEADER, LINK_HEADER, WRITE_ID_HEADER};
 use super::settings::AzureSettings;
 use super::shared_key;
-use crate::capability::{Capabilities, Support};
+use crate::capability::{Capabilities, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::object::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
@@ -127,7 +127,7 @@ impl Container {
         let is_hierarchical = request.options.flag(HIERARCHY_OPTION)?.unwrap_or(false);
         let assumed = Capabilities {
             atomic_rename: false,
-            copies_through_client: true,
+            large_copy: LargeCopy::ThroughClient,
             list_uploads_by_prefix: false,
             lists_trees: !is_hierarchical,
             max_write: 5000 << 20,

@@ -115,7 +115,6 @@ impl AzureUfs {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for AzureUfs {
     fn describe(&self) -> &UfsDescription {
         &self.container.description
@@ -294,7 +293,7 @@ impl UnderFileSystem for AzureUfs {
             version,
             ..
         } = found.ok_or(UfsError::Stale { at })?;
-        let headers = headers.unwrap_or_default();
+        let headers = options.headers.or(headers).unwrap_or_default();
         let write_id = options.write_id;
         let attributes = Attributes {
             headers,

@@ -13,9 +13,7 @@ use tokio::net::TcpListener;
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
 use crate::secrets::Secrets;
 use crate::testing::UfsExt as _;
-use crate::ufs::{
-    ConditionCheck, UfsCopyOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
-};
+use crate::ufs::{UfsCopyOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode};
 use crate::upload::{CompleteOptions, UfsUploadOptions};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -177,13 +175,7 @@ async fn keys_that_listings_would_hide_cannot_be_written() {
     let id = WriteId::new(1);
     for key in [".arustio-uploads/x", "a/.arustio-uploads/"].map(UfsKey::new) {
         let write = UfsWriteOptions::new(WriteMode::Replace, id, DEADLINE);
-        let copy = UfsCopyOptions {
-            source_version: ObjectVersion::new("1"),
-            mode: WriteMode::Replace,
-            write_id: id,
-            deadline: DEADLINE,
-            condition_check: ConditionCheck::WithFallback,
-        };
+        let copy = UfsCopyOptions::new(ObjectVersion::new("1"), WriteMode::Replace, id, DEADLINE);
         for error in [
             ufs.write(&key, "".into(), write).await.unwrap_err(),
             ufs.begin_upload(&key, UfsUploadOptions::new(id, DEADLINE))

@@ -203,11 +203,13 @@ async fn an_interrupted_copy_continues_with_its_token() {
     let (endpoint, requests) = server(&[source, step, (503, ""), source, (200, DONE)]).await;
     let store = GcsProvider.open(&anonymous(&endpoint)).unwrap();
     let options = UfsCopyOptions {
-        source_version: ObjectVersion::new("7"),
-        mode: WriteMode::Replace,
-        write_id: WriteId::new(1),
-        deadline: DEADLINE,
         condition_check: ConditionCheck::StoreOnly,
+        ..UfsCopyOptions::new(
+            ObjectVersion::new("7"),
+            WriteMode::Replace,
+            WriteId::new(1),
+            DEADLINE,
+        )
     };
     let source = UfsKey::new("a");
     let target = UfsKey::new("b");

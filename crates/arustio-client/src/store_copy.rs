@@ -1,0 +1,488 @@
+//! Copies one object within a store, for renames and for the public copy (ADR 0084).
+//!
+//! A copy has two phases. [`stage`](StoreCopy::stage) makes nothing visible, so it may take any time
+//! and span lease renewals. It copies a large object into the parts of an upload, and only waits for
+//! capacity for a small one. [`commit`](StoreCopy::commit) sends the one request that creates the
+//! object, and that has to end within the lease (P5).
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, Source, UfsKey, WriteId};
+use arustio_ufs::{
+    AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
+    ObjectTags, Result, Support, UfsCopyOptions, UfsError, UfsReadOptions, UfsUploadOptions,
+    Upload, UploadId, WriteMode, Written,
+};
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::error::FsError;
+use crate::metadata::session::SentRequest;
+use crate::mounts::OpenedMount;
+use crate::runtime::copy_limits::{BUFFER_BYTES, WindowShare};
+use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, StoreRetry};
+
+/// The size in bytes of a part that the store copies, and of the largest object that it copies with
+/// one request. Amazon S3 takes about a second for it.
+const SERVER_PART_BYTES: u64 = 64 << 20;
+/// The size in bytes of a part that passes through the client.
+const CLIENT_PART_BYTES: u64 = 8 << 20;
+/// The size in bytes of the largest object that passes through the client in one step. It is small
+/// because all copies of a directory rename share the link, and each must meet its deadline.
+const MAX_CLIENT_STEP_BYTES: u64 = 1 << 20;
+/// The maximum number of concurrent parts of one copy. The store's limits usually allow fewer.
+const PART_CONCURRENCY: usize = 32;
+/// How long a part is retried by a client without `store_timeout`. Its caller would otherwise start
+/// again with the first part.
+const PART_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What to copy, and where.
+#[derive(Debug)]
+pub(crate) struct CopyRequest {
+    pub(crate) source: Source,
+    /// The size of the source in bytes, according to the namespace. It only selects the method.
+    pub(crate) size: u64,
+    pub(crate) target: UfsKey,
+    pub(crate) write_id: WriteId,
+    /// The headers of the copy, or `None` for those of the source.
+    pub(crate) headers: Option<Arc<ObjectHeaders>>,
+    /// The tags of the copy, or `None` for those of the source.
+    pub(crate) tags: Option<ObjectTags>,
+}
+
+/// The state of a copy in parts. It is reported before the first part, and after parts have finished.
+#[derive(Debug, Clone)]
+pub(crate) struct CopyProgress {
+    pub(crate) upload: UploadId,
+    /// The number of bytes in the finished parts of `upload`.
+    pub(crate) copied: u64,
+}
+
+/// A callback that receives the progress of a copy. The copy waits for the returned future.
+pub(crate) type ProgressReporter<'a> = dyn Fn(CopyProgress) -> BoxFuture<'a, ()> + Send + Sync + 'a;
+
+/// The copy of one object, through all of its attempts. The owner calls [`abort`](Self::abort) at the
+/// end.
+#[derive(Debug)]
+pub(crate) struct StoreCopy {
+    mounted: Arc<OpenedMount>,
+    request: CopyRequest,
+    retry: StoreRetry,
+    /// Never held across an await.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The upload that receives the parts. It has all of them if `is_staged` is set.
+    upload: Option<Arc<dyn Upload>>,
+    is_staged: bool,
+    /// The share of the window for a copy with one request.
+    share: Option<WindowShare>,
+    /// Whether a copy with one request has missed its deadline.
+    was_too_slow: bool,
+    /// Whether the store has rejected a part copy as unsupported.
+    lacks_part_copy: bool,
+    /// The last request to start an upload that got no response.
+    lost_start: Option<SentRequest>,
+}
+
+/// How the data of a copy is transferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Method {
+    OneRequest,
+    ServerParts,
+    ClientParts,
+}
+
+impl StoreCopy {
+    /// Creates a copy. Each of its parts is retried with a clone of `retry`.
+    pub(crate) fn new(mounted: Arc<OpenedMount>, request: CopyRequest, retry: StoreRetry) -> Self {
+        Self {
+            mounted,
+            request,
+            retry: retry.or_timeout(PART_RETRY_TIMEOUT),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Prepares the commit, unless the copy is already staged. After an error, it has no upload.
+    ///
+    /// Fails with `Stale` if the source has another version. An error is in doubt only if the
+    /// request that starts the upload got no response.
+    pub(crate) fn stage<'a>(
+        &'a self,
+        report: &'a ProgressReporter<'_>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            while !self.state.lock().is_staged {
+                let staged = self.try_stage(report).await;
+                if matches!(staged, Ok(true)) {
+                    self.state.lock().is_staged = true;
+                } else {
+                    self.abort().await;
+                    staged?;
+                    self.state.lock().lacks_part_copy = true;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Creates the object if `mode` holds. After an error, it can be called again while
+    /// [`is_staged`](Self::is_staged) is `true`. Otherwise call [`stage`](Self::stage) first.
+    pub(crate) async fn commit(&self, mode: WriteMode, deadline: Duration) -> Result<Written> {
+        if !self.is_staged() {
+            return Err(UfsError::Failed {
+                at: self.mounted.ufs.describe().location(&self.request.target),
+                what: "the store did not finish the copy in time".to_owned(),
+            });
+        }
+        let upload = self.state.lock().upload.clone();
+        let Some(upload) = upload else {
+            return self.copy_with_one_request(mode, deadline).await;
+        };
+        let completed = upload.complete(CompleteOptions::new(mode, deadline)).await;
+        if completed
+            .as_ref()
+            .err()
+            .is_none_or(UfsError::is_upload_gone)
+        {
+            let mut state = self.state.lock();
+            state.upload = None;
+            state.is_staged = false;
+        }
+        completed
+    }
+
+    /// Returns whether the copy is ready for [`commit`](Self::commit).
+    pub(crate) fn is_staged(&self) -> bool {
+        self.state.lock().is_staged
+    }
+
+    /// Returns whether the copy has an upload. The owner must not abort that by listing the store.
+    pub(crate) fn has_upload(&self) -> bool {
+        self.state.lock().upload.is_some()
+    }
+
+    /// Returns the last request to start an upload that got no response or was canceled. It may have
+    /// created, or may yet create, an upload whose ID is unknown.
+    pub(crate) fn lost_start(&self) -> Option<SentRequest> {
+        self.state.lock().lost_start
+    }
+
+    /// Discards the staged parts, and returns whether the store has confirmed that. The abort on drop
+    /// may not run before a command exits.
+    pub(crate) async fn abort(&self) -> bool {
+        let upload = {
+            let mut state = self.state.lock();
+            state.is_staged = false;
+            state.share = None;
+            state.upload.clone()
+        };
+        let Some(upload) = upload else {
+            return true;
+        };
+        let deadline = SMALL_REQUEST_DEADLINE;
+        let aborted = upload.abort(AbortOptions { deadline }).await;
+        self.state.lock().upload = None;
+        if let Err(error) = &aborted {
+            tracing::warn!(%error, "failed to abort the upload of a failed copy");
+        }
+        aborted.is_ok()
+    }
+
+    /// Stages the copy. Returns `false` if the store turns out not to copy parts.
+    async fn try_stage(&self, report: &ProgressReporter<'_>) -> Result<bool> {
+        let mut size = self.request.size;
+        let was_too_slow = self.state.lock().was_too_slow;
+        if was_too_slow || self.method(size) != Method::OneRequest {
+            let source = self.head_source().await?;
+            size = source.size;
+            let method = self.method(size);
+            // An upload cannot create a link.
+            if method != Method::OneRequest && !source.link {
+                return self.stage_parts(source, method, report).await;
+            }
+        }
+        let share = self.mounted.copy_limits.reserve(size).await;
+        self.state.lock().share = Some(share);
+        Ok(true)
+    }
+
+    fn method(&self, size: u64) -> Method {
+        let state = self.state.lock();
+        let is_known = self
+            .mounted
+            .copy_limits
+            .lacks_part_copy
+            .load(Ordering::Relaxed);
+        let mut capabilities = self.mounted.ufs.capabilities();
+        if is_known || state.lacks_part_copy {
+            let fits_one_request = size <= capabilities.max_write;
+            capabilities.large_copy = if fits_one_request {
+                LargeCopy::Whole
+            } else {
+                LargeCopy::ThroughClient
+            };
+        }
+        select_method(&capabilities, size, state.was_too_slow)
+    }
+
+    async fn head_source(&self) -> Result<ObjectEntry> {
+        let Source { key, version } = &self.request.source;
+        let found = self.mounted.ufs.head(key).await?;
+        let found = found.filter(|found| found.version == *version);
+        found.ok_or_else(|| UfsError::Stale {
+            at: self.mounted.ufs.describe().location(key),
+        })
+    }
+
+    async fn copy_with_one_request(&self, mode: WriteMode, deadline: Duration) -> Result<Written> {
+        let CopyRequest {
+            source,
+            target,
+            write_id,
+            ..
+        } = &self.request;
+        let options = UfsCopyOptions {
+            headers: self.request.headers.clone(),
+            tags: self.request.tags.clone(),
+            ..UfsCopyOptions::new(source.version.clone(), mode, *write_id, deadline)
+        };
+        let share = self.state.lock().share.take();
+        let started = Instant::now();
+        let copied = self.mounted.ufs.copy(&source.key, target, options).await;
+        let mut state = self.state.lock();
+        match &copied {
+            Ok(_) => {
+                share.into_iter().for_each(WindowShare::succeeded);
+                let known = &self.mounted.copy_limits.lacks_part_copy;
+                known.fetch_or(state.lacks_part_copy, Ordering::Relaxed);
+            }
+            // A gateway reports a slow copy as a server error, before the deadline.
+            Err(error)
+                if error.kind() == ErrorKind::Timeout
+                    || (error.in_doubt() && started.elapsed() > deadline / 2) =>
+            {
+                share.into_iter().for_each(WindowShare::failed);
+                state.was_too_slow = true;
+                state.is_staged = false;
+            }
+            Err(_) => {}
+        }
+        copied
+    }
+
+    async fn stage_parts(
+        &self,
+        source: ObjectEntry,
+        method: Method,
+        report: &ProgressReporter<'_>,
+    ) -> Result<bool> {
+        let size = source.size;
+        let max_parts = self.mounted.ufs.capabilities().max_parts;
+        let Some(part_bytes) = part_bytes(method, size, max_parts) else {
+            let at = self.mounted.ufs.describe().location(&source.key);
+            let what = format!(
+                "an object of {size} bytes is too large to be copied through a client; use the \
+                 store's own tools"
+            );
+            return Err(UfsError::InvalidArgument { at, what });
+        };
+        let upload = self.begin_upload(source).await?;
+        let mut progress = CopyProgress {
+            upload: upload.id().clone(),
+            copied: 0,
+        };
+        report(progress.clone()).await;
+        let part = |number: u32| {
+            let start = u64::from(number - 1) * part_bytes;
+            let range = start..size.min(start.saturating_add(part_bytes));
+            Part {
+                upload: &*upload,
+                method,
+                number,
+                range,
+                is_whole: size <= part_bytes,
+            }
+        };
+        let count = u32::try_from(size.div_ceil(part_bytes)).unwrap_or(max_parts);
+        // Only one part of each copy waits for the window, so that copies take turns.
+        let admitted = stream::iter(1..=count)
+            .map(part)
+            .then(|part| self.admit(part));
+        let copies = admitted.map(|(part, share)| self.copy_part(part, share));
+        let finished = copies
+            .buffer_unordered(PART_CONCURRENCY)
+            .ready_chunks(PART_CONCURRENCY);
+        let mut finished = finished.boxed();
+        while let Some(results) = finished.next().await {
+            for result in results {
+                match result? {
+                    Some(bytes) => progress.copied += bytes,
+                    None => return Ok(false),
+                }
+            }
+            report(progress.clone()).await;
+        }
+        Ok(true)
+    }
+
+    async fn begin_upload(&self, source: ObjectEntry) -> Result<Arc<dyn Upload>> {
+        let request = &self.request;
+        let options = UfsUploadOptions {
+            headers: request.headers.clone().or(source.headers),
+            tags: request.tags.clone(),
+            copy_of: Some(request.source.clone()),
+            ..UfsUploadOptions::new(request.write_id, SMALL_REQUEST_DEADLINE)
+        };
+        let sent = SentRequest::now(options.deadline);
+        let earlier = self.state.lock().lost_start.replace(sent);
+        let started = self
+            .mounted
+            .ufs
+            .begin_upload(&request.target, options)
+            .await;
+        let mut state = self.state.lock();
+        let is_lost = started.as_ref().is_err_and(UfsError::in_doubt);
+        state.lost_start = is_lost.then(|| sent.closed()).or(earlier);
+        Ok(Arc::clone(state.upload.insert(started?.into())))
+    }
+
+    /// Waits until the window has capacity for `part`. A part that the client uploads needs none.
+    async fn admit<'a>(&self, part: Part<'a>) -> (Part<'a>, WindowShare) {
+        let bytes = if part.method == Method::ServerParts {
+            part.bytes()
+        } else {
+            0
+        };
+        (part, self.mounted.copy_limits.reserve(bytes).await)
+    }
+
+    /// Copies one part, with retries. Returns its size in bytes, or `None` if the store cannot copy
+    /// parts.
+    async fn copy_part(&self, mut part: Part<'_>, mut share: WindowShare) -> Result<Option<u64>> {
+        let mut retry = self.retry.clone();
+        loop {
+            let error = match self.try_copy_part(&part).await {
+                Ok(is_copied) => {
+                    share.succeeded();
+                    return Ok(is_copied.then(|| part.bytes()));
+                }
+                Err(error) if error.is_transient() => error,
+                Err(error) => return Err(without_doubt(error)),
+            };
+            share.failed();
+            if !retry.backoff(&FsError::from_store(error.clone())).await {
+                return Err(without_doubt(error));
+            }
+            (part, share) = self.admit(part).await;
+        }
+    }
+
+    async fn try_copy_part(&self, part: &Part<'_>) -> Result<bool> {
+        let Part { upload, number, .. } = *part;
+        if part.method == Method::ServerParts {
+            let range = (!part.is_whole).then(|| part.range.clone());
+            return upload.copy_part(number, range, PART_DEADLINE).await;
+        }
+        let _permit = self.mounted.copy_limits.buffers.acquire(part.bytes()).await;
+        let Source { key, version } = &self.request.source;
+        let options = UfsReadOptions {
+            range: Some(part.range.clone()),
+            required: Some(version.clone()),
+        };
+        let read = self.mounted.ufs.read(key, options).await?;
+        let chunks: Vec<_> = read.body.try_collect().await?;
+        upload
+            .put_part(number, chunks.into(), PART_DEADLINE)
+            .await?;
+        Ok(true)
+    }
+}
+
+/// One part of a copy.
+struct Part<'a> {
+    upload: &'a dyn Upload,
+    method: Method,
+    number: u32,
+    range: Range<u64>,
+    /// Whether the part is the whole object.
+    is_whole: bool,
+}
+
+impl Part<'_> {
+    fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+}
+
+/// Returns how to copy an object of `size` bytes. `was_too_slow` means that one request has missed its
+/// deadline.
+fn select_method(capabilities: &Capabilities, size: u64, was_too_slow: bool) -> Method {
+    let enforces_both = capabilities.copy_source_if == Support::Atomic
+        && capabilities.copy_target_if == Support::Atomic;
+    let (max_bytes, in_parts) = match capabilities.large_copy {
+        LargeCopy::Parts if enforces_both => (SERVER_PART_BYTES, Method::ServerParts),
+        // The completion of an upload enforces the precondition on the target.
+        LargeCopy::Parts => (MAX_REWRITE_BYTES, Method::ServerParts),
+        LargeCopy::Whole => (u64::MAX, Method::ClientParts),
+        LargeCopy::ThroughClient => (MAX_CLIENT_STEP_BYTES, Method::ClientParts),
+    };
+    if size > max_bytes || (was_too_slow && size > 0) {
+        in_parts
+    } else {
+        Method::OneRequest
+    }
+}
+
+/// Returns the part size for an object of `size` bytes, or `None` if a part does not fit the buffers.
+fn part_bytes(method: Method, size: u64, max_parts: u32) -> Option<u64> {
+    let min_bytes = size.div_ceil(max_parts.max(1).into());
+    if method == Method::ServerParts {
+        return Some(SERVER_PART_BYTES.max(min_bytes));
+    }
+    Some(CLIENT_PART_BYTES.max(min_bytes)).filter(|bytes| *bytes <= BUFFER_BYTES)
+}
+
+/// Clears the doubt from the error of a part. A late part changes nothing that is visible.
+fn without_doubt(mut error: UfsError) -> UfsError {
+    if let UfsError::Exhausted { in_doubt, .. } = &mut error {
+        *in_doubt = false;
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_fit_the_limits_of_the_store_and_the_buffers() {
+        let client = |size| part_bytes(Method::ClientParts, size, 50_000);
+        assert_eq!(client(1 << 30), Some(CLIENT_PART_BYTES));
+        assert!(client(5 << 40).is_some());
+        assert_eq!(client(1 << 50), None);
+        let largest = part_bytes(Method::ServerParts, 5 << 40, 10_000).unwrap();
+        assert!((5u64 << 40).div_ceil(largest) <= 10_000);
+    }
+
+    #[test]
+    fn every_store_copies_in_parts_after_a_missed_deadline() {
+        for large_copy in [LargeCopy::Parts, LargeCopy::Whole, LargeCopy::ThroughClient] {
+            let store = Capabilities {
+                large_copy,
+                ..Capabilities::full()
+            };
+            assert_eq!(select_method(&store, 1, false), Method::OneRequest);
+            assert_ne!(select_method(&store, 1, true), Method::OneRequest);
+            assert_eq!(select_method(&store, 0, true), Method::OneRequest);
+        }
+    }
+}

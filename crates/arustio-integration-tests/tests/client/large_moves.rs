@@ -1,0 +1,209 @@
+//! U4 and U11: renames of objects that the store copies in parts.
+
+use std::num::NonZeroU64;
+
+use arustio_client::{Client, ErrorKind, PendingKind};
+use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually};
+use bytes::Bytes;
+
+use crate::client::clients::{
+    FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
+};
+
+pub(super) const PART_BYTES: u64 = 64 << 20;
+
+/// Returns the data of a sparse object of `size` bytes: its own offset, at ten offsets.
+pub(super) fn extents(size: u64) -> Vec<(u64, Bytes)> {
+    let offsets = (0..10).map(|index| index * (size / 10) + 1);
+    offsets
+        .map(|offset| (offset, offset.to_string().into()))
+        .collect()
+}
+
+pub(super) fn put_large(cluster: &TestCluster, key: &str, size: u64) {
+    cluster
+        .bucket()
+        .put_sparse(BUCKET, key, size, &extents(size));
+}
+
+/// Asserts that `key` has the contents that [`put_large`] writes, and that no upload is left.
+pub(super) fn assert_large(cluster: &TestCluster, key: &str, size: u64) {
+    let bucket = cluster.bucket();
+    assert_eq!(bucket.stat(BUCKET, key).unwrap().len, size);
+    assert_eq!(bucket.extents(BUCKET, key).unwrap(), extents(size));
+    assert_eq!(bucket.uploads(BUCKET), []);
+}
+
+pub(super) fn on_parts(action: FaultAction) -> FaultRule {
+    FaultRule::new(action).on(S3Operation::UploadPartCopy)
+}
+
+async fn wait_for_progress(fs: &Client, copied: u64, size: u64) {
+    eventually(async || {
+        let pending = fs.pending_ops().await;
+        let progress = pending.first().and_then(|item| item.progress.as_ref());
+        match progress.filter(|progress| progress.upload_id.is_some()) {
+            Some(progress) if (progress.copied, progress.size) == (copied, size) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn u11_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
+    const SIZE: u64 = 100_000_000_000;
+    for profile in PROFILES {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        put_large(&cluster, "a", SIZE);
+        let rate = cluster.s3.copy_rate();
+        rate.set(NonZeroU64::new(8_000_000_000));
+        let before = rate.bytes_started();
+        cluster.fault(on_parts(FaultAction::InternalError).skip(700).times(40));
+        cluster.fault(on_parts(FaultAction::ApplyThenReset).skip(1400).times(3));
+        let busy = FaultRule::new(FaultAction::SlowDown).times(2);
+        cluster.fault(busy.on(S3Operation::CompleteMultipartUpload));
+        cluster.s3.stats().reset();
+        fs.mv("/data/a", "/data/b").await.unwrap();
+        assert_large(&cluster, "b", SIZE);
+        assert_eq!(cluster.keys(), ["b"]);
+        assert_eq!(rate.bytes_started() - before, SIZE + 3 * PART_BYTES);
+        let total = cluster.s3.stats().snapshot().total();
+        assert!(total.bytes_in + total.bytes_out < 2 << 20, "{total:?}");
+    }
+}
+
+#[tokio::test]
+async fn u11_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
+        .await;
+    put_large(&cluster, "a", PART_BYTES);
+    let hang = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject));
+    fs.mv("/data/a", "/data/b").await.unwrap();
+    assert_large(&cluster, "b", PART_BYTES);
+    assert_eq!(cluster.s3.faults().hits(hang), 1);
+}
+
+#[tokio::test]
+async fn u11_the_copies_of_a_directory_share_one_window_and_block_no_other_request() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    for index in 0..100 {
+        put_large(&cluster, &format!("a/{index}"), 4 * PART_BYTES);
+    }
+    cluster.put("small", "bytes");
+    let hang = cluster.fault(on_parts(FaultAction::Hang));
+    let mover = fs.clone();
+    let moving = tokio::spawn(async move { mover.mv("/data/a", "/data/b").await });
+    eventually(async || {
+        let uploads = cluster.bucket().uploads(BUCKET).len();
+        let parts = cluster.s3.faults().hits(hang);
+        (uploads == 100 && parts >= 8)
+            .then_some(())
+            .ok_or("not started")
+    })
+    .await;
+    fs.mv("/data/small", "/data/moved").await.unwrap();
+    assert_eq!(cluster.s3.faults().hits(hang), 8);
+    moving.abort();
+}
+
+#[tokio::test]
+async fn u11_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
+    const SIZE: u64 = 3 * PART_BYTES;
+    let scenario = async |parts: u64| {
+        let (cluster, fs) = TestCluster::mounted().await;
+        put_large(&cluster, "a", SIZE);
+        let hang = on_parts(FaultAction::Hang).on(S3Operation::CompleteMultipartUpload);
+        cluster.fault(hang.skip(parts));
+        let victim = KillableClient::connect(&cluster).await;
+        let mover = victim.fs.clone();
+        victim.start(async move { mover.mv("/data/a", "/data/b").await });
+        wait_for_progress(&fs, parts * PART_BYTES, SIZE).await;
+        victim.kill().await;
+        cluster.s3.faults().clear();
+        fs.take_over_all().await;
+        assert_large(&cluster, "b", SIZE);
+        assert_eq!(cluster.keys(), ["b"]);
+    };
+    futures::future::join_all((0..=3).map(scenario)).await;
+}
+
+#[tokio::test]
+async fn u11_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
+    const SIZE: u64 = 3 * PART_BYTES;
+    for profile in [Profile::Aws, Profile::R2, Profile::NoPreconditions] {
+        for new_size in [SIZE + 10, 100] {
+            let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+            put_large(&cluster, "a", SIZE);
+            let busy = cluster.fault(on_parts(FaultAction::SlowDown).skip(1));
+            let replace = async {
+                cluster.wait_for_fault(busy).await;
+                put_large(&cluster, "a", new_size);
+                cluster.s3.faults().clear();
+            };
+            let (moved, ()) = tokio::join!(fs.mv("/data/a", "/data/b"), replace);
+            let error = assert_fails(moved, ErrorKind::Conflict);
+            assert!(error.to_string().contains("was replaced"), "{error}");
+            assert_eq!(cluster.keys(), ["a"]);
+            assert_large(&cluster, "a", new_size);
+            assert_eq!(fs.pending_ops().await[0].kind, PendingKind::LostFile);
+        }
+    }
+}
+
+#[tokio::test]
+async fn u11_a_store_without_part_copies_still_moves_large_objects() {
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Gcs, |_| ()).await;
+    put_large(&cluster, "a", 3 * PART_BYTES);
+    fs.mv("/data/a", "/data/b").await.unwrap();
+    cluster.s3.stats().reset();
+    fs.mv("/data/b", "/data/c").await.unwrap();
+    assert_large(&cluster, "c", 3 * PART_BYTES);
+    assert_eq!(
+        cluster
+            .s3
+            .stats()
+            .snapshot()
+            .requests(S3Operation::UploadPartCopy),
+        0
+    );
+}
+
+#[tokio::test]
+async fn u11_a_rejected_copy_names_its_cause_and_leaves_no_upload() {
+    let causes = [
+        (None, "is archived"),
+        (Some(S3Operation::UploadPartCopy), "on the copy source"),
+        (Some(S3Operation::GetObjectTagging), "s3:GetObjectTagging"),
+        (
+            Some(S3Operation::CreateMultipartUpload),
+            "s3:PutObjectTagging",
+        ),
+    ];
+    for (denied, cause) in causes {
+        let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
+        let attributes = ObjectAttributes {
+            tags: [("retain".to_owned(), "forever".to_owned())].into(),
+            ..ObjectAttributes::default()
+        };
+        cluster
+            .bucket()
+            .put_with_attributes(BUCKET, "a", vec![1; 1 << 20], attributes);
+        if let Some(operation) = denied {
+            cluster.fault(FaultRule::new(FaultAction::Deny).on(operation));
+        } else {
+            cluster.bucket().archive(BUCKET, "a");
+        }
+        let error = assert_fails(
+            fs.mv("/data/a", "/data/b").await,
+            ErrorKind::PermissionDenied,
+        );
+        assert!(error.to_string().contains(cause), "{error}");
+        assert_eq!(cluster.keys(), ["a"]);
+        assert_eq!(fs.names("/data").await, ["a"]);
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    }
+}
