@@ -86,6 +86,10 @@ pub enum Scenario {
     ThreeKeys,
     /// Three operations on one key, with every kind of fault.
     OneKey,
+    /// The store rejects a delete or a rename, whose file a client can make private.
+    Rejection,
+    /// A rename queues behind another one that frees its destination.
+    Swap,
     /// `Core` with a third operation.
     LargeSequence,
     /// `Core` with a second crash and a takeover.
@@ -105,6 +109,8 @@ impl Scenario {
         Self::Rename,
         Self::ThreeKeys,
         Self::OneKey,
+        Self::Rejection,
+        Self::Swap,
     ];
     /// The scenarios with many millions of states.
     pub const LARGE: &[Self] = &[Self::LargeSequence, Self::LargeFaults, Self::LargeDirectory];
@@ -155,6 +161,18 @@ impl Scenario {
                 budget.external_changes = 1;
                 budget.early_takeovers = 1;
             }
+            Self::Rejection => {
+                bounds.operations = &[Operation::Delete, Operation::Rename, Operation::Chmod];
+                budget.delays = 0;
+                budget.rejections = 1;
+            }
+            Self::Swap => {
+                bounds.keys = &Key::ALL;
+                bounds.initial_files = &[Key::A, Key::Nested];
+                bounds.operations = &[Operation::Rename, Operation::QueuedRename];
+                budget.syncs = 0;
+                budget.rejections = 1;
+            }
             Self::LargeSequence => {
                 bounds.operation_counts = [2, 1];
                 budget.external_changes = 1;
@@ -188,6 +206,10 @@ pub(crate) enum Operation {
     MultipartWrite,
     Delete,
     Rename,
+    /// A rename to a key that a pending rename has yet to free.
+    QueuedRename,
+    /// Making a file private.
+    Chmod,
     /// Removing the directory `d` with its contents, or creating it.
     Directory,
 }
@@ -216,6 +238,7 @@ impl Bounds {
             crashes: 1,
             syncs: 1,
             early_takeovers: 0,
+            rejections: 0,
         },
     };
 }
@@ -230,4 +253,6 @@ pub(crate) struct Budget {
     pub(crate) syncs: u8,
     /// Expired leases of clients that are still running.
     pub(crate) early_takeovers: u8,
+    /// Copies and deletes that the store rejects although their preconditions hold.
+    pub(crate) rejections: u8,
 }

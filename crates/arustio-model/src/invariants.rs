@@ -64,6 +64,9 @@ fn check_displaced(state: &State) -> Checked {
 }
 
 fn check_no_duplicates(state: &State) -> Checked {
+    if state.history.has_both_paths {
+        return Ok(());
+    }
     let files = state
         .entries
         .iter()

@@ -5,7 +5,7 @@
 use crate::config::ModelConfig;
 use crate::ids::{ClientId, Key, LogIndex, Token, Version};
 use crate::rules::ModelRule;
-use crate::state::{Entry, Listing, State, Write};
+use crate::state::{Effect, Entry, Listing, State, Write};
 use crate::violation::ModelViolation;
 
 impl State {
@@ -23,6 +23,21 @@ impl State {
                     .destination
                     .is_some_and(|destination| destination.key == key)
         })
+    }
+
+    /// Returns whether `effect` is a rename whose destination another effect has yet to free.
+    pub(crate) fn is_queued(&self, effect: &Effect) -> bool {
+        effect
+            .destination
+            .is_some_and(|destination| self.has_departure(destination.key))
+    }
+
+    /// Returns whether an effect has yet to remove the object at `key`.
+    pub(crate) fn has_departure(&self, key: Key) -> bool {
+        self.effects
+            .iter()
+            .flatten()
+            .any(|effect| effect.key == key)
     }
 
     /// Returns the version that a write or a rename to `key` would replace.
@@ -153,6 +168,9 @@ impl State {
         }
         if self.history.removed[key] == listing.content {
             self.report(ModelViolation::ResurrectedEntry);
+        }
+        if self.history.has_secret {
+            self.report(ModelViolation::ExposedFile);
         }
         self.create_parent(config, key);
         self.link_listed(listing);

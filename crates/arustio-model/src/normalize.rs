@@ -160,6 +160,7 @@ impl Renumbering {
         if let Some(destination) = &mut effect.destination {
             self.version(&mut destination.expected);
         }
+        self.token(&mut effect.content);
         self.token(&mut effect.write_id);
     }
 

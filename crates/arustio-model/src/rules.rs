@@ -74,8 +74,16 @@ rules! {
     CopyHasWriteId,
     /// U4: An executor does not assume that any new object at the destination is its own copy.
     VerifyCopy,
-    /// U4: A rename is undone if another writer has taken its destination.
+    /// U4: A rename can be undone if another writer has taken its destination.
     UndoRename,
+    /// U4: The command that undoes an effect restores its entry, and does not leave that to a sync.
+    RestoreEntry,
+    /// U4: An entry returns as private, unless the call that removed it is still waiting.
+    RestoreAsPrivate,
+    /// P2: A queued rename starts only after the effect that frees its destination has ended.
+    AwaitDeparture,
+    /// P2: An effect is not undone while a queued rename has its old path.
+    KeepQueuedEntry,
     /// U4: The copy is recorded as the file's source before the old object is deleted.
     RecordSourceBeforeDelete,
     /// P4: An effect has one executor at a time, and a takeover is a command.

@@ -167,6 +167,8 @@ pub(crate) struct Entry {
     pub(crate) source: Key,
     pub(crate) version: Version,
     pub(crate) changed_at: LogIndex,
+    /// Whether only the owner can read the file. A store does not record this.
+    pub(crate) is_private: bool,
 }
 
 impl Entry {
@@ -177,6 +179,7 @@ impl Entry {
             source,
             version,
             changed_at,
+            is_private: false,
         }
     }
 }
@@ -197,10 +200,15 @@ pub(crate) struct Intent {
 pub(crate) struct Effect {
     pub(crate) key: Key,
     pub(crate) version: Version,
+    pub(crate) content: Token,
     /// Where the object has to be copied before it is deleted, if this is a rename.
     pub(crate) destination: Option<Destination>,
     pub(crate) write_id: Token,
     pub(crate) executor: Actor,
+    /// Whether the call that recorded the effect waits for it, instead of returning immediately.
+    pub(crate) is_awaited: bool,
+    /// Whether the file was private when the effect was recorded.
+    pub(crate) was_private: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Hash)]
@@ -282,7 +290,7 @@ impl Execution {
     }
 }
 
-/// The next step of an executor. A delete has only the first four.
+/// The next step of an executor. A delete has only the first six.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum EffectStep {
     /// Send the HEAD that precedes the DELETE, or the DELETE if no HEAD is needed.
@@ -290,6 +298,9 @@ pub(crate) enum EffectStep {
     Delete,
     RetryDelete,
     Finish,
+    /// Retry or undo the effect, because the store has rejected a request.
+    HandleRejection,
+    Undo,
     CheckDestination,
     Copy,
     RetryCopy,
@@ -298,7 +309,6 @@ pub(crate) enum EffectStep {
     RecordSource,
     /// Remove the renamed file, because an external writer has destroyed its object.
     RemoveLostFile,
-    Undo,
     /// Stop, because the source was deleted before the copy, which only a disabled rule allows.
     Fail,
 }
@@ -359,6 +369,11 @@ pub(crate) struct History {
     /// The content of a renamed file whose destination an external writer has taken. It must remain
     /// under some path.
     pub(crate) displaced: Token,
+    /// Whether a client has made a file private, and no call was waiting for a change of that file.
+    /// The scenario that allows this has only one file.
+    pub(crate) has_secret: bool,
+    /// Whether the source of a rename has returned after its copy was made.
+    pub(crate) has_both_paths: bool,
     pub(crate) violation: Option<ModelViolation>,
     /// Whether an immediate or a delayed DELETE has removed an object that an external writer
     /// created after the HEAD. U7 permits this race.

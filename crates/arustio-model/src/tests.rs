@@ -5,18 +5,18 @@
 
 use crate::ModelRule as Rule;
 use crate::ModelViolation::{
-    ClearedCommittedWrite, DestroyedExternalObject, LateCopy, Leftover, LostContent,
+    ClearedCommittedWrite, DestroyedExternalObject, ExposedFile, LateCopy, Leftover, LostContent,
     ResurrectedEntry, StaleEntry, StuckRecovery, UnreadableFile, WrongSource,
 };
 use crate::Scenario::{
-    Core, Directory, LargeDirectory, LargeFaults, LargeSequence, Multipart, OneKey, Rename,
-    Sequence, Takeover,
+    Core, Directory, LargeDirectory, LargeFaults, LargeSequence, Multipart, OneKey, Rejection,
+    Rename, Sequence, Swap, Takeover,
 };
 use crate::StoreProfile::{Lax, LaxHashed, Strict, StrictHashed};
 use crate::{ModelConfig, ModelViolation, Scenario, SearchEnd, StoreProfile, explore};
 
 /// The scenarios with fewer than 30,000 states.
-const SMALL_SCENARIOS: &[Scenario] = &[Directory, Sequence];
+const SMALL_SCENARIOS: &[Scenario] = &[Directory, Sequence, Rejection];
 
 /// The searches that a short run adds to the small scenarios, so that it has every operation and
 /// every kind of fault.
@@ -24,6 +24,7 @@ const SHORT_RUN: &[(Scenario, StoreProfile)] = &[
     (Core, Strict),
     (Multipart, StrictHashed),
     (Takeover, LaxHashed),
+    (Swap, Lax),
 ];
 
 /// The searches that an exhaustive run adds to the standard scenarios.
@@ -71,6 +72,10 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
         Rule::CopyHasWriteId => (Rename, LaxHashed, ResurrectedEntry),
         Rule::VerifyCopy => (Rename, Strict, WrongSource),
         Rule::UndoRename => (Rename, Strict, StuckRecovery),
+        Rule::RestoreEntry => (Rejection, Strict, ExposedFile),
+        Rule::RestoreAsPrivate => (Rejection, Strict, ExposedFile),
+        Rule::AwaitDeparture => (Swap, Lax, LostContent),
+        Rule::KeepQueuedEntry => (Swap, Strict, ResurrectedEntry),
         Rule::RecordSourceBeforeDelete => (Sequence, Strict, UnreadableFile),
         Rule::ClaimEffects => (Rename, LaxHashed, LateCopy),
         Rule::FenceWriters => (Multipart, LaxHashed, Leftover),

@@ -29,6 +29,8 @@ pub enum ModelViolation {
     ClearedCommittedWrite,
     /// Acknowledged content exists, but not at the source that its entry records.
     UnreadableFile,
+    /// A file that was made private has returned to the namespace as a readable one.
+    ExposedFile,
 }
 
 impl fmt::Display for ModelViolation {
@@ -46,6 +48,7 @@ impl fmt::Display for ModelViolation {
             Self::LateCopy => "a copy commits after its rename has ended",
             Self::ClearedCommittedWrite => "an intent is cleared although its object exists",
             Self::UnreadableFile => "an acknowledged file is temporarily unreadable",
+            Self::ExposedFile => "a private file returns as a readable one",
         })
     }
 }

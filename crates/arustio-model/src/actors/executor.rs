@@ -12,6 +12,7 @@ use crate::state::{
 };
 use crate::store::{Arrival, CopyOutcome};
 use crate::successors::Successors;
+use crate::violation::ModelViolation;
 
 pub(super) struct Executor<'a> {
     pub(super) state: &'a State,
@@ -40,7 +41,7 @@ impl Executor<'_> {
                 self.actor,
                 "stops, because the effect is finished or taken over",
             );
-        } else if !(is_command && self.awaits_expiry()) {
+        } else if !(self.is_queued() || (is_command && self.awaits_expiry())) {
             self.execute(out);
         }
     }
@@ -53,6 +54,7 @@ impl Executor<'_> {
             EffectStep::StartDelete | EffectStep::Delete => self.delete(out),
             EffectStep::RetryDelete => self.retry(EffectStep::StartDelete, out),
             EffectStep::Finish => self.finish(out),
+            EffectStep::HandleRejection => self.handle_rejection(out),
             EffectStep::CheckDestination => self.check_destination(out),
             EffectStep::Copy if self.config.has(ModelRule::CopyBeforeDelete) => self.copy(out),
             EffectStep::Copy => self.delete_before_copy(out),
@@ -105,6 +107,27 @@ impl Executor<'_> {
         let next = self.at(EffectStep::RetryDelete);
         if let Some(next) = next.with_delayed(self.actor, Request::Delete { key, version }) {
             out.push(next, self.actor, format_args!("DELETE {key}: no response"));
+        }
+        if let Some(next) = self.rejected() {
+            out.push(next, self.actor, format_args!("DELETE {key}: rejected"));
+        }
+    }
+
+    /// Returns the state in which the store has rejected a request, if the budget allows that.
+    fn rejected(&self) -> Option<State> {
+        let mut next = self.at(EffectStep::HandleRejection);
+        next.budget.rejections = next.budget.rejections.checked_sub(1)?;
+        Some(next)
+    }
+
+    /// Retries the effect, or undoes it for its waiting caller or for an operator.
+    fn handle_rejection(&self, out: &mut Successors) {
+        let effect = self.execution.effect;
+        self.retry(Execution::new(effect).step, out);
+        let may_have_copy =
+            effect.destination.is_some() && (self.awaits_expiry() || self.finds_own_copy());
+        if !may_have_copy {
+            out.push(self.at(EffectStep::Undo), self.actor, "decides to undo");
         }
     }
 
@@ -189,6 +212,10 @@ impl Executor<'_> {
                 format_args!("COPY {from} to {to}: no response"),
             );
         }
+        if let Some(next) = self.rejected() {
+            let step = format_args!("COPY {from} to {to}: rejected");
+            out.push(next, self.actor, step);
+        }
     }
 
     fn delete_before_copy(&self, out: &mut Successors) {
@@ -257,21 +284,57 @@ impl Executor<'_> {
     }
 
     fn undo(&self, out: &mut Successors) {
-        let Effect {
-            key: from, version, ..
-        } = self.execution.effect;
-        let to = self.destination().key;
-        let content = self.state.entries[to].content;
+        let effect = self.execution.effect;
+        let from = effect.key;
+        if self.config.has(ModelRule::KeepQueuedEntry) && self.state.entries[from].exists {
+            let next = self.at(Execution::new(effect).step);
+            out.push(next, self.actor, format_args!("finds {from} taken"));
+            return;
+        }
         let mut next = self.without_effect();
-        next.create_parent(self.config, from);
-        next.entries[from] = Entry::new(content, from, version, next.log_index);
+        let Some(Destination { key: to, .. }) = effect.destination else {
+            self.undo_delete(&mut next);
+            out.push(
+                next,
+                self.actor,
+                format_args!("undoes the delete of {from}"),
+            );
+            return;
+        };
+        self.restore(&mut next);
         next.remove_entry(to);
-        self.record_undo_in_history(&mut next, to, content);
+        self.record_undo_in_history(&mut next, to, effect.content);
         out.push(
             next,
             self.actor,
             format_args!("undoes the rename of {from} to {to}"),
         );
+    }
+
+    fn undo_delete(&self, next: &mut State) {
+        next.history.removed[self.execution.effect.key] = Token::NONE;
+        next.history.has_both_paths = true;
+        if self.config.has(ModelRule::RestoreEntry) {
+            self.restore(next);
+        }
+    }
+
+    /// Links the file again at the key of its object.
+    fn restore(&self, next: &mut State) {
+        let effect = self.execution.effect;
+        let key = effect.key;
+        // Any other executor undoes an effect only at an operator's request.
+        let is_failing_call = effect.is_awaited && self.actor != Actor::Server;
+        let becomes_private = !is_failing_call && self.config.has(ModelRule::RestoreAsPrivate);
+        let is_private = effect.was_private || becomes_private;
+        if next.history.has_secret && !is_private {
+            next.report(ModelViolation::ExposedFile);
+        }
+        next.create_parent(self.config, key);
+        next.entries[key] = Entry {
+            is_private,
+            ..Entry::new(effect.content, key, effect.version, next.log_index)
+        };
     }
 
     fn record_undo_in_history(&self, next: &mut State, to: Key, content: Token) {
@@ -284,7 +347,9 @@ impl Executor<'_> {
             history.displaced = Token::NONE;
         }
         history.removed[from] = Token::NONE;
-        history.removed[to] = content;
+        // The file that the rename would have replaced returns, and may have the same content.
+        let replaces_equal = self.destination().expected != Version::NONE && !content.is_unique();
+        history.removed[to] = if replaces_equal { Token::NONE } else { content };
         history.acknowledged[from] = if source.version == version {
             content
         } else {
@@ -338,6 +403,10 @@ impl Executor<'_> {
                 && recorded.destination.is_some() == own.destination.is_some()
                 && (!self.config.has(ModelRule::ClaimEffects) || recorded.executor == self.actor)
         })
+    }
+
+    fn is_queued(&self) -> bool {
+        self.config.has(ModelRule::AwaitDeparture) && self.state.is_queued(&self.execution.effect)
     }
 
     fn awaits_expiry(&self) -> bool {

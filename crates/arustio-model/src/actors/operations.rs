@@ -1,7 +1,8 @@
 //! The commands with which an idle client starts an operation.
 //!
 //! Opening a file for writing and recording its intent are one step. A delete or rename is
-//! acknowledged as soon as its command is applied, and a rename may replace its destination.
+//! acknowledged as soon as its command is applied, and a rename may replace its destination. In a
+//! scenario with rejections, the caller can also wait for the effect.
 
 use crate::config::{ModelConfig, Operation};
 use crate::ids::{Actor, ClientId, Key, Token, Version};
@@ -24,6 +25,7 @@ pub(super) fn steps(state: &State, config: &ModelConfig, client: ClientId, out: 
     for &key in config.bounds.keys {
         caller.open(key, Operation::Write, out);
         caller.open(key, Operation::MultipartWrite, out);
+        caller.make_private(key, out);
         if state.entries[key].exists && caller.can_change(key) {
             caller.delete(key, out);
             for &destination in config.bounds.keys {
@@ -93,11 +95,18 @@ impl Caller<'_> {
             let mut next = self.start_command();
             self.unlink(&mut next, key, None);
             out.push(next, self.client, format_args!("deletes {key}"));
+            if let Some(next) = self.awaited(next) {
+                out.push(next, self.client, format_args!("deletes {key}, and waits"));
+            }
         }
     }
 
     fn rename(&self, from: Key, to: Key, out: &mut Successors) {
-        if !self.config.allows(Operation::Rename) || from == to || !self.can_change(to) {
+        let queues = self.config.allows(Operation::QueuedRename)
+            && self.state.has_departure(to)
+            && !self.state.entries[to].exists;
+        if !self.config.allows(Operation::Rename) || from == to || !(queues || self.can_change(to))
+        {
             return;
         }
         let mut next = self.start_command();
@@ -114,6 +123,30 @@ impl Caller<'_> {
         };
         self.unlink(&mut next, from, Some(destination));
         out.push(next, self.client, format_args!("renames {from} to {to}"));
+        if let Some(next) = self.awaited(next).filter(|_| !queues) {
+            let step = format_args!("renames {from} to {to}, and waits");
+            out.push(next, self.client, step);
+        }
+    }
+
+    /// Returns `next` with a caller that waits for its new effect, or `None` if that would make no
+    /// difference because the store rejects nothing.
+    fn awaited(&self, mut next: State) -> Option<State> {
+        let effect = next.effects[self.client].as_mut()?;
+        effect.is_awaited = true;
+        next.clients[self.client].activity = Activity::CheckingEffect(*effect);
+        (self.state.budget.rejections > 0).then_some(next)
+    }
+
+    fn make_private(&self, key: Key, out: &mut Successors) {
+        if self.config.allows(Operation::Chmod) && self.state.entries[key].exists {
+            let mut next = self.start_command();
+            next.entries[key].is_private = true;
+            // A call that fails restores its entry as it was, and so reverts a concurrent change.
+            let mut effects = self.state.effects.iter().flatten();
+            next.history.has_secret |= !effects.any(|effect| effect.is_awaited);
+            out.push(next, self.client, format_args!("makes {key} private"));
+        }
     }
 
     fn remove_directory(&self, out: &mut Successors) {
@@ -149,9 +182,12 @@ impl Caller<'_> {
         let effect = Effect {
             key: entry.source,
             version: entry.version,
+            content: entry.content,
             destination,
             write_id: next.new_token(),
             executor: Actor::Client(self.client),
+            is_awaited: false,
+            was_private: entry.is_private,
         };
         if self.config.has(ModelRule::RecordEffectAtomically) {
             next.effects[self.client] = Some(effect);

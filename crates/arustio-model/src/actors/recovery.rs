@@ -86,6 +86,10 @@ fn take_over_effect(state: &State, config: &ModelConfig, owner: ClientId, out: &
     let Some(mut effect) = state.effects[owner] else {
         return;
     };
+    // The model's server executes one effect at a time, so it must not wait for another one.
+    if config.has(ModelRule::AwaitDeparture) && state.is_queued(&effect) {
+        return;
+    }
     let belongs_to_client = effect.executor != Actor::Server;
     let awaits_expiry = config.has(ModelRule::ClaimEffects)
         && config.has(ModelRule::FenceExecutors)
