@@ -21,7 +21,7 @@ use arustio_types::meta::command::{
     Rejection, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, RestoreMode, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -158,8 +158,12 @@ fn secrets() -> impl Strategy<Value = SecretOptions> {
     texts().prop_map(SecretOptions::new)
 }
 
+fn restore_mode() -> impl Strategy<Value = RestoreMode> {
+    prop_oneof![Just(RestoreMode::Private), Just(RestoreMode::Original)]
+}
+
 fn capabilities() -> impl Strategy<Value = MountCapabilities> {
-    (any::<[bool; 10]>(), TEXT).prop_map(|(bits, line)| MountCapabilities {
+    (any::<[bool; 11]>(), TEXT).prop_map(|(bits, line)| MountCapabilities {
         create_only: bits[0],
         replace_if: bits[1],
         complete_if: bits[2],
@@ -170,6 +174,7 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
         atomic_rename: bits[7],
         strong_identity: bits[8],
         probed: bits[9],
+        delete_denied: bits[10],
         line,
     })
 }
@@ -371,7 +376,7 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
             }),
         (
             (key(), key(), inode(), write_id()),
-            (path(), path(), of(TEXT), any::<u64>()),
+            (path(), path(), of(TEXT), any::<u64>(), any::<bool>()),
         )
             .prop_map(|(first, second)| EffectKind::RenameTree(TreeRename {
                 from: first.0,
@@ -382,6 +387,7 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
                 new_path: second.1,
                 after: second.2,
                 moved: second.3,
+                queued: second.4,
             })),
         (path(), path(), any::<u64>()).prop_map(|(old_path, new_path, others)| {
             EffectKind::LostFile {
@@ -692,17 +698,20 @@ fn namespace_command() -> impl Strategy<Value = Command> {
             write_id(),
             proofs(),
             guards(),
-            of(write_id())
+            (of(write_id()), any::<bool>())
         )
             .prop_map(
-                |(from, to, replace, write_id, proofs, guards, keep_parent)| Command::Rename {
-                    guards,
-                    keep_parent,
-                    from,
-                    to,
-                    replace,
-                    write_id,
-                    proofs,
+                |(from, to, replace, write_id, proofs, guards, (keep_parent, may_queue))| {
+                    Command::Rename {
+                        may_queue,
+                        guards,
+                        keep_parent,
+                        from,
+                        to,
+                        replace,
+                        write_id,
+                        proofs,
+                    }
                 }
             ),
         (path(), attribute_change(), attribute_change(), guards()).prop_map(
@@ -770,15 +779,24 @@ fn pending_op_command() -> impl Strategy<Value = Command> {
             .prop_map(|(effect, version)| Command::CopyCompleted { effect, version }),
         (effect_id(), of(version()))
             .prop_map(|(effect, marker)| Command::FinishEffect { effect, marker }),
-        (effect_id(), vec(inode(), 0..4)).prop_map(|(effect, inodes)| Command::FreeDetached {
-            effect,
-            rejected: inodes.iter().copied().step_by(2).collect(),
-            inodes
+        (effect_id(), vec(inode(), 0..4), restore_mode()).prop_map(|(effect, inodes, restore)| {
+            Command::FreeDetached {
+                restore,
+                effect,
+                rejected: inodes.iter().copied().step_by(2).collect(),
+                inodes,
+            }
         }),
         effect_id().prop_map(|effect| Command::ExpandRename { effect }),
-        effect_id().prop_map(|effect| Command::UndoEffect { effect }),
-        (effect_id(), any::<bool>())
-            .prop_map(|(effect, report)| Command::DropRename { effect, report }),
+        (effect_id(), restore_mode())
+            .prop_map(|(effect, restore)| Command::UndoEffect { effect, restore }),
+        (effect_id(), any::<bool>(), restore_mode()).prop_map(|(effect, report, restore)| {
+            Command::DropRename {
+                effect,
+                report,
+                restore,
+            }
+        }),
         (effect_id(), TEXT, any::<u64>()).prop_map(|(effect, upload_id, copied)| {
             Command::CopyProgress {
                 effect,

@@ -462,8 +462,8 @@ pub enum FsCommand {
         /// Complete abandoned operations and dismiss lost files
         #[arg(long)]
         settle: bool,
-        /// Restore the old path of each rename or delete at or under PATH that the store rejects;
-        /// first stop the programs that use those paths, or they can replace the restored files
+        /// Restore the old path of each rename or delete at or under PATH that the store rejects,
+        /// with access for its owner only; first stop the programs that use those paths, or they can replace the restored files
         #[arg(long, value_name = "PATH", conflicts_with = "settle")]
         undo: Option<OsString>,
     },

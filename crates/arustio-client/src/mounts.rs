@@ -107,6 +107,12 @@ impl OpenedMount {
         !self.secrets.is_empty() || self.has_issued_credential()
     }
 
+    /// Returns whether a rename should leave its objects to a server. A server needs the mount's own
+    /// credentials for that, and an atomic rename is as fast as the handover.
+    pub(crate) fn suits_server_moves(&self) -> bool {
+        self.has_mount_credentials() && !self.ufs.capabilities().atomic_rename
+    }
+
     /// Returns whether this client uses a credential from a server, which may be limited to the
     /// mount's prefix.
     pub(crate) fn has_issued_credential(&self) -> bool {

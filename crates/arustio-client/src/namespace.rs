@@ -17,11 +17,12 @@ use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::upload::UploadChange;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Query, QueryResponse};
-use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId, SessionId};
+use arustio_ufs::probe::check_delete_permission;
 use futures::TryStreamExt as _;
 
 use crate::cache::BlockCache;
-use crate::effects::EffectRunner;
+use crate::effects::{EffectRunner, SMALL_REQUEST_DEADLINE};
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
     DeleteOptions, DeleteSummary, MkdirOptions, ObjectsMove, RenameOptions, RenameSummary,
@@ -384,10 +385,23 @@ impl NamespaceOps {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         let guards = &options.guards;
-        let source_exists = matches!(
-            self.revalidate(from, guards, true).await?,
-            Presence::Present(_)
-        );
+        let source = match self.revalidate(from, guards, true).await? {
+            Presence::Present(status) => Some(status),
+            Presence::WasDirectory | Presence::Missing => None,
+        };
+        let source_exists = source.is_some();
+        let mut may_queue = false;
+        if let Some(mount) = source
+            .and_then(|status| status.mount)
+            .filter(|_| from != to)
+        {
+            self.check_delete_permission(mount, from).await?;
+            may_queue = match options.objects {
+                ObjectsMove::BeforeReturn => false,
+                ObjectsMove::ByServer => self.mounts.mounted(mount).await?.suits_server_moves(),
+                ObjectsMove::ByClient => true,
+            };
+        }
         if options.keep_parent && source_exists && from.parent() != to.parent() {
             self.discover_siblings(from).await;
         }
@@ -401,11 +415,11 @@ impl NamespaceOps {
             checked.map_err(|error| error.unguarded(guards))?;
             replaced = Some(status).filter(|_| from != to);
         }
-        let mut moved = self.try_rename(from, to, &options).await;
+        let mut moved = self.try_rename(from, to, &options, may_queue).await;
         if let Err(error) = &moved
             && self.revalidate_blocker(to, error, true, guards).await?
         {
-            moved = self.try_rename(from, to, &options).await;
+            moved = self.try_rename(from, to, &options, may_queue).await;
         }
         // Create the parent directories only if nothing else prevents the rename.
         let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
@@ -422,7 +436,7 @@ impl NamespaceOps {
             };
             self.mkdir(&parent, mkdir_options).await?;
             cancellation::checkpoint()?;
-            moved = self.try_rename(from, to, &options).await;
+            moved = self.try_rename(from, to, &options, may_queue).await;
         }
         let moved = moved?;
         replaced
@@ -436,6 +450,7 @@ impl NamespaceOps {
         from: &FsPath,
         to: &FsPath,
         options: &RenameOptions,
+        may_queue: bool,
     ) -> Result<RenameSummary> {
         let write_id = self.entropy.write_id();
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
@@ -445,6 +460,7 @@ impl NamespaceOps {
             from: from.clone(),
             to: to.clone(),
             replace: options.replace,
+            may_queue,
             write_id,
             proofs,
         };
@@ -503,6 +519,9 @@ impl NamespaceOps {
                 Presence::Missing => {}
             }
         }
+        if let Some(mount) = file.as_ref().and_then(|status| status.mount) {
+            self.check_delete_permission(mount, path).await?;
+        }
         // For the same reason, the parent is not synced for a directory that may be only a prefix.
         let is_stored = |status: &FileStatus| status.source.is_some() || options.recursive;
         if options.keep_parent && file.as_deref().is_some_and(is_stored) {
@@ -549,6 +568,28 @@ impl NamespaceOps {
         executed.and(reported.map_err(FsError::after_change_applied))?;
         file.iter().for_each(|file| self.cache.mark_obsolete(file));
         Ok(summary)
+    }
+
+    /// Fails a delete or rename of `path` before it changes anything, if the store denies all deletes
+    /// (U11). Sends a request only if the mount's probe was denied, because the permission may have
+    /// been granted since then, or to this client's credentials.
+    async fn check_delete_permission(&self, mount: MountId, path: &FsPath) -> Result<()> {
+        let mounted = self.mounts.mounted(mount).await?;
+        let spec = &mounted.entry.spec;
+        if !spec.capabilities.delete_denied || spec.readonly {
+            return Ok(());
+        }
+        let mounted = self.mounts.mounted_for_write(mount).await?;
+        let random = self.entropy.write_id().get();
+        let checked = check_delete_permission(&*mounted.ufs, random, SMALL_REQUEST_DEADLINE);
+        checked.await.map_err(|error| {
+            let cause = self.mounts.store_failed(&mounted, error);
+            let message = format!(
+                "nothing was changed, because the credentials cannot delete objects: {}",
+                cause.message()
+            );
+            FsError::on(cause.kind(), path, message)
+        })
     }
 
     async fn report_unusable_keys(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {

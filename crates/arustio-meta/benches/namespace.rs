@@ -132,6 +132,7 @@ impl Fixture {
             proofs: Vec::new(),
             guards: Vec::new(),
             keep_parent: None,
+            may_queue: false,
         };
         vec![self.encode(&rename)]
     }

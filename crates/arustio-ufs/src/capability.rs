@@ -143,6 +143,7 @@ impl Capabilities {
             delete_if: atomic(self.delete_if),
             atomic_rename: self.atomic_rename,
             strong_identity: self.identity == IdentityKind::Unique,
+            delete_denied: false,
             probed: self.measured,
             line: self.to_string(),
         }

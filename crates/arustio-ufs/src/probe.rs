@@ -36,6 +36,8 @@ pub struct ProbeReport {
     pub capabilities: Capabilities,
     /// One message for each missing optional permission, describing its consequence.
     pub permission_warnings: Vec<String>,
+    /// Whether the credentials have permission to delete objects.
+    pub may_delete: bool,
 }
 
 impl ProbeReport {
@@ -43,6 +45,7 @@ impl ProbeReport {
     /// capability summary.
     pub fn to_mount(&self) -> MountCapabilities {
         let mut found = self.capabilities.to_mount();
+        found.delete_denied = !self.may_delete;
         for warning in &self.permission_warnings {
             found.line.push_str("; ");
             found.line.push_str(warning);
@@ -84,7 +87,24 @@ pub async fn probe(
     Ok(ProbeReport {
         capabilities,
         permission_warnings,
+        may_delete,
     })
+}
+
+/// Checks that the credentials may delete objects, by deleting one that does not exist. `random`
+/// makes its key unique.
+///
+/// # Errors
+///
+/// Returns the store's error if it denies the request, and ignores any other failure.
+pub async fn check_delete_permission(
+    ufs: &dyn UnderFileSystem,
+    random: u128,
+    deadline: Duration,
+) -> Result<()> {
+    let options = UfsDeleteOptions::new(None, deadline);
+    let deleted = ufs.delete(&probe_key(random, ""), options).await;
+    permissions::permission_error(deleted).map_or(Ok(()), Err)
 }
 
 /// Returns a unique key for a temporary probe object.

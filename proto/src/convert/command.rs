@@ -4,6 +4,7 @@ use arustio_types::meta::Command;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, MAX_PROOFS,
 };
+use arustio_types::meta::effect::RestoreMode;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
 use arustio_types::{
@@ -142,7 +143,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             proofs,
             guards,
             keep_parent,
+            may_queue,
         } => Kind::Rename(wire::Rename {
+            may_queue: *may_queue,
             guards: messages(guards),
             keep_parent: keep_parent.and_then(|id| bits(id.get())),
             from: from.as_str().to_owned(),
@@ -186,7 +189,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             effect,
             inodes,
             rejected,
+            restore,
         } => Kind::FreeDetached(wire::FreeDetached {
+            original_modes: *restore == RestoreMode::Original,
             effect: effect.get(),
             inodes: inodes.iter().map(|inode| inode.get()).collect(),
             rejected: rejected.iter().map(|inode| inode.get()).collect(),
@@ -198,10 +203,16 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::ExpandRename { effect } => Kind::ExpandRename(wire::ExpandRename {
             effect: effect.get(),
         }),
-        Command::UndoEffect { effect } => Kind::UndoEffect(wire::UndoEffect {
+        Command::UndoEffect { effect, restore } => Kind::UndoEffect(wire::UndoEffect {
+            original_modes: *restore == RestoreMode::Original,
             effect: effect.get(),
         }),
-        Command::DropRename { effect, report } => Kind::DropRename(wire::DropRename {
+        Command::DropRename {
+            effect,
+            report,
+            restore,
+        } => Kind::DropRename(wire::DropRename {
+            original_modes: *restore == RestoreMode::Original,
             report: *report,
             effect: effect.get(),
         }),
@@ -320,6 +331,7 @@ impl TryFrom<wire::Command> for Command {
                 proofs: list(rename.proofs, MAX_PROOFS, "rename.proofs")?,
                 guards: list(rename.guards, MAX_GUARDS, "rename.guards")?,
                 keep_parent: rename.keep_parent.map(|id| WriteId::new(id.into())),
+                may_queue: rename.may_queue,
             },
             Kind::SetAttributes(set) => decode_set_attributes(set)?,
             Kind::SetConf(conf) => Self::SetConf {
@@ -350,6 +362,7 @@ impl TryFrom<wire::Command> for Command {
                     effect: EffectId::new(free.effect),
                     inodes: free.inodes.into_iter().map(InodeId::new).collect(),
                     rejected: free.rejected.into_iter().map(InodeId::new).collect(),
+                    restore: restore_mode(free.original_modes),
                 }
             }
             Kind::ExpandRename(expand) => Self::ExpandRename {
@@ -357,10 +370,12 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::UndoEffect(undo) => Self::UndoEffect {
                 effect: EffectId::new(undo.effect),
+                restore: restore_mode(undo.original_modes),
             },
             Kind::DropRename(dropped) => Self::DropRename {
                 effect: EffectId::new(dropped.effect),
                 report: dropped.report,
+                restore: restore_mode(dropped.original_modes),
             },
             Kind::CopyProgress(progress) => Self::CopyProgress {
                 effect: EffectId::new(progress.effect),
@@ -403,6 +418,14 @@ pub(super) fn decode_attribute_change(
         group: optional_text(change.group, "attribute_change.group")?,
         modified: change.modified.map(timestamp),
     })
+}
+
+fn restore_mode(original_modes: bool) -> RestoreMode {
+    if original_modes {
+        RestoreMode::Original
+    } else {
+        RestoreMode::Private
+    }
 }
 
 fn decode_set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {

@@ -186,6 +186,7 @@ impl From<&EffectKind> for wire::effect::Kind {
                 new_path: tree.new_path.as_str().to_owned(),
                 after: tree.after.clone(),
                 moved: tree.moved,
+                queued: tree.queued,
             }),
             EffectKind::LostFile {
                 old_path,
@@ -244,6 +245,7 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 new_path: path(&tree.new_path, "effect.rename_tree.new_path")?,
                 after: tree.after,
                 moved: tree.moved,
+                queued: tree.queued,
             }),
             Kind::LostFile(lost) => Self::LostFile {
                 old_path: path(&lost.old_path, "effect.lost_file.old_path")?,

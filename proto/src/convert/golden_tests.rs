@@ -14,7 +14,7 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
     Rejection, WriteGrant,
 };
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, RestoreMode, TreeRename};
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
@@ -420,6 +420,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 proofs: proofs(),
                 guards: Vec::new(),
                 keep_parent: None,
+                may_queue: false,
             },
         ),
         (
@@ -489,15 +490,23 @@ fn pending_op_commands() -> Vec<(&'static str, Command)> {
                 effect,
                 inodes: vec![InodeId::new(30), InodeId::new(31)],
                 rejected: Vec::new(),
+                restore: RestoreMode::Private,
             },
         ),
         ("expand_rename", Command::ExpandRename { effect }),
-        ("undo_rename", Command::UndoEffect { effect }),
+        (
+            "undo_rename",
+            Command::UndoEffect {
+                effect,
+                restore: RestoreMode::Private,
+            },
+        ),
         (
             "drop_rename",
             Command::DropRename {
                 effect,
                 report: false,
+                restore: RestoreMode::Private,
             },
         ),
         (
@@ -730,6 +739,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
                     new_path: path("/data/b"),
                     after: Some("c/d".to_owned()),
                     moved: 300,
+                    queued: false,
                 }))],
             },
         ),

@@ -151,6 +151,7 @@ mod tests {
         encode(CommandKind::FreeDetached(wire::FreeDetached {
             effect,
             rejected: inodes.clone(),
+            original_modes: true,
             inodes,
         }))
     }

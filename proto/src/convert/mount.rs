@@ -82,6 +82,7 @@ impl From<&MountCapabilities> for wire::MountCapabilities {
             delete_if: capabilities.delete_if,
             atomic_rename: capabilities.atomic_rename,
             strong_identity: capabilities.strong_identity,
+            delete_denied: capabilities.delete_denied,
             probed: capabilities.probed,
             line: capabilities.line.clone(),
         }
@@ -101,6 +102,7 @@ impl TryFrom<wire::MountCapabilities> for MountCapabilities {
             delete_if: capabilities.delete_if,
             atomic_rename: capabilities.atomic_rename,
             strong_identity: capabilities.strong_identity,
+            delete_denied: capabilities.delete_denied,
             probed: capabilities.probed,
             line: text(capabilities.line, MAX_TEXT_LEN, "capabilities.line")?,
         })

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
     Classify, EffectId, ErrorKind, FsPath, MountId, ObjectVersion, RetryAdvice, SessionId, Source,
@@ -386,6 +386,14 @@ impl EffectOrigin {
         undo_requested: false,
     };
 
+    fn restore_mode(self) -> RestoreMode {
+        if self.command_waits {
+            RestoreMode::Original
+        } else {
+            RestoreMode::Private
+        }
+    }
+
     /// Returns whether an effect that the store rejects may be undone in the namespace. Only its own
     /// caller or an operator may do that. It may have been reported as successful, so another
     /// operation would assume that its old path is free, and could replace the restored file.
@@ -698,7 +706,13 @@ impl EffectExecutor {
     /// Restores the entry of an effect that the store has rejected with `cause`.
     async fn record_undo(&self, cause: &FsError) -> StepResult {
         let effect = self.effect;
-        match self.record(Command::UndoEffect { effect }).await {
+        match self
+            .record(Command::UndoEffect {
+                effect,
+                restore: self.origin.restore_mode(),
+            })
+            .await
+        {
             Err(StopReason::Failed(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 let message = format!("{}; {}", cause.message(), error.message());
                 Err(StopReason::Blocked(blocked_error(message)))

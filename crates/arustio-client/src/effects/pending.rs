@@ -489,11 +489,6 @@ impl EffectRunner {
 
     /// Releases `effects` from `session`, so that a server takes them over immediately. Returns
     /// those that were not released, which the caller must execute itself.
-    ///
-    /// Nothing is released in two cases:
-    /// - The mount has no credentials of its own, so a server could open the store only with its
-    ///   operator's permission.
-    /// - The store has an atomic rename, which is as fast as the handover.
     pub(crate) async fn hand_over_to_server(
         &self,
         effects: Vec<Effect>,
@@ -503,7 +498,7 @@ impl EffectRunner {
             return Ok(effects);
         };
         let mounted = self.mounts.mounted_for_write(first.mount).await?;
-        if !mounted.has_mount_credentials() || mounted.ufs.capabilities().atomic_rename {
+        if !mounted.suits_server_moves() {
             return Ok(effects);
         }
         let releases = effects.into_iter().map(|effect| async move {
@@ -681,10 +676,13 @@ fn describe(kind: &EffectKind) -> (String, String) {
         EffectKind::Rename {
             from, to, new_path, ..
         } => (new_path.to_string(), format!("move of {from} to {to}")),
-        EffectKind::RenameTree(tree) => (
-            tree.new_path.to_string(),
-            format!("move of everything under {} to {}", tree.from, tree.to),
-        ),
+        EffectKind::RenameTree(tree) => {
+            let mut what = format!("move of everything under {} to {}", tree.from, tree.to);
+            if tree.queued {
+                what = format!("{what}, queued behind the move out of {}", tree.to);
+            }
+            (tree.new_path.to_string(), what)
+        }
         EffectKind::LostFile {
             old_path,
             new_path,

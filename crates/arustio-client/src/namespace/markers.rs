@@ -142,6 +142,7 @@ impl NamespaceOps {
             write_id,
             proofs,
             keep_parent: None,
+            may_queue: false,
             guards: Vec::new(),
         };
         let is_write = |blocker: &PendingOn| matches!(blocker.pending_op, PendingOp::Intent(_));

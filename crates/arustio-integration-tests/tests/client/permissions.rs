@@ -1,7 +1,9 @@
 //! U7 with restricted credentials: whether mounting succeeds, and that it leaves nothing behind in
 //! the bucket.
 
-use arustio_client::{Client, ErrorKind, MountControl as _, Result};
+use arustio_client::{
+    Client, ErrorKind, FileSystem as _, MountControl as _, ObjectsMove, RenameOptions, Result,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
@@ -169,6 +171,34 @@ async fn u7_files_can_be_written_without_delete_permission() {
         (cluster.keys(), fs.pending_ops().await),
         (vec!["f".to_owned()], vec![])
     );
+}
+
+#[tokio::test]
+async fn u11_a_rename_without_delete_permission_fails_before_it_changes_anything() {
+    let cluster = TestCluster::start().await;
+    let fs = cluster.client().await;
+    deny(&cluster, "s3:DeleteObject");
+    mount(&cluster, &fs, false).await.unwrap();
+    fs.write_new("/data/d/f", "bytes").await.unwrap();
+    for objects in [
+        ObjectsMove::BeforeReturn,
+        ObjectsMove::ByClient,
+        ObjectsMove::ByServer,
+    ] {
+        for from in ["/data/d/f", "/data/d"] {
+            let options = RenameOptions::new().objects(objects);
+            let renamed = fs.rename_with(&p(from), &p("/data/e"), options).await;
+            let error = assert_fails(renamed, ErrorKind::PermissionDenied);
+            assert!(error.message().contains("s3:DeleteObject"), "{error}");
+        }
+    }
+    assert_eq!(fs.names("/data").await, ["d"]);
+    assert_eq!(fs.pending_ops().await, []);
+    assert_eq!(cluster.keys(), ["d/f"]);
+    // The permission applies as soon as it is granted.
+    cluster.s3.faults().clear();
+    fs.mv("/data/d", "/data/e").await.unwrap();
+    assert_eq!(cluster.keys(), ["e/f"]);
 }
 
 /// Checks that two endpoints are recognized as the same store even if no probe object can be

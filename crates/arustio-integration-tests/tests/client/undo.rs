@@ -1,4 +1,4 @@
-//! U4: what `undo_pending` restores and reports after the store has rejected a change.
+//! U4 and U11: what a failed call and `undo_pending` restore and report after the store has rejected a change.
 
 use arustio_client::types::meta::command::AttributeChange;
 use arustio_client::{
@@ -50,30 +50,39 @@ async fn assert_owned_by_ann(fs: &Client, modes: &[(&str, u32)]) {
     }
 }
 
-const PRIVATE_TREE: [(&str, u32); 4] = [
-    ("d", 0o700),
+/// The modes of a tree before a change.
+const TREE: [(&str, u32); 4] = [
+    ("d", 0o751),
     ("d/empty", 0o710),
     ("d/s", 0o750),
     ("d/s/f", 0o640),
 ];
 
-/// Returns a cluster that has [`PRIVATE_TREE`], and `extra_files` further files in `d/s`.
-async fn cluster_with_private_tree(extra_files: usize) -> (TestCluster, Client) {
+/// The modes of [`TREE`] after it has returned as private.
+const PRIVATE_TREE: [(&str, u32); 4] = [
+    ("d", 0o700),
+    ("d/empty", 0o700),
+    ("d/s", 0o700),
+    ("d/s/f", 0o600),
+];
+
+/// Returns a cluster that has [`TREE`], and `extra_files` further files in `d/s`.
+async fn cluster_with_tree(extra_files: usize) -> (TestCluster, Client) {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/d/empty").await.unwrap();
     fs.write_new("/data/d/s/f", "secret").await.unwrap();
     (0..extra_files).for_each(|number| cluster.put(&format!("d/s/{number:04}"), "extra"));
-    set_permissions(&fs, "ann", &PRIVATE_TREE).await;
+    set_permissions(&fs, "ann", &TREE).await;
     (cluster, fs)
 }
 
 #[tokio::test]
-async fn u4_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
-    let (cluster, fs) = cluster_with_private_tree(0).await;
+async fn u11_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
+    let (cluster, fs) = cluster_with_tree(0).await;
     deny_deletes(&cluster);
     assert_fails(fs.rm("/data/d/s/f").await, ErrorKind::PermissionDenied);
     assert_fails(fs.rm("/data/d/empty").await, ErrorKind::PermissionDenied);
-    assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+    assert_owned_by_ann(&fs, &TREE).await;
     cluster.s3.faults().clear();
     fs.rm("/data/d/s/f").await.unwrap();
     fs.rm("/data/d/empty").await.unwrap();
@@ -81,13 +90,13 @@ async fn u4_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
 }
 
 #[tokio::test]
-async fn u4_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
+async fn u11_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
     // The larger tree is deleted in several batches.
     for extra_files in [0, 4100] {
-        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        let (cluster, fs) = cluster_with_tree(extra_files).await;
         deny_deletes(&cluster);
         assert_fails(fs.rm_r("/data/d").await, ErrorKind::PermissionDenied);
-        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+        assert_owned_by_ann(&fs, &TREE).await;
         assert_eq!(fs.pending_ops().await, []);
         cluster.s3.faults().clear();
         fs.rm_r("/data/d").await.unwrap();
@@ -96,10 +105,10 @@ async fn u4_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
 }
 
 #[tokio::test]
-async fn u4_sources_that_cannot_be_deleted_return_with_their_earlier_permissions() {
+async fn u11_undo_restores_sources_that_cannot_be_deleted_as_private() {
     // The larger directory is moved in several batches.
     for extra_files in [0, 300] {
-        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        let (cluster, fs) = cluster_with_tree(extra_files).await;
         deny_deletes(&cluster);
         rename_in_background(&fs, "/data/d", "/data/e").await;
         assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
@@ -111,9 +120,9 @@ async fn u4_sources_that_cannot_be_deleted_return_with_their_earlier_permissions
 }
 
 #[tokio::test]
-async fn u4_a_file_that_leaves_a_large_move_returns_into_its_private_directory() {
+async fn u11_a_file_that_leaves_a_large_move_returns_with_its_directories() {
     for is_deleted in [false, true] {
-        let (cluster, fs) = cluster_with_private_tree(300).await;
+        let (cluster, fs) = cluster_with_tree(300).await;
         fs.create_dir_all("/data/public/s").await.unwrap();
         rename_in_background(&fs, "/data/d", "/data/e").await;
         deny_deletes(&cluster);
@@ -123,14 +132,14 @@ async fn u4_a_file_that_leaves_a_large_move_returns_into_its_private_directory()
             false => fs.mv("/data/e/s/f", "/data/public/s/f").await,
         };
         assert_fails(result, ErrorKind::PermissionDenied);
-        assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s", 0o750), ("d/s/f", 0o640)]).await;
+        assert_owned_by_ann(&fs, &[("d", 0o751), ("d/s", 0o750), ("d/s/f", 0o640)]).await;
     }
 }
 
 #[tokio::test]
-async fn u4_a_destination_that_is_not_replaced_keeps_its_permissions() {
+async fn u11_undo_restores_a_destination_that_was_not_replaced_as_private() {
     for cause in ["copy denied", "source deleted", "destination changed"] {
-        let (cluster, fs) = cluster_with_private_tree(0).await;
+        let (cluster, fs) = cluster_with_tree(0).await;
         fs.write_new("/data/new", "public").await.unwrap();
         let options = RenameOptions::new().objects(ObjectsMove::ByServer);
         let from = p("/data/new");
@@ -143,33 +152,37 @@ async fn u4_a_destination_that_is_not_replaced_keeps_its_permissions() {
             _ => cluster.put("d/s/f", "another secret"),
         }
         fs.undo_pending(&to).await.unwrap();
-        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
+        assert_owned_by_ann(&fs, &[("d/s", 0o750), ("d/s/f", 0o600)]).await;
         let size = fs.stat(&to, StatOptions::default()).await.unwrap().size;
         assert_eq!(size, cluster.object("d/s/f").unwrap().len() as u64);
     }
 }
 
 #[tokio::test]
-async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_change() {
+async fn u11_a_failed_rename_restores_the_file_that_it_would_have_replaced() {
+    let (cluster, fs) = cluster_with_tree(0).await;
+    fs.write_new("/data/new", "public").await.unwrap();
+    set_permissions(&fs, "ann", &[("new", 0o664)]).await;
+    cluster.fault(deny(S3Operation::CopyObject));
+    let options = RenameOptions::new().replace(true);
+    let renamed = fs
+        .rename_with(&p("/data/new"), &p("/data/d/s/f"), options)
+        .await;
+    assert_fails(renamed, ErrorKind::PermissionDenied);
+    assert_owned_by_ann(&fs, &[("new", 0o664), ("d/s/f", 0o640)]).await;
+}
+
+#[tokio::test]
+async fn u11_undo_restores_a_file_as_private_into_a_directory_that_was_created_again() {
     for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
-        let (cluster, fs) = cluster_with_private_tree(0).await;
+        let (cluster, fs) = cluster_with_tree(0).await;
+        set_permissions(&fs, "ann", &[("d/s/f", 0o6640)]).await;
         cluster.fault(deny(denied));
         cluster.fault(deny(S3Operation::DeleteObject));
         rename_in_background(&fs, "/data/d/s", "/data/t").await;
         assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
         fs.create_dir("/data/d/s").await.unwrap();
-        for (user, mode) in [("bob", 0o750), ("ann", 0o757)] {
-            set_permissions(&fs, user, &[("d/s", mode)]).await;
-            let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
-            assert_eq!((report.failed.len(), &*report.restored), (1, &[][..]));
-            assert!(
-                format!("{report:?}").contains("created again"),
-                "{report:?}"
-            );
-            assert!(!fs.exists("/data/d/s/f").await.unwrap());
-        }
-        // A FUSE mount can still have the earlier owner in its cache, so the file becomes private.
-        set_permissions(&fs, "root", &[("d/s", 0o750)]).await;
+        set_permissions(&fs, "bob", &[("d/s", 0o755)]).await;
         let report = fs.undo_pending(&p("/data/d/s")).await.unwrap();
         assert_eq!(report.restored, [p("/data/d/s/f")]);
         assert_owned_by_ann(&fs, &[("d/s/f", 0o600)]).await;
@@ -177,46 +190,32 @@ async fn u4_undo_does_not_restore_a_file_into_a_directory_that_others_can_change
 }
 
 #[tokio::test]
-async fn u4_undo_keeps_a_restriction_that_was_added_after_the_rename() {
-    for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
-        let (cluster, fs) = cluster_with_private_tree(0).await;
-        set_permissions(&fs, "ann", &[("d/s/f", 0o6640)]).await;
-        cluster.fault(deny(denied));
-        cluster.fault(deny(S3Operation::DeleteObject));
-        rename_in_background(&fs, "/data/d/s", "/data/t").await;
-        assert!(!fs.settle_pending().await.unwrap().failed.is_empty());
-        set_permissions(&fs, "ann", &[("t", 0o1710), ("t/f", 0o600)]).await;
-        fs.undo_pending(&p("/data/d/s")).await.unwrap();
-        assert_owned_by_ann(&fs, &[("d/s", 0o1710), ("d/s/f", 0o600)]).await;
-    }
-}
-
-#[tokio::test]
-async fn u4_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() {
+async fn u11_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() {
     for (extra_files, denied) in [
         (0, S3Operation::CopyObject),
         (0, S3Operation::DeleteObjects),
         (300, S3Operation::CopyObject),
     ] {
-        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        let (cluster, fs) = cluster_with_tree(extra_files).await;
         fs.create_dir("/data/vault").await.unwrap();
         set_permissions(&fs, "ann", &[("vault", 0o700)]).await;
         rename_in_background(&fs, "/data/d", "/data/vault/d").await;
-        let opened = ["vault/d", "vault/d/s", "vault/d/s/f"].map(|path| (path, 0o777));
+        let opened = [
+            ("vault/d", 0o777),
+            ("vault/d/s", 0o777),
+            ("vault/d/s/f", 0o666),
+        ];
         set_permissions(&fs, "ann", &opened).await;
         cluster.fault(deny(denied));
         cluster.fault(deny(S3Operation::DeleteObject));
         fs.undo_pending(&p("/data")).await.unwrap();
-        match extra_files {
-            0 => assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s/f", 0o640)]).await,
-            _ => assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s/f", 0o700)]).await,
-        }
+        assert_owned_by_ann(&fs, &[("d", 0o700), ("d/s", 0o700), ("d/s/f", 0o600)]).await;
     }
 }
 
 #[tokio::test]
-async fn u4_a_source_returns_as_private_if_its_copy_has_been_deleted() {
-    let (cluster, fs) = cluster_with_private_tree(0).await;
+async fn u11_a_source_returns_as_private_if_its_copy_has_been_deleted() {
+    let (cluster, fs) = cluster_with_tree(0).await;
     cluster.fault(deny(S3Operation::DeleteObject).key_prefix("d/"));
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
     assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
@@ -227,7 +226,7 @@ async fn u4_a_source_returns_as_private_if_its_copy_has_been_deleted() {
 
 #[tokio::test]
 async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
-    let (cluster, fs) = cluster_with_private_tree(0).await;
+    let (cluster, fs) = cluster_with_tree(0).await;
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
     let lost_response = FaultRule::new(FaultAction::ApplyThenReset);
     cluster.fault(lost_response.on(S3Operation::CopyObject));
@@ -247,7 +246,7 @@ async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
 
 #[tokio::test]
 async fn u4_a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_its_new_path() {
-    let (cluster, fs) = cluster_with_private_tree(0).await;
+    let (cluster, fs) = cluster_with_tree(0).await;
     deny_deletes(&cluster);
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
     fs.overwrite("/data/g", "new").await.unwrap();
@@ -257,14 +256,14 @@ async fn u4_a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_it
 }
 
 #[tokio::test]
-async fn u4_an_entry_returns_as_private_if_its_private_ancestor_was_opened() {
+async fn u11_undo_restores_an_entry_as_private_under_a_public_directory() {
     for (from, to, extra_files) in [
         ("/data/d/s/f", "/data/f", 0),
         ("/data/d/s", "/data/t", 0),
         ("/data/d/s", "/data/t", 300),
         ("/data/new", "/data/d/s/f", 0),
     ] {
-        let (cluster, fs) = cluster_with_private_tree(extra_files).await;
+        let (cluster, fs) = cluster_with_tree(extra_files).await;
         fs.write_new("/data/new", "public").await.unwrap();
         let options = RenameOptions::new().objects(ObjectsMove::ByServer);
         let from = p(from);
@@ -279,8 +278,8 @@ async fn u4_an_entry_returns_as_private_if_its_private_ancestor_was_opened() {
 }
 
 #[tokio::test]
-async fn u4_a_tree_returns_as_private_if_its_private_ancestor_was_opened() {
-    let (cluster, fs) = cluster_with_private_tree(0).await;
+async fn u11_a_tree_returns_as_private_if_its_call_has_already_returned() {
+    let (cluster, fs) = cluster_with_tree(0).await;
     let outage = [S3Operation::DeleteObject, S3Operation::DeleteObjects]
         .map(|operation| cluster.fault(FaultRule::new(FaultAction::SlowDown).on(operation)));
     fs.rm_r("/data/d/s").await.unwrap_err();
@@ -295,29 +294,23 @@ async fn u4_a_tree_returns_as_private_if_its_private_ancestor_was_opened() {
 }
 
 #[tokio::test]
-async fn u4_directories_that_are_too_deep_to_save_return_as_private() {
+async fn u11_directories_that_are_too_far_above_an_entry_return_as_private() {
     let (cluster, fs) = TestCluster::mounted().await;
     let deep = vec!["d"; 65].join("/");
     cluster.put(&format!("{deep}/f"), "secret");
-    set_permissions(&fs, "bob", &[(&deep[2..], 0o755)]).await;
-    set_permissions(&fs, "ann", &[(&deep, 0o700)]).await;
-    deny_deletes(&cluster);
-    assert_fails(fs.rm_r("/data/d").await, ErrorKind::PermissionDenied);
-    assert_owned_by_ann(&fs, &[(&deep, 0o700)]).await;
+    set_permissions(&fs, "ann", &[("d", 0o755), ("d/d", 0o751), (&deep, 0o750)]).await;
     cluster.fault(deny(S3Operation::CopyObject));
-    assert_fails(
-        fs.mv("/data/d", "/data/e").await,
-        ErrorKind::PermissionDenied,
-    );
-    let path = p(&format!("/data/{deep}"));
-    let status = fs.stat(&path, StatOptions::default()).await.unwrap();
+    let renamed = fs.mv("/data/d", "/data/e").await;
+    assert_fails(renamed, ErrorKind::PermissionDenied);
+    assert_owned_by_ann(&fs, &[("d/d", 0o751), (&deep, 0o750)]).await;
+    let status = fs.metadata("/data/d").await.unwrap();
     assert_eq!((status.mode, &*status.owner), (0o700, ""));
 }
 
 #[tokio::test]
-async fn u4_restored_directories_keep_their_mode_and_owner() {
+async fn u11_restored_directories_keep_their_owner_and_after_a_failed_call_their_mode() {
     for is_acknowledged in [false, true] {
-        let (cluster, fs) = cluster_with_private_tree(0).await;
+        let (cluster, fs) = cluster_with_tree(0).await;
         for operation in [S3Operation::CopyObject, S3Operation::PutObject] {
             cluster.fault(deny(operation));
         }
@@ -325,11 +318,12 @@ async fn u4_restored_directories_keep_their_mode_and_owner() {
             rename_in_background(&fs, "/data/d", "/data/e").await;
             let report = fs.undo_pending(&p("/data/e")).await.unwrap();
             assert!(report.failed.is_empty(), "{report:?}");
+            assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
         } else {
             let renamed = fs.mv("/data/d", "/data/e").await;
             assert_fails(renamed, ErrorKind::PermissionDenied);
+            assert_owned_by_ann(&fs, &TREE).await;
         }
-        assert_owned_by_ann(&fs, &PRIVATE_TREE).await;
     }
 }
 

@@ -45,6 +45,7 @@ async fn flood_with_commands(channel: Channel) {
         proofs: Vec::new(),
         guards: Vec::new(),
         keep_parent: None,
+        may_queue: false,
     };
     let request = wire::ProposeRequest {
         context: Some(wire::RequestContext {

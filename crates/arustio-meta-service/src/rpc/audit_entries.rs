@@ -134,7 +134,7 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::FinishEffect { effect: id, .. } => effect("pending.finish", id),
         Command::FreeDetached { effect: id, .. } => effect("pending.free", id),
         Command::ExpandRename { effect: id } => effect("pending.expand", id),
-        Command::UndoEffect { effect: id } => effect("pending.undo", id),
+        Command::UndoEffect { effect: id, .. } => effect("pending.undo", id),
         Command::DropRename { effect: id, .. } => effect("pending.drop", id),
         Command::CopyProgress { effect: id, .. } => effect("pending.progress", id),
         Command::EffectFailed { effect: id, .. } => effect("pending.fail", id),

@@ -35,7 +35,7 @@ pub use inode::{
 };
 pub use mount::{NodeOverrides, NodeRecord};
 pub use session::{Counters, IdentityRecord, SessionRecord};
-pub use undo::{Ancestors, SavedDir, SavedEntry, UndoRecord};
+pub use undo::{SavedDir, SavedEntry, UndoRecord};
 pub use users::{GrantsRecord, UserEntry};
 
 /// The first byte of every record. Development versions wrote 1 to 4.

@@ -21,7 +21,7 @@ use serde_json::{Map, Value, json};
 use crate::engine::key::{AccessKey, JobEntry};
 use crate::engine::record::{
     Counters, DentryRecord, DirRecord, FileRecord, GrantsRecord, IdentityRecord, InodeRecord,
-    Loaded, NodeRecord, Record, SavedEntry, SessionRecord, UndoRecord, UserEntry,
+    Loaded, NodeRecord, Record, SavedDir, SessionRecord, UndoRecord, UserEntry,
 };
 use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
@@ -176,27 +176,18 @@ fn record_to_json(
 }
 
 fn undo_record(effect: EffectId, undo: &UndoRecord) -> Value {
+    let file = |file: &FileRecord| permissions(&SavedDir::from(&file.attributes));
     json!({
         "job": "undo record",
         "effect": effect.get(),
-        "source": saved_entry(&undo.source),
-        "replaced": undo.replaced.as_ref().map(saved_entry),
+        "file": undo.source.file.as_ref().map(file),
+        "directories": undo.source.dirs.iter().map(permissions).collect::<Vec<_>>(),
+        "replaced": undo.replaced.as_ref().map(file),
     })
 }
 
-fn saved_entry(entry: &SavedEntry) -> Value {
-    let permissions = |inode: Option<u64>, mode: u32, owner: &str, group: &str| json!({"inode": inode, "mode": format!("{mode:04o}"), "owner": owner, "group": group});
-    let file = entry.file.as_ref().map(|FileRecord { attributes, .. }| {
-        let inode = entry.renamed.map(|inode| inode.get());
-        permissions(inode, attributes.mode, &attributes.owner, &attributes.group)
-    });
-    let dirs =
-        (entry.dirs.iter()).map(|dir| permissions(dir.inode, dir.mode, &dir.owner, &dir.group));
-    json!({
-        "file": file,
-        "directories": dirs.collect::<Vec<_>>(),
-        "ancestors": {"count": entry.ancestors.count, "digest": entry.ancestors.digest},
-    })
+fn permissions(saved: &SavedDir) -> Value {
+    json!({"mode": format!("{:04o}", saved.mode), "owner": saved.owner, "group": saved.group})
 }
 
 fn pin(pin: &Pin) -> Value {
@@ -405,6 +396,7 @@ fn effect(effect: &Effect) -> Value {
             "new_path": tree.new_path.as_str(),
             "after": tree.after,
             "moved": tree.moved,
+            "queued": tree.queued,
         }),
         EffectKind::LostFile {
             old_path,

@@ -245,8 +245,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             proofs,
             guards: _,
             keep_parent,
+            may_queue,
         } => {
             let request = RenameArgs {
+                may_queue: *may_queue,
                 keep_parent: *keep_parent,
                 from,
                 to,
@@ -285,10 +287,15 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             effect,
             inodes,
             rejected,
-        } => delete::free_detached(txn, ctx, *effect, inodes, rejected),
+            restore,
+        } => delete::free_detached(txn, ctx, *effect, inodes, rejected, *restore),
         Command::ExpandRename { effect } => rename::expand(txn, ctx, *effect),
-        Command::UndoEffect { effect } => effect::undo(txn, ctx, *effect),
-        Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
+        Command::UndoEffect { effect, restore } => effect::undo(txn, ctx, *effect, *restore),
+        Command::DropRename {
+            effect,
+            report,
+            restore,
+        } => effect::drop_rename(txn, ctx, *effect, *report, *restore),
         Command::CopyProgress {
             effect,
             upload_id,

@@ -99,7 +99,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
         | Command::FinishEffect { effect, .. }
         | Command::FreeDetached { effect, .. }
         | Command::ExpandRename { effect }
-        | Command::UndoEffect { effect }
+        | Command::UndoEffect { effect, .. }
         | Command::DropRename { effect, .. }
         | Command::CopyProgress { effect, .. }
         | Command::EffectFailed { effect, .. } => Pending(PendingOp::Effect(*effect)),

@@ -8,17 +8,16 @@
 use std::collections::BTreeSet;
 
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
 
 use super::detached::DetachedTree;
 use super::proof::Proofs;
 use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
+use super::restore::Restorer;
 use super::txn::{Context, Read, Step, Txn};
-use super::{
-    dentry, directory, inode, move_conflicts, pending_ops, permission, restore, tree, undo_record,
-};
+use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, tree, undo_record};
 use crate::engine::record::UndoRecord;
 
 /// The arguments of a command that deletes a file or directory.
@@ -150,14 +149,14 @@ pub(crate) fn record_delete_effect(
         return Ok(Vec::new());
     };
     let undo = UndoRecord {
-        source: undo_record::save_entry(txn, resolved, mount_ctx, &source)?.deleted(),
+        source: undo_record::save_entry(txn, resolved, mount_ctx, &source)?,
         replaced: None,
     };
     let kind = EffectKind::Delete {
         key: source.key,
         version: source.version,
     };
-    let effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)?;
+    let effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, &undo)?;
     Ok(vec![effect])
 }
 
@@ -249,8 +248,7 @@ fn record_delete_tree_effect(
         prefix,
         root: resolved.id,
     };
-    let undo = undo_record::for_tree(txn, &resolved.path)?;
-    undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)
+    pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
 /// Frees the records of `inodes` after the client has deleted their objects from the store. The
@@ -265,6 +263,7 @@ pub(crate) fn free_detached(
     effect: EffectId,
     inodes: &[InodeId],
     rejected: &[InodeId],
+    mode: RestoreMode,
 ) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, effect)?;
     let mount_ctx = pending_ops::mount_of(txn, effect.mount)?;
@@ -306,20 +305,17 @@ pub(crate) fn free_detached(
         }
     }
     let rejected: BTreeSet<InodeId> = rejected.iter().copied().collect();
-    if let Some(root_path) = mount_ctx.path_of(&prefix).filter(|_| !rejected.is_empty()) {
-        let ancestors = undo_record::tree_ancestors(txn, effect.id, &root_path)?;
-        let origin = restore::TreeOrigin {
-            prefix: &prefix,
-            ancestors,
-        };
-        let entries = to_delete
-            .iter()
-            .map(|node| (node.id, Some(node.parent), &*node.relative));
-        for (id, parent, relative) in entries.chain([(root, None, "")]) {
-            // Other commands wait for the tree, so none can have created its directories again.
-            if rejected.contains(&id) {
-                restore::restore_from_tree(txn, ctx, &mount_ctx, origin, id, parent, relative)?;
-            }
+    let restorer = Restorer {
+        ctx,
+        mount_ctx: &mount_ctx,
+        mode,
+    };
+    let entries = to_delete
+        .iter()
+        .map(|node| (node.id, Some(node.parent), &*node.relative));
+    for (id, parent, relative) in entries.chain([(root, None, "")]) {
+        if rejected.contains(&id) {
+            restorer.restore_from_tree(txn, &prefix, id, parent, relative)?;
         }
     }
     for node in &to_delete {

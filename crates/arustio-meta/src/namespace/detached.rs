@@ -5,9 +5,10 @@
 //! restart at the first entry and skip over all the deleted keys, so the work would be quadratic in
 //! the size of the tree.
 
-use arustio_types::{InodeId, UfsKey};
+use arustio_types::{InodeId, Source, UfsKey};
 
 use super::txn::{Read, Txn};
+use crate::engine::record::InodeRecord;
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 
@@ -52,5 +53,26 @@ impl DetachedTree {
 
     pub(crate) fn delete(txn: &mut Txn<'_>, root: InodeId) {
         txn.delete(Family::Jobs, key::detached(root));
+    }
+}
+
+/// Returns the key and version of the object of an inode in an unlinked directory tree, or `None`
+/// if it has no object. Unless the record stores a key, the key is `prefix` followed by `relative`,
+/// the inode's path within the tree.
+pub(crate) fn source_of(inode: &InodeRecord, prefix: &UfsKey, relative: &str) -> Option<Source> {
+    let join = |suffix: &str| UfsKey::new(&format!("{}{relative}{suffix}", prefix.as_str()));
+    match inode {
+        InodeRecord::File(file) => Some(Source {
+            key: file.key.clone().unwrap_or_else(|| join("")),
+            version: file.version.clone()?,
+        }),
+        InodeRecord::Dir(dir) => {
+            let marker = dir.marker.as_ref()?;
+            let suffix = if relative.is_empty() { "" } else { "/" };
+            Some(Source {
+                key: marker.key.clone().unwrap_or_else(|| join(suffix)),
+                version: marker.version.clone(),
+            })
+        }
     }
 }

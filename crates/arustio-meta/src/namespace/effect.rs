@@ -6,15 +6,16 @@
 //! been deleted.
 
 use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::{
     EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, SessionId, Source, UfsKey,
 };
 
 use super::resolve::{self, MountContext, Resolution};
+use super::restore::Restorer;
 use super::txn::{Context, Step, Txn};
-use super::{dentry, pending_ops, restore, tree, undo_record};
-use crate::engine::record::{InodeRecord, Marker, SavedEntry};
+use super::{dentry, move_conflicts, pending_ops, tree, undo_record};
+use crate::engine::record::{FileRecord, InodeRecord, Marker, SavedEntry};
 
 /// The maximum length, in characters, of the error message that is stored with a failed store
 /// operation.
@@ -90,7 +91,7 @@ pub(crate) fn complete_copy(
     undo.replaced = None;
     set_source(txn, parts.inode, &parts.new_path, &parts.to, version)?;
     pending_ops::delete_effect(txn, &effect);
-    undo_record::put(txn, id, undo);
+    undo_record::put(txn, id, &undo);
     let effect = Effect {
         kind: EffectKind::Delete {
             key: parts.from.clone(),
@@ -195,43 +196,49 @@ pub(crate) fn finish(
 }
 
 /// Undoes a rename or delete that the store has rejected. The entry returns to the path of its
-/// object, and so does a file that the rename would have replaced. Rejects the command if a directory
-/// of that path has been created again, and other users can write to it.
-pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
+/// object, and so does a file that the rename would have replaced.
+pub(crate) fn undo(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    id: EffectId,
+    mode: RestoreMode,
+) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
     let undo = undo_record::load(txn, id)?;
+    let restorer = Restorer {
+        ctx,
+        mount_ctx: &mount_ctx,
+        mode,
+    };
     pending_ops::delete_effect(txn, &effect);
     if let EffectKind::Delete { key, version } = effect.kind {
-        if let Some(path) = mount_ctx.path_of(&key) {
-            restore::check_recreated_dirs(txn, &path, &undo.source)?;
-        }
+        move_conflicts::reject_queued_destination(txn, &mount_ctx, &key)?;
         let source = Source { key, version };
-        restore::restore_object(txn, ctx, &mount_ctx, &source, &undo.source)?;
+        restorer.restore(txn, &source, undo.source)?;
         dentry::touch(txn, ctx, &mount_ctx, &source.key)?;
         return Ok(Outcome::Done);
     }
     let parts = rename_parts(&effect)?;
-    restore::check_recreated_dirs(txn, &parts.old_path, &undo.source)?;
+    move_conflicts::reject_queued_destination(txn, &mount_ctx, &parts.from)?;
     let source = Source {
         key: parts.from.clone(),
         version: parts.version.clone(),
     };
-    let old_path = &parts.old_path;
     match txn.inode(parts.inode)? {
         Some(InodeRecord::File(file)) => {
             unlink_new(txn, ctx, &parts)?;
-            if !restore::link_file(txn, ctx, old_path, &source, parts.inode, file, &undo.source)? {
+            if !restorer.link_file(txn, &source, parts.inode, file, &undo.source.dirs)? {
                 txn.delete_inode(parts.inode);
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
             txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
-            restore::restore_marker(txn, ctx, old_path, &source, &undo.source)?;
+            restorer.restore(txn, &source, undo.source)?;
         }
         None => {}
     }
-    end_without_copy(txn, ctx, &mount_ctx, &parts, undo.replaced)
+    end_without_copy(txn, &restorer, &parts, undo.replaced)
 }
 
 /// Drops a pending rename whose source object disappeared from the store before it was copied. If
@@ -243,6 +250,7 @@ pub(crate) fn drop_rename(
     ctx: &Context,
     id: EffectId,
     report: bool,
+    mode: RestoreMode,
 ) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
     let parts = rename_parts(&effect)?;
@@ -265,7 +273,12 @@ pub(crate) fn drop_rename(
         }
         None => {}
     }
-    end_without_copy(txn, ctx, &mount_ctx, &parts, undo.replaced)
+    let restorer = Restorer {
+        ctx,
+        mount_ctx: &mount_ctx,
+        mode,
+    };
+    end_without_copy(txn, &restorer, &parts, undo.replaced)
 }
 
 fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
@@ -281,17 +294,20 @@ fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()>
 /// protects both paths from stale listings.
 fn end_without_copy(
     txn: &mut Txn<'_>,
-    ctx: &Context,
-    mount_ctx: &MountContext,
+    restorer: &Restorer<'_>,
     parts: &RenameParts,
-    replaced: Option<SavedEntry>,
+    replaced: Option<FileRecord>,
 ) -> Step<Outcome> {
-    if let (Some(saved), Some(version)) = (replaced, parts.expected.clone()) {
+    if let Some(version) = parts.expected.clone() {
         let key = parts.to.clone();
-        restore::restore_object(txn, ctx, mount_ctx, &Source { key, version }, &saved)?;
+        let saved = SavedEntry {
+            file: replaced,
+            dirs: Vec::new(),
+        };
+        restorer.restore(txn, &Source { key, version }, saved)?;
     }
-    dentry::touch(txn, ctx, mount_ctx, &parts.from)?;
-    dentry::touch(txn, ctx, mount_ctx, &parts.to)?;
+    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &parts.from)?;
+    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &parts.to)?;
     Ok(Outcome::Done)
 }
 
@@ -308,29 +324,4 @@ pub(crate) fn record_failure(
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Outcome::Done)
-}
-
-/// Returns the key and version of the object of an inode in an unlinked directory tree, or `None`
-/// if it has no object. Unless the record stores a key, the key is `prefix` followed by `relative`,
-/// the inode's path within the tree.
-pub(crate) fn detached_source(
-    inode: &InodeRecord,
-    prefix: &UfsKey,
-    relative: &str,
-) -> Option<Source> {
-    let join = |suffix: &str| UfsKey::new(&format!("{}{relative}{suffix}", prefix.as_str()));
-    match inode {
-        InodeRecord::File(file) => Some(Source {
-            key: file.key.clone().unwrap_or_else(|| join("")),
-            version: file.version.clone()?,
-        }),
-        InodeRecord::Dir(dir) => {
-            let marker = dir.marker.as_ref()?;
-            let suffix = if relative.is_empty() { "" } else { "/" };
-            Some(Source {
-                key: marker.key.clone().unwrap_or_else(|| join(suffix)),
-                version: marker.version.clone(),
-            })
-        }
-    }
 }

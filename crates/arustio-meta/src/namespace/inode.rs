@@ -14,7 +14,7 @@ use arustio_types::{
 
 use super::resolve::{self, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{permission, settings, undo_record};
+use super::{permission, settings};
 use crate::engine::record::{
     self, Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded, PackedHeaders,
 };
@@ -268,14 +268,6 @@ pub(crate) fn set_attributes(
     change_attributes(resolved.inode.attributes_mut(), change, path)?;
     advance_ctime(resolved.inode.attributes_mut(), ctx.now);
     txn.put_inode(resolved.id, &resolved.inode);
-    if let Some(mount_ctx) = resolved
-        .mount_ctx
-        .as_ref()
-        .filter(|mount| mount.is_moving())
-        && (change.mode.is_some() || change.owner.is_some() || change.group.is_some())
-    {
-        undo_record::permissions_changed(txn, mount_ctx, path)?;
-    }
     Ok(Outcome::AttributesSet(status(
         &resolved,
         &conf,

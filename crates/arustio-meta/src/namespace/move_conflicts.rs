@@ -8,17 +8,20 @@
 //!
 //! A path under the tree's old location and the corresponding path under its new location are
 //! called twins here.
+//!
+//! A queued move shares its destination with the move that it waits for (ADR 0083). A key there is
+//! freed by moving the earlier tree's object out, and only then the queued tree's object in.
 
-use arustio_types::FsPath;
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{PendingOp, Proof};
+use arustio_types::meta::command::{PendingOp, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::{ErrorKind, FsPath, UfsKey};
 
 use super::proof::{Proofs, first_missing};
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
-use super::{pending_ops, permission, rename};
-use crate::engine::record::Loaded;
+use super::{inode, pending_ops, permission, rename};
+use crate::engine::record::{InodeRecord, Loaded};
 
 /// A large directory move in progress. Its objects are moved in batches, and some batches have not
 /// been scheduled yet.
@@ -28,17 +31,17 @@ struct MovingTree {
 }
 
 impl MovingTree {
-    /// Returns the directory move in progress whose source or destination contains `path`, if any.
-    fn enclosing(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<Option<Self>> {
-        let Some(PendingOp::Effect(id)) = pending_ops::enclosing_tree_effect(txn, mount_ctx, path)?
-        else {
-            return Ok(None);
-        };
-        let effect = txn.effect(id)?;
-        Ok(effect.and_then(|effect| match effect.kind.clone() {
-            EffectKind::RenameTree(tree) => Some(Self { effect, tree }),
-            _ => None,
-        }))
+    /// Returns the directory moves in progress whose source or destination contains `path`. If there
+    /// are two, the second one is queued behind the first.
+    fn enclosing(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<Vec<Self>> {
+        let effects = pending_ops::enclosing_tree_effects(txn, mount_ctx, path)?;
+        let moves = effects
+            .into_iter()
+            .filter_map(|effect| match effect.kind.clone() {
+                EffectKind::RenameTree(tree) => Some(Self { effect, tree }),
+                _ => None,
+            });
+        Ok(moves.collect())
     }
 
     /// Resolves `path` in the moving directory's new location. A path under the old location is
@@ -69,19 +72,20 @@ pub(crate) fn await_name(
 }
 
 /// Like [`await_name`], aborts the command if a write or store operation is pending on the object
-/// keys of `path`. Otherwise returns the enclosing directory move in progress, if any, which the
-/// command need not wait for.
+/// keys of `path`. Otherwise returns the enclosing directory moves in progress, which the command
+/// need not wait for.
 fn await_own_keys(
     txn: &Txn<'_>,
     ctx: &Context,
     mount_ctx: &MountContext,
     path: &FsPath,
-) -> Step<Option<MovingTree>> {
+) -> Step<Vec<MovingTree>> {
     let Some(pending_op) = pending_ops::covering_path(txn, mount_ctx, path)? else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
-    match MovingTree::enclosing(txn, mount_ctx, path)? {
-        Some(moving) if pending_op == PendingOp::Effect(moving.effect.id) => Ok(Some(moving)),
+    let moves = MovingTree::enclosing(txn, mount_ctx, path)?;
+    match moves.first() {
+        Some(moving) if pending_op == PendingOp::Effect(moving.effect.id) => Ok(moves),
         _ => Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into()),
     }
 }
@@ -95,12 +99,74 @@ pub(crate) fn await_key_free(
     mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Step<()> {
-    if let Some(moving) = await_own_keys(txn, ctx, mount_ctx, path)?
-        && let Some(resolved) = moving.resolve_at_new_path(txn, path)?
-        && let Some(effect) = rename::move_early(txn, ctx, moving.effect, resolved)?
+    for moving in await_own_keys(txn, ctx, mount_ctx, path)? {
+        let Some(twin) = moving.resolve_at_new_path(txn, path)? else {
+            continue;
+        };
+        // The earlier move may still have an object at the key that this one is about to get.
+        if moving.tree.queued && twin.path != *path && is_stored_at(&twin, path) {
+            await_key_free(txn, ctx, mount_ctx, &twin.path)?;
+        }
+        if let Some(effect) = rename::move_early(txn, ctx, moving.effect, twin)? {
+            let pending = pending_ops::pending_outcome(txn, ctx, PendingOp::Effect(effect))?;
+            return Err(CommandAbort::RespondKeepingChanges(Box::new(pending)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns `true` if the object of `entry` has the key of `path`.
+fn is_stored_at(entry: &ResolvedPath, path: &FsPath) -> bool {
+    entry.mount_ctx.as_ref().is_some_and(|mount_ctx| {
+        let source = match &entry.inode {
+            InodeRecord::File(file) => inode::source_of(file, &entry.path, mount_ctx),
+            InodeRecord::Dir(dir) => inode::marker_of(dir, &entry.path, mount_ctx),
+        };
+        source.is_some_and(|source| mount_ctx.path_of(&source.key).as_ref() == Some(path))
+    })
+}
+
+/// Returns `true` if a directory can be moved to the missing `path` although objects are still
+/// leaving it. That requires that they leave individually or with a move of exactly that directory,
+/// and that this move is not queued itself.
+pub(crate) fn can_queue(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<bool> {
+    let mount = mount_ctx.id();
+    let prefix = mount_ctx.dir_key(path);
+    let file_key = mount_ctx.file_key(path);
+    if pending_ops::has_effect(txn, mount, &file_key)?
+        || pending_ops::intent_on_key(txn, mount, &file_key)?.is_some()
     {
-        let pending = pending_ops::pending_outcome(txn, ctx, PendingOp::Effect(effect))?;
-        return Err(CommandAbort::RespondKeepingChanges(Box::new(pending)));
+        return Ok(false);
+    }
+    // The namespace has no entry under `path`, so every effect there removes an object.
+    let is_leaving = matches!(
+        pending_ops::first_below(txn, mount_ctx, path)?,
+        Some(PendingOp::Effect(_))
+    );
+    let above = pending_ops::enclosing_tree_effects(txn, mount_ctx, path)?;
+    let below = pending_ops::tree_effects_below(txn, mount, &prefix, 2)?;
+    let frees_path = |effect: &Effect| matches!(&effect.kind, EffectKind::RenameTree(tree) if tree.from == prefix && !tree.queued);
+    Ok(is_leaving && above.iter().chain(&below).all(frees_path))
+}
+
+/// Rejects restoring the entry of the object `key` if a queued move has taken its directory's path.
+pub(crate) fn reject_queued_destination(
+    txn: &Txn<'_>,
+    mount_ctx: &MountContext,
+    key: &UfsKey,
+) -> Step<()> {
+    let Some(path) = mount_ctx.path_of(key) else {
+        return Ok(());
+    };
+    for MovingTree { tree, .. } in MovingTree::enclosing(txn, mount_ctx, &path)? {
+        if tree.queued && path.starts_with(&tree.new_path) {
+            let message = format!(
+                "{path} cannot be restored, because {} has since been moved to {}; both moves stay \
+                 pending and readable until the store accepts the request",
+                tree.old_path, tree.new_path
+            );
+            return Err(Rejection::new(ErrorKind::PermissionDenied, message).into());
+        }
     }
     Ok(())
 }
@@ -165,7 +231,7 @@ pub(crate) fn confirm_missing(
     let mut prefix_path = missing.dir.path.clone();
     for name in &missing.names {
         prefix_path = resolve::path_in(&prefix_path, name)?;
-        is_hidden |= await_own_keys(txn, ctx, mount_ctx, &prefix_path)?.is_some();
+        is_hidden |= !await_own_keys(txn, ctx, mount_ctx, &prefix_path)?.is_empty();
     }
     if is_hidden {
         Ok(())
@@ -201,7 +267,7 @@ fn pending_departure(
     mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Read<Option<PendingOp>> {
-    if let Some(moving) = MovingTree::enclosing(txn, mount_ctx, path)?
+    if let Some(moving) = MovingTree::enclosing(txn, mount_ctx, path)?.first()
         && let Some(twin) = moving.resolve_at_new_path(txn, path)?
         && twin.path != *path
         && twin.dir().is_some()

@@ -107,7 +107,10 @@ pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
 
 pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.delete(Family::Effects, key::pending_op(effect.id.get()));
-    if !matches!(effect.kind, EffectKind::PutMarker { .. }) {
+    if matches!(
+        effect.kind,
+        EffectKind::Delete { .. } | EffectKind::Rename { .. }
+    ) {
         txn.delete(Family::Jobs, key::undo_record(effect.id));
     }
     for index_key in index_keys(effect) {
@@ -214,6 +217,45 @@ pub(crate) fn enclosing_tree_effect(
     Ok(None)
 }
 
+/// Returns the pending deletes and moves of the trees that contain `path` or are rooted at it. There
+/// are two if a move is queued there, and that one is the last.
+pub(crate) fn enclosing_tree_effects(
+    txn: &Txn<'_>,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Read<Vec<Effect>> {
+    let key = mount_ctx.dir_key(path);
+    let key = key.as_str();
+    let mut effects = Vec::new();
+    for (slash, _) in key.match_indices('/') {
+        let index = key::tree_ops_on_prefix(mount_ctx.id(), &key[..=slash]);
+        effects.extend(indexed_effects(txn, &index, 2)?);
+    }
+    Ok(effects)
+}
+
+/// Returns up to `limit` pending deletes and moves of trees at or under `prefix`.
+pub(crate) fn tree_effects_below(
+    txn: &Txn<'_>,
+    mount: MountId,
+    prefix: &UfsKey,
+    limit: usize,
+) -> Read<Vec<Effect>> {
+    indexed_effects(txn, &key::tree_ops_under(mount, prefix.as_str()), limit)
+}
+
+/// Returns an effect other than `own` on a tree or an object at or under `prefix`, if there is one.
+pub(crate) fn other_effect_below(
+    txn: &Txn<'_>,
+    own: &Effect,
+    prefix: &UfsKey,
+) -> Read<Option<EffectId>> {
+    let trees = tree_effects_below(txn, own.mount, prefix, 2)?;
+    let objects = effects_below(txn, own.mount, prefix, 1)?;
+    let mut ids = trees.iter().chain(&objects).map(|effect| effect.id);
+    Ok(ids.find(|id| *id != own.id))
+}
+
 /// Returns `true` if a pending effect on `mount` deletes the detached tree at `root`, whose objects
 /// have the key prefix `prefix`.
 pub(crate) fn deletes_tree(
@@ -262,8 +304,12 @@ pub(crate) fn effects_below(
     prefix: &UfsKey,
     limit: usize,
 ) -> Read<Vec<Effect>> {
-    let index = key::pending_ops_under(mount, prefix.as_str());
-    let found = txn.keys(Family::Effects, &index, limit)?;
+    indexed_effects(txn, &key::pending_ops_under(mount, prefix.as_str()), limit)
+}
+
+/// Returns the effects of the first `limit` index entries whose keys start with `index`.
+fn indexed_effects(txn: &Txn<'_>, index: &[u8], limit: usize) -> Read<Vec<Effect>> {
+    let found = txn.keys(Family::Effects, index, limit)?;
     let ids = found
         .iter()
         .filter_map(|index_key| key::last_number(index_key));

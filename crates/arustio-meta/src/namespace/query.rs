@@ -16,13 +16,13 @@ use arustio_types::meta::store_access::StoreAccessMode;
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
 use super::caller::{Caller, admins_only};
-use super::detached::DetachedTree;
+use super::detached::{self, DetachedTree};
 use super::proof::first_missing;
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Read, Txn};
 use super::{
-    effect, guard, inode, listing, mount_table, nodes, parents, pending_ops, pins, settings, tree,
-    uploads, usage,
+    guard, inode, listing, mount_table, nodes, parents, pending_ops, pins, settings, tree, uploads,
+    usage,
 };
 use crate::engine::record::{IdentityRecord, InodeRecord, Record as _};
 use crate::engine::{Family, key};
@@ -355,7 +355,7 @@ fn list_detached(
             continue;
         }
         let record = txn.linked_inode(node.id)?;
-        let source = effect::detached_source(&record, &prefix, &node.relative);
+        let source = detached::source_of(&record, &prefix, &node.relative);
         files.push(detached_file(node.id, &record, source));
         if files.len() == limit {
             break;
@@ -363,7 +363,7 @@ fn list_detached(
     }
     if files.len() < limit && after != Some(root) {
         let record = txn.linked_inode(root)?;
-        let source = effect::detached_source(&record, &prefix, "");
+        let source = detached::source_of(&record, &prefix, "");
         files.push(detached_file(root, &record, source));
     }
     let last = files.last().map(|file| file.inode);

@@ -6,7 +6,8 @@
 //! handles are unaffected.
 //!
 //! The objects of a small directory get their effects in the same command. A larger directory gets
-//! a single effect and records the prefix that its objects still have; see `large`.
+//! a single effect and records the prefix that its objects still have; see `large`. So does a
+//! directory of any size that queues behind the move that frees its destination.
 
 mod large;
 
@@ -22,7 +23,7 @@ use super::txn::{Context, Read, Step, Txn};
 use super::{
     delete, dentry, directory, inode, move_conflicts, pending_ops, permission, tree, undo_record,
 };
-use crate::engine::record::{Ancestors, InodeRecord, Loaded, Marker, SavedEntry, UndoRecord};
+use crate::engine::record::{InodeRecord, Loaded, Marker, UndoRecord};
 
 pub(crate) use large::{expand, move_early};
 
@@ -35,6 +36,7 @@ pub(crate) struct RenameArgs<'c> {
     pub(crate) write_id: WriteId,
     pub(crate) proofs: &'c [Proof],
     pub(crate) keep_parent: Option<WriteId>,
+    pub(crate) may_queue: bool,
 }
 
 /// The destination of a rename.
@@ -42,6 +44,8 @@ struct RenameTarget {
     parent: InodeId,
     /// The existing file that the rename replaces, if any.
     replaced: Option<ResolvedPath>,
+    /// Whether an earlier move has yet to take its objects out of the destination.
+    queued: bool,
 }
 
 /// Renames a file or directory in the namespace, and records effects to move its objects.
@@ -74,9 +78,11 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
     let target = resolve_target(txn, ctx, request, &source)?;
     if let (Some(mount_ctx), Some(_)) = (&source.mount_ctx, source.dir()) {
         mount_ctx.check_new_key(request.to, FileKind::Directory)?;
-        pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
         pending_ops::await_below(txn, ctx, mount_ctx, request.from)?;
-        pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
+        if !target.queued {
+            pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
+            pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
+        }
     }
     let mut effects = match source.inode.clone() {
         InodeRecord::File(_) => move_file(txn, ctx, request, &source, &target)?,
@@ -110,6 +116,19 @@ fn resolve_target(
         }
         Err(missing) => {
             require_same_mount(request, source, missing.dir.mount_ctx.as_ref())?;
+            if let Some(mount_ctx) = &source.mount_ctx
+                && request.may_queue
+                && source.dir().is_some()
+                && missing.parent_exists()
+                && move_conflicts::can_queue(txn, mount_ctx, request.to)?
+            {
+                // A sync would only find the departing objects, and would prove nothing (L3).
+                return Ok(RenameTarget {
+                    parent: missing.dir.id,
+                    replaced: None,
+                    queued: true,
+                });
+            }
             new_target(txn, ctx, request, &missing)
         }
     }
@@ -168,6 +187,7 @@ fn existing_target(
         Some(parent) => Ok(RenameTarget {
             parent,
             replaced: Some(resolved),
+            queued: false,
         }),
         None => Err(reject(ErrorKind::IsADirectory, "it is the root").into()),
     }
@@ -193,6 +213,7 @@ fn new_target(
     Ok(RenameTarget {
         parent: missing.dir.id,
         replaced: None,
+        queued: false,
     })
 }
 
@@ -214,14 +235,9 @@ fn move_file(
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
-        let save_replaced = |old: &ResolvedPath| {
-            let ancestors = undo_record::ancestors(txn, &old.path)?;
-            undo_record::save(txn, old.id, &old.inode, old.parent, &old.path, ancestors)
-                .map(SavedEntry::deleted)
-        };
         let undo = UndoRecord {
             source: undo_record::save_entry(txn, source, mount_ctx, &object)?,
-            replaced: target.replaced.as_ref().map(save_replaced).transpose()?,
+            replaced: replaced.cloned(),
         };
         let kind = EffectKind::Rename {
             from: object.key,
@@ -256,7 +272,7 @@ fn record_effects(
     mount: MountId,
     moves: Vec<(EffectKind, UndoRecord)>,
 ) -> Read<Vec<Effect>> {
-    let record = |(kind, undo)| undo_record::new_effect(txn, ctx, mount, kind, undo);
+    let record = |(kind, undo)| undo_record::new_effect(txn, ctx, mount, kind, &undo);
     moves.into_iter().map(record).collect()
 }
 
@@ -270,8 +286,17 @@ fn move_dir(
     let effects = match &source.mount_ctx {
         Some(mount_ctx) => {
             match entries_if_small(txn, source.id, ctx.limits.max_inline_move_entries)? {
-                Some(nodes) => move_small_dir(txn, ctx, request, source, mount_ctx, nodes)?,
-                None => vec![large::begin(txn, ctx, request, source, mount_ctx)?],
+                Some(nodes) if !target.queued => {
+                    move_small_dir(txn, ctx, request, source, mount_ctx, nodes)?
+                }
+                _ => vec![large::begin(
+                    txn,
+                    ctx,
+                    request,
+                    source,
+                    mount_ctx,
+                    target.queued,
+                )?],
             }
         }
         None => {
@@ -329,7 +354,6 @@ fn move_small_dir(
         old: request.from,
         new: request.to,
         write_id: request.write_id,
-        ancestors: undo_record::ancestors(txn, request.from)?,
     };
     let mut moves = Vec::new();
     for resolved in loaded_entries(txn, ctx, request, source, nodes)? {
@@ -409,8 +433,6 @@ struct TreeMove<'t> {
     /// The base value for the write ids of the copied objects. A write id is stored with an object
     /// to identify the write attempt that created it.
     write_id: WriteId,
-    /// The directories above `old`, as they were when the directory was renamed.
-    ancestors: Ancestors,
 }
 
 /// Stores the current key of an inode's object in its record, and returns the store operation that
@@ -459,15 +481,9 @@ fn pin_source(
     }
     txn.put_inode(resolved.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
+    let ancestors = resolved.path.depth().saturating_sub(tree.old.depth());
     let undo = UndoRecord {
-        source: undo_record::save(
-            txn,
-            resolved.id,
-            &inode,
-            resolved.parent,
-            &resolved.path,
-            tree.ancestors,
-        )?,
+        source: undo_record::save(txn, &inode, resolved.parent, ancestors)?,
         replaced: None,
     };
     let size = resolved.file().map_or(0, |file| file.size);

@@ -63,9 +63,9 @@ impl MountContext {
         }
     }
 
-    /// Returns `true` if the objects of the path or of an enclosing directory are still being moved.
-    pub(crate) fn is_moving(&self) -> bool {
-        self.origin.is_some()
+    /// Returns the directory, at or above the resolved path, whose objects are still being moved.
+    pub(crate) fn moving_dir(&self) -> Option<&FsPath> {
+        self.origin.as_ref().map(|origin| &origin.dir)
     }
 
     /// Returns the current object key of a file whose inode stores no explicit key. This is the old

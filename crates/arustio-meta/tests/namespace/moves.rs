@@ -203,6 +203,9 @@ impl Harness {
             "rename" => {
                 let (from, version) = object(words[1]);
                 assert_eq!(self.objects.get(&from), Some(&version), "{description}");
+                let replaced = (words[4] == "over").then(|| words[5].trim_start_matches('@'));
+                let at_destination = self.objects.get(words[3]).map(String::as_str);
+                assert_eq!(at_destination, replaced, "{description}");
                 let copy = self.put(words[3]);
                 self.run(&format!("c1 settle {id} v={copy}"));
                 self.copied_from.insert(copy, version);
@@ -216,7 +219,13 @@ impl Harness {
                 let marker = self.put(words[1]);
                 self.run(&format!("c1 finish {id} marker={marker}"));
             }
-            "rename-tree" => drop(self.run(&format!("c1 expand {id}"))),
+            "rename-tree" => {
+                let response = self.run(&format!("c1 expand {id}"));
+                if let Some(blocker) = response.strip_prefix("pending ") {
+                    self.pending.insert(id.to_owned(), description);
+                    self.execute(blocker.split_once(' ').unwrap().0);
+                }
+            }
             "delete-tree" => self.remove_tree(id, words[3].trim_end_matches(')')),
             other => panic!("{other}"),
         }
@@ -302,6 +311,46 @@ impl Harness {
     }
 }
 
+impl Harness {
+    /// Runs `steps`, and then the remaining effects. Asserts that every file keeps its contents.
+    fn run_during_moves(&mut self, steps: Vec<ConcurrentOp>, last: Index) {
+        let mut files = self.files();
+        for step in steps {
+            let names: Vec<String> = files.keys().cloned().collect();
+            match step {
+                ConcurrentOp::Write(key) => drop(files.insert(key.clone(), self.write(&key))),
+                ConcurrentOp::Remove(which) if names.len() > 1 => {
+                    self.run_until_unblocked(&format!("c1 rm /data/{}", which.get(&names)));
+                    files.remove(which.get(&names));
+                }
+                ConcurrentOp::Move(which, to) => {
+                    self.create_parents(&to);
+                    let from = which.get(&names);
+                    let proofs = self.proofs(&to);
+                    self.run_until_unblocked(&format!(
+                        "c1 mv /data/{from} /data/{to} replace{proofs}"
+                    ));
+                    let bytes = files.remove(from).unwrap();
+                    files.insert(to, bytes);
+                }
+                ConcurrentOp::ExecuteEffect(which) if !self.pending.is_empty() => {
+                    self.execute_one(which)
+                }
+                ConcurrentOp::Sync => self.sync("/data"),
+                ConcurrentOp::Remove(_) | ConcurrentOp::ExecuteEffect(_) => {}
+            }
+            self.check(files.len() - 1);
+            assert_eq!(self.files(), files);
+        }
+        while !self.pending.is_empty() {
+            self.execute_one(last);
+        }
+        self.check_final_state();
+        self.sync("/data");
+        assert_eq!(self.files(), files);
+    }
+}
+
 fn limits() -> impl Strategy<Value = Limits> {
     prop::sample::select(vec![Limits::TINY, Limits::SERVER])
 }
@@ -316,8 +365,10 @@ enum ConcurrentOp {
     Sync,
 }
 
-fn concurrent_op() -> impl Strategy<Value = ConcurrentOp> {
-    let key = || "[de]/(f0|f4|s/f1|s/deep/f2|bare/f3|s/new|new/f)";
+/// Returns operations on files under the top-level directories whose one-letter names are `dirs`.
+fn concurrent_op(dirs: &str) -> impl Strategy<Value = ConcurrentOp> + use<> {
+    let pattern = format!("[{dirs}]/(f0|f4|s/f1|s/deep/f2|bare/f3|s/new|new/f)");
+    let key = || prop::string::string_regex(&pattern).unwrap();
     prop_oneof![
         2 => key().prop_map(ConcurrentOp::Write),
         1 => any::<Index>().prop_map(ConcurrentOp::Remove),
@@ -362,41 +413,33 @@ proptest! {
     #[test]
     fn p2_files_under_both_paths_can_change_during_a_tree_rename(
         limits in limits(),
-        steps in prop::collection::vec(concurrent_op(), 0..40),
+        steps in prop::collection::vec(concurrent_op("de"), 0..40),
         last in any::<Index>(),
     ) {
         let mut harness = Harness::new(limits, 8);
         harness.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
-        let mut files = harness.files();
-        for step in steps {
-            let names: Vec<String> = files.keys().cloned().collect();
-            match step {
-                ConcurrentOp::Write(key) => drop(files.insert(key.clone(), harness.write(&key))),
-                ConcurrentOp::Remove(which) if names.len() > 1 => {
-                    harness.run_until_unblocked(&format!("c1 rm /data/{}", which.get(&names)));
-                    files.remove(which.get(&names));
-                }
-                ConcurrentOp::Move(which, to) => {
-                    harness.create_parents(&to);
-                    let from = which.get(&names);
-                    let proofs = harness.proofs(&to);
-                    harness.run_until_unblocked(&format!("c1 mv /data/{from} /data/{to} replace{proofs}"));
-                    let bytes = files.remove(from).unwrap();
-                    files.insert(to, bytes);
-                }
-                ConcurrentOp::ExecuteEffect(which) if !harness.pending.is_empty() => harness.execute_one(which),
-                ConcurrentOp::Sync => harness.sync("/data"),
-                ConcurrentOp::Remove(_) | ConcurrentOp::ExecuteEffect(_) => {}
-            }
-            harness.check(files.len() - 1);
-            prop_assert_eq!(&harness.files(), &files);
+        harness.run_during_moves(steps, last);
+    }
+
+    #[test]
+    fn p2_files_under_all_three_paths_can_change_while_a_move_is_queued(
+        limits in limits(),
+        head_start in prop::collection::vec(any::<Index>(), 0..12),
+        steps in prop::collection::vec(concurrent_op("den"), 0..60),
+        last in any::<Index>(),
+    ) {
+        let mut harness = Harness::new(limits, 8);
+        for key in ["n/", "n/f0", "n/s/", "n/s/f1", "n/s/deep/f2", "n/new/f"] {
+            harness.put(key);
         }
-        while !harness.pending.is_empty() {
-            harness.execute_one(last);
-        }
-        harness.check_final_state();
         harness.sync("/data");
-        prop_assert_eq!(harness.files(), files);
+        harness.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
+        for which in head_start {
+            harness.execute_one(which);
+        }
+        let response = harness.run("c1 mv /data/n /data/d queue proof=/data/n");
+        prop_assert!(response.contains("queued"), "{}", response);
+        harness.run_during_moves(steps, last);
     }
 
     #[test]

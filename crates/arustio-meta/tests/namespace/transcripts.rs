@@ -93,6 +93,7 @@ transcripts! {
     l3_whole_trees
     model_traces
     p1_deletes
+    p2_queued_moves
     p2_waiting
     p4_takeover
     q2_pins_and_quotas

@@ -102,7 +102,7 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::FinishEffect { effect: target, .. }
         | Command::FreeDetached { effect: target, .. }
         | Command::ExpandRename { effect: target }
-        | Command::UndoEffect { effect: target }
+        | Command::UndoEffect { effect: target, .. }
         | Command::DropRename { effect: target, .. }
         | Command::CopyProgress { effect: target, .. }
         | Command::EffectFailed { effect: target, .. } => *target = effect,

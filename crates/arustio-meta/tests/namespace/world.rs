@@ -30,6 +30,7 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOp, Principal, Proof,
 };
 use arustio_types::meta::credential::Credential;
+use arustio_types::meta::effect::RestoreMode;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
@@ -540,6 +541,7 @@ impl World {
                 from: path(args.at(2)),
                 to: path(args.at(3)),
                 replace: args.flag("replace"),
+                may_queue: args.flag("queue"),
                 write_id: self.write_id(args),
                 proofs,
                 guards,
@@ -826,6 +828,7 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             marker: args.value("marker").map(version),
         },
         "free" => Command::FreeDetached {
+            restore: restore_mode(args),
             effect: effect(args.at(2)),
             inodes: args.positional[3..]
                 .iter()
@@ -840,9 +843,11 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             effect: effect(args.at(2)),
         },
         "undo" => Command::UndoEffect {
+            restore: restore_mode(args),
             effect: effect(args.at(2)),
         },
         "drop" => Command::DropRename {
+            restore: restore_mode(args),
             effect: effect(args.at(2)),
             report: args.flag("report"),
         },
@@ -856,6 +861,14 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
             error: args.rest(3),
         },
         other => panic!("unknown command {other:?}"),
+    }
+}
+
+fn restore_mode(args: &ScriptLine<'_>) -> RestoreMode {
+    if args.flag("private") {
+        RestoreMode::Private
+    } else {
+        RestoreMode::Original
     }
 }
 

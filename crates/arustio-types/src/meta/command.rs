@@ -19,7 +19,7 @@ use crate::id::{
     NodeId, RequestId, SessionId,
 };
 use crate::meta::credential::Credential;
-use crate::meta::effect::Effect;
+use crate::meta::effect::{Effect, RestoreMode};
 use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::merge::{Merge, MergeReport};
@@ -256,6 +256,10 @@ pub enum Command {
         /// last entry is moved out. If no marker object represents the empty parent in the store,
         /// one is written with this write ID.
         keep_parent: Option<WriteId>,
+        /// Whether a directory may take a path that an earlier move has yet to free in the store,
+        /// instead of waiting for that move (guarantee P2). Set this only if the caller does not
+        /// wait for the objects to move.
+        may_queue: bool,
     },
     /// Changes attributes that are stored in the namespace instead of being derived from the store.
     SetAttributes {
@@ -321,24 +325,27 @@ pub enum Command {
         effect: EffectId,
         /// The inodes whose objects have been deleted, or are in `rejected`.
         inodes: Vec<InodeId>,
-        /// Those of `inodes` whose deletion the store has rejected. They return to the namespace
-        /// with their modes and owners (guarantee U4).
+        /// Those of `inodes` whose deletion the store has rejected. They return to the namespace.
         rejected: Vec<InodeId>,
+        /// The permissions with which `rejected` return.
+        restore: RestoreMode,
     },
     /// Schedules the next batch of a directory rename. For each object in the batch, the command
-    /// records a pending operation that moves the object to its new key in the store.
+    /// records a pending operation that moves the object to its new key in the store. The outcome
+    /// is `Pending` while the rename is queued behind another move.
     ExpandRename {
         /// The effect that is renaming the directory tree.
         effect: EffectId,
     },
-    /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path
-    /// with its mode and owner, and so does a file that a rename would have replaced (guarantee U4).
+    /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path,
+    /// and so does a file that a rename would have replaced (guarantee U11).
     ///
-    /// Fails with `PermissionDenied` if a renamed directory of the old path has been created again,
-    /// and other users can write to it.
+    /// Fails with `PermissionDenied` if another directory has been moved to the old path.
     UndoEffect {
         /// The rename or delete effect to roll back.
         effect: EffectId,
+        /// The permissions with which the entries return.
+        restore: RestoreMode,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed
     /// from the namespace and reported as lost (guarantee U4).
@@ -349,6 +356,8 @@ pub enum Command {
         /// rename call has already returned success, so that the loss can no longer be reported as
         /// an error.
         report: bool,
+        /// The permissions with which the file returns that the rename would have replaced.
+        restore: RestoreMode,
     },
     /// Records the progress of a rename whose object is copied in parts.
     CopyProgress {

@@ -148,6 +148,21 @@ pub struct TreeRename {
     /// The number of objects that have been scheduled to move so far, including those already
     /// moved.
     pub moved: u64,
+    /// Whether the first batch has to wait until an earlier move has taken its objects out of `to`
+    /// (guarantee P2).
+    pub queued: bool,
+}
+
+/// The permissions with which an entry returns after its delete or rename has failed in the store
+/// (guarantee U11). The entry keeps its owner and group in both cases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum RestoreMode {
+    /// Only the owner has access. The change was reported as successful, so users may since have
+    /// relied on the entry being gone.
+    #[default]
+    Private,
+    /// The entry has its earlier mode, because the call that removed it fails.
+    Original,
 }
 
 impl EffectKind {

@@ -187,6 +187,8 @@ pub struct MountCapabilities {
     pub atomic_rename: bool,
     /// Whether every version of an object has a distinct version string, such as its ETag.
     pub strong_identity: bool,
+    /// Whether the store denied a delete with the credentials that probed it.
+    pub delete_denied: bool,
     /// Whether these values come from probing the store. Otherwise they are the known values for
     /// this type of store.
     pub probed: bool,

@@ -92,7 +92,7 @@ pub(super) async fn check_write_permissions(
         delete: delete.as_ref().map(|error| {
             warning(
                 error,
-                "the store was not probed, and deleted or moved objects will remain in it",
+                "the store was not probed, and deletes and renames will fail",
             )
         }),
         uploads: uploads.as_ref().map(|error| {
@@ -107,7 +107,7 @@ pub(super) async fn check_write_permissions(
 
 /// Returns the error in `result` if it is a permission error, and `None` otherwise. Other failures
 /// are ignored, because this check is only about permissions.
-fn permission_error<T>(result: Result<T>) -> Option<UfsError> {
+pub(super) fn permission_error<T>(result: Result<T>) -> Option<UfsError> {
     let error = result.err()?;
     (error.kind() == ErrorKind::PermissionDenied).then_some(error)
 }

@@ -149,6 +149,7 @@ impl EffectExecutor {
                 (file.source.as_ref()).is_some_and(|source| rejected_keys.contains(&source.key))
             });
             self.record(Command::FreeDetached {
+                restore: self.origin.restore_mode(),
                 effect: self.effect,
                 inodes: page.iter().map(|file| file.inode).collect(),
                 rejected: rejected.map(|file| file.inode).collect(),

@@ -377,6 +377,7 @@ impl EffectExecutor {
         let drop_rename = Command::DropRename {
             effect: self.effect,
             report: true,
+            restore: self.origin.restore_mode(),
         };
         self.record(drop_rename).await?;
         if params.is_marker() {

@@ -262,6 +262,7 @@ fn namespace_records_match_their_golden_files() {
             new_path: FsPath::new("/data/b").unwrap(),
             after: Some("c/d".to_owned()),
             moved: 300,
+            queued: false,
         })),
     );
     golden(
@@ -464,16 +465,11 @@ fn the_encoding_of_an_undo_record_does_not_change() {
     let InodeRecord::File(file) = moved_file() else {
         unreachable!()
     };
+    let replaced = Some(file.clone());
     let source = SavedEntry {
         file: Some(file),
-        renamed: Some(InodeId::new(5)),
-        dirs: vec![SavedDir::new(InodeId::new(4), &attributes(0o700, "ann"))],
-        ancestors: Ancestors {
-            count: 2,
-            digest: 3,
-        },
+        dirs: vec![SavedDir::from(&attributes(0o700, "ann"))],
     };
-    let replaced = Some(source.clone());
     golden("undo", &UndoRecord { source, replaced });
 }
 

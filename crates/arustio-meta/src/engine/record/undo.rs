@@ -1,7 +1,6 @@
-//! The stored record of what a pending delete or rename has removed from the namespace (ADR 0075).
+//! The stored record of what a pending delete or rename has removed from the namespace (ADR 0082).
 
 use arustio_proto::convert::ConvertError;
-use arustio_types::InodeId;
 
 use super::Record;
 use super::inode::{Attributes, FileRecord, InodeRecord, StoredInode};
@@ -13,7 +12,7 @@ pub struct UndoRecord {
     /// The entry whose object the effect deletes or moves.
     pub source: SavedEntry,
     /// The file that a rename replaces, until the copy has replaced its object.
-    pub replaced: Option<SavedEntry>,
+    pub replaced: Option<FileRecord>,
 }
 
 /// A file or directory as it was at the path that it has left.
@@ -21,66 +20,28 @@ pub struct UndoRecord {
 pub struct SavedEntry {
     /// The inode of a file, or `None` for a directory.
     pub file: Option<FileRecord>,
-    /// The number of that inode if it has been renamed, or `None` if it has been deleted.
-    pub renamed: Option<InodeId>,
-    /// The directories of the path that have left with the entry, outermost first. They include the
-    /// entry itself if it is a directory.
+    /// The directories of the path that have left with the entry, innermost first. They start with
+    /// the entry itself if it is a directory.
     pub dirs: Vec<SavedDir>,
-    /// The directories above those.
-    pub ancestors: Ancestors,
 }
 
-impl SavedEntry {
-    /// Records that the entry's own inode is being deleted and not renamed.
-    #[must_use]
-    pub fn deleted(mut self) -> Self {
-        self.renamed = None;
-        if let (None, Some(dir)) = (&self.file, self.dirs.last_mut()) {
-            dir.inode = None;
-        }
-        self
-    }
-}
-
-/// A summary of the directories that stay in the namespace above a deleted or renamed entry.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Ancestors {
-    /// The number of these directories, including `/`.
-    #[prost(uint64, tag = "1")]
-    pub count: u64,
-    /// A hash of the permissions of those that not all users can enter, or 0 if there is none.
-    /// [`Self::CHANGED`] matches no directories.
-    #[prost(uint64, tag = "2")]
-    pub digest: u64,
-}
-
-impl Ancestors {
-    /// The digest with which every entry is restored as private.
-    pub const CHANGED: u64 = u64::MAX;
-}
-
-/// The inode number, mode, owner and group of a directory.
+/// The mode, owner and group of a directory.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SavedDir {
-    /// The directory's inode number, or `None` if it has been deleted and not renamed.
-    #[prost(uint64, optional, tag = "1")]
-    pub inode: Option<u64>,
     /// The POSIX permission bits.
-    #[prost(uint32, tag = "2")]
+    #[prost(uint32, tag = "1")]
     pub mode: u32,
     /// The owner's user name, or empty if unknown.
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "2")]
     pub owner: String,
     /// The group name, or empty if unknown.
-    #[prost(string, tag = "4")]
+    #[prost(string, tag = "3")]
     pub group: String,
 }
 
-impl SavedDir {
-    /// Creates a snapshot of the directory `inode`, which has `attributes`.
-    pub fn new(inode: InodeId, attributes: &Attributes) -> Self {
+impl From<&Attributes> for SavedDir {
+    fn from(attributes: &Attributes) -> Self {
         Self {
-            inode: Some(inode.get()),
             mode: attributes.mode,
             owner: attributes.owner.clone(),
             group: attributes.group.clone(),
@@ -91,50 +52,23 @@ impl SavedDir {
 /// The stored message of an [`UndoRecord`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StoredUndo {
-    #[prost(message, required, tag = "1")]
-    source: StoredEntry,
-    #[prost(message, optional, tag = "2")]
-    replaced: Option<StoredEntry>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct StoredEntry {
-    #[prost(uint64, optional, tag = "1")]
-    renamed: Option<u64>,
-    #[prost(message, optional, tag = "2")]
+    // Tags 1 and 2 had another type before the first release, and must not be reused.
+    #[prost(message, optional, tag = "3")]
     file: Option<StoredInode>,
-    #[prost(message, repeated, tag = "3")]
+    #[prost(message, repeated, tag = "4")]
     dirs: Vec<SavedDir>,
-    #[prost(message, required, tag = "4")]
-    ancestors: Ancestors,
+    #[prost(message, optional, tag = "5")]
+    replaced: Option<StoredInode>,
 }
 
-impl From<&SavedEntry> for StoredEntry {
-    fn from(entry: &SavedEntry) -> Self {
-        Self {
-            renamed: entry.renamed.map(InodeId::get),
-            file: (entry.file.clone()).map(|file| InodeRecord::File(file).to_message()),
-            dirs: entry.dirs.clone(),
-            ancestors: entry.ancestors,
-        }
-    }
+fn encode_file(file: &FileRecord) -> StoredInode {
+    InodeRecord::File(file.clone()).to_message()
 }
 
-impl TryFrom<StoredEntry> for SavedEntry {
-    type Error = ConvertError;
-
-    fn try_from(stored: StoredEntry) -> Result<Self, ConvertError> {
-        let file = match stored.file.map(InodeRecord::from_message).transpose()? {
-            Some(InodeRecord::File(file)) => Some(file),
-            Some(InodeRecord::Dir(_)) => return Err(ConvertError::Missing { field: "file" }),
-            None => None,
-        };
-        Ok(Self {
-            file,
-            renamed: stored.renamed.map(InodeId::new),
-            dirs: stored.dirs,
-            ancestors: stored.ancestors,
-        })
+fn decode_file(stored: StoredInode) -> Result<FileRecord, ConvertError> {
+    match InodeRecord::from_message(stored)? {
+        InodeRecord::File(file) => Ok(file),
+        InodeRecord::Dir(_) => Err(ConvertError::Missing { field: "file" }),
     }
 }
 
@@ -144,15 +78,19 @@ impl Record for UndoRecord {
 
     fn to_message(&self) -> StoredUndo {
         StoredUndo {
-            source: (&self.source).into(),
-            replaced: self.replaced.as_ref().map(StoredEntry::from),
+            file: self.source.file.as_ref().map(encode_file),
+            dirs: self.source.dirs.clone(),
+            replaced: self.replaced.as_ref().map(encode_file),
         }
     }
 
     fn from_message(stored: StoredUndo) -> Result<Self, ConvertError> {
         Ok(Self {
-            source: stored.source.try_into()?,
-            replaced: stored.replaced.map(SavedEntry::try_from).transpose()?,
+            source: SavedEntry {
+                file: stored.file.map(decode_file).transpose()?,
+                dirs: stored.dirs,
+            },
+            replaced: stored.replaced.map(decode_file).transpose()?,
         })
     }
 }

@@ -10,18 +10,22 @@
 //! The walk resumes after the last entry that it reached, even if the executor changes. Entries can
 //! be added and removed concurrently ([`move_conflicts`](crate::namespace::move_conflicts)), but
 //! never one whose object the walk would have to move.
+//!
+//! A *queued* move has taken a path whose earlier objects are still leaving. Its walk starts when
+//! they have left (ADR 0083).
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
+use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
 use super::{Proofs, RenameArgs, TreeMove, pin_source, record_effects, resolve_node};
-use crate::engine::record::{Ancestors, InodeRecord};
+use crate::engine::record::InodeRecord;
 use crate::namespace::resolve::{MountContext, ResolvedPath};
+use crate::namespace::restore::Restorer;
 use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
-use crate::namespace::{dentry, directory, pending_ops, restore, undo_record};
+use crate::namespace::{dentry, directory, pending_ops, undo_record};
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
 /// effect for the whole tree. Relies on the client having just synced with the store, so that
@@ -32,6 +36,7 @@ pub(super) fn begin(
     request: &RenameArgs<'_>,
     source: &ResolvedPath,
     mount_ctx: &MountContext,
+    queued: bool,
 ) -> Step<Effect> {
     Proofs(request.proofs).require_dir_sync(ctx, request.from)?;
     let from = mount_ctx.dir_key(request.from);
@@ -47,39 +52,32 @@ pub(super) fn begin(
         new_path: request.to.clone(),
         after: None,
         moved: 0,
+        queued,
     });
-    let undo = undo_record::for_tree(txn, request.from)?;
-    Ok(undo_record::new_effect(
-        txn,
-        ctx,
-        mount_ctx.id(),
-        kind,
-        undo,
-    )?)
+    Ok(pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?)
 }
 
 /// Continues the large directory move `id` by recording a pending object rename for each entry of
 /// the next batch. The outcome lists these renames. If more entries remain, it also lists the
 /// directory move itself, last.
+///
+/// A queued move aborts with `Outcome::Pending` while its destination has any other effect.
 pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
     let effect = pending_ops::held_effect(txn, ctx, id)?;
     let mut tree_rename = as_tree_rename(&effect)?;
     let mount_ctx = pending_ops::mount_of(txn, effect.mount)?;
+    if std::mem::take(&mut tree_rename.queued)
+        && let Some(other) = pending_ops::other_effect_below(txn, &effect, &tree_rename.to)?
+    {
+        return Err(pending_ops::pending_outcome(txn, ctx, PendingOp::Effect(other))?.into());
+    }
     let limit = ctx.limits.max_entries_per_move_step;
     let remaining = tree::walk_after(txn, tree_rename.root, tree_rename.after.as_deref())?;
     let nodes: Vec<TreeEntry> = remaining.take(limit).collect::<Read<_>>()?;
     let is_last_step = nodes.len() < limit;
-    let ancestors = undo_record::tree_ancestors(txn, id, &tree_rename.old_path)?;
-    let mut effects = move_batch(txn, ctx, &mount_ctx, &mut tree_rename, ancestors, nodes)?;
+    let mut effects = move_batch(txn, ctx, &mount_ctx, &mut tree_rename, nodes)?;
     if is_last_step {
-        effects.extend(finish_tree(
-            txn,
-            ctx,
-            &mount_ctx,
-            &effect,
-            &tree_rename,
-            ancestors,
-        )?);
+        effects.extend(finish_tree(txn, ctx, &mount_ctx, &effect, &tree_rename)?);
     } else {
         let effect = Effect {
             kind: EffectKind::RenameTree(tree_rename),
@@ -111,11 +109,10 @@ pub(crate) fn move_early(
         return Ok(None);
     };
     let old = ResolvedPath { path, ..resolved };
-    let ancestors = undo_record::tree_ancestors(txn, tree.id, &tree_rename.old_path)?;
     let Some((kind, undo)) = pin_source(
         txn,
         ctx,
-        &tree_of(&tree_rename, &mount_ctx, ancestors),
+        &tree_of(&tree_rename, &mount_ctx),
         old,
         tree_rename.moved,
     )?
@@ -125,7 +122,7 @@ pub(crate) fn move_early(
     tree_rename.moved += 1;
     tree.kind = EffectKind::RenameTree(tree_rename);
     pending_ops::put_effect(txn, &tree);
-    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, undo)?;
+    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, &undo)?;
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Some(effect.id))
@@ -141,13 +138,8 @@ fn as_tree_rename(effect: &Effect) -> Step<TreeRename> {
     }
 }
 
-fn tree_of<'t>(
-    tree_rename: &'t TreeRename,
-    mount_ctx: &'t MountContext,
-    ancestors: Ancestors,
-) -> TreeMove<'t> {
+fn tree_of<'t>(tree_rename: &'t TreeRename, mount_ctx: &'t MountContext) -> TreeMove<'t> {
     TreeMove {
-        ancestors,
         mount_ctx,
         old: &tree_rename.old_path,
         new: &tree_rename.new_path,
@@ -160,7 +152,6 @@ fn move_batch(
     ctx: &Context,
     mount_ctx: &MountContext,
     tree_rename: &mut TreeRename,
-    ancestors: Ancestors,
     nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
     let mut moves = Vec::new();
@@ -169,20 +160,13 @@ fn move_batch(
         let old = tree_rename.old_path.join_relative(&node.relative);
         let new = tree_rename.new_path.join_relative(&node.relative);
         if !new.is_ok_and(|new| mount_ctx.check_new_key(&new, node.kind).is_ok()) {
-            let origin = restore::TreeOrigin {
-                prefix: &tree_rename.from,
-                ancestors,
-            };
-            let parent = Some(node.parent);
-            restore::restore_from_tree(
-                txn,
+            let restorer = Restorer {
                 ctx,
                 mount_ctx,
-                origin,
-                node.id,
-                parent,
-                &node.relative,
-            )?;
+                mode: RestoreMode::Private,
+            };
+            let prefix = &tree_rename.from;
+            restorer.restore_from_tree(txn, prefix, node.id, Some(node.parent), &node.relative)?;
             drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
                 let new = tree_rename.new_path.clone();
@@ -194,7 +178,7 @@ fn move_batch(
         // An entry whose old path would be too long must have been created at the new path.
         let Ok(old) = old else { continue };
         let resolved = resolve_node(txn, node, old, Some(mount_ctx.clone()))?;
-        let tree = tree_of(tree_rename, mount_ctx, ancestors);
+        let tree = tree_of(tree_rename, mount_ctx);
         let Some(rename_effect) = pin_source(txn, ctx, &tree, resolved, tree_rename.moved)? else {
             continue;
         };
@@ -222,7 +206,6 @@ fn finish_tree(
     mount_ctx: &MountContext,
     effect: &Effect,
     tree_rename: &TreeRename,
-    ancestors: Ancestors,
 ) -> Step<Vec<Effect>> {
     let mut record = dentry::dir_record(txn, tree_rename.root)?;
     record.origin = None;
@@ -250,7 +233,7 @@ fn finish_tree(
             directory::record_marker_effect(txn, ctx, mount_ctx, &dir, tree_rename.write_id)?;
         return Ok(vec![marker]);
     }
-    let tree = tree_of(tree_rename, mount_ctx, ancestors);
+    let tree = tree_of(tree_rename, mount_ctx);
     let marker_effect = pin_source(
         txn,
         ctx,

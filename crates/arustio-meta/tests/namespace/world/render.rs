@@ -31,7 +31,8 @@ fn render_effect(effect: &Effect) -> String {
         EffectKind::RenameTree(tree) => {
             let after = tree.after.as_ref();
             let after = after.map_or(String::new(), |after| format!(" after {after}"));
-            format!("rename-tree {} to {}{after}", tree.from, tree.to)
+            let queued = if tree.queued { " queued" } else { "" };
+            format!("rename-tree {} to {}{after}{queued}", tree.from, tree.to)
         }
         EffectKind::PutMarker { key, .. } => format!("marker {key}"),
         EffectKind::LostFile {

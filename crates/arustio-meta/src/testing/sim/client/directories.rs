@@ -91,6 +91,7 @@ impl Client {
                 proofs: Vec::new(),
                 guards: Vec::new(),
                 keep_parent: None,
+                may_queue: false,
             },
             Call::Write(..) | Call::Stat(_) | Call::List => return CallOutcome::NoEffect,
         };

@@ -142,6 +142,7 @@ impl Client {
                     from: from.clone(),
                     to: to.clone(),
                     replace: matches!(call, Call::Replace(..)),
+                    may_queue: false,
                     write_id,
                     proofs,
                     guards: Vec::new(),

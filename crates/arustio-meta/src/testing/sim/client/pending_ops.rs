@@ -1,7 +1,7 @@
 //! Executes pending operations on the store, and takes over those whose holder has died.
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
@@ -192,6 +192,7 @@ impl Client {
                 Destination::Ours(version) => return self.finish_copy(step, version).await,
                 Destination::Foreign => {
                     let undo = Command::UndoEffect {
+                        restore: RestoreMode::Original,
                         effect: step.effect.id,
                     };
                     return self
@@ -259,6 +260,7 @@ impl Client {
         let drop_name = Command::DropRename {
             effect: step.effect.id,
             report: false,
+            restore: RestoreMode::Original,
         };
         self.complete_after_expiry(step.session, drop_name)
             .await
