@@ -512,6 +512,11 @@ impl MountTable {
     }
 }
 
+/// Returns the path of the object `key` in the mount at `root`, or `None` if it has no valid path.
+pub(crate) fn path_of(root: &FsPath, key: &UfsKey) -> Option<FsPath> {
+    root.join_relative(key.as_str().trim_end_matches('/')).ok()
+}
+
 /// Returns the mount's secrets with a callback that refetches them, because a mount update can
 /// change them while the store is open.
 fn refreshable_secrets(

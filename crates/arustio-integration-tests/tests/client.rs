@@ -37,6 +37,7 @@ mod reads;
 mod requests;
 mod runtimes;
 mod stores;
+mod swaps;
 mod takeover;
 mod thundering_herd;
 mod tree_changes;

@@ -1,4 +1,4 @@
-//! Releases and finishes intents and effects that this client could not complete (P4).
+//! Finds the intents and effects that this client could not complete, and has them finished (P4).
 //!
 //! All work of a client shares the lease of its session, which stays alive as long as the client
 //! does. Work that failed is therefore released individually, so that any client or server can claim
@@ -15,60 +15,22 @@ use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::{Command, Outcome};
-use arustio_types::{Backoff, EffectId, IntentId, SessionId};
+use arustio_types::{IntentId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::execute::EffectOrigin;
-use super::pending::ClaimResult;
-use super::{EffectRunner, RunningGuard, SentRequest};
+use super::in_flight::RunningGuard;
+use super::runner::{Abandoned, EffectRunner};
+use super::schedule::CLEANUP_BACKOFF;
 use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
+use crate::metadata::session::SentRequest;
 use crate::metadata::{clock_skew, unexpected};
-
-/// The maximum number of abandoned intents and effects that this client retries in the background
-/// during an outage. Work beyond this is only released, and is finished by a server or by the next
-/// client that uses the path.
-pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
 /// The upper bound for the `late_request` setting of an exited client, which is how long the store
 /// may still execute that client's requests. The value is read from disk, so it is capped at one
 /// day, the maximum length of a session.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// The backoff between background attempts to finish an abandoned intent or effect, each of which
-/// costs two metadata commands. An operation that needs the path does not wait for the next
-/// attempt: it claims the work itself.
-const BACKOFF: Backoff = Backoff {
-    initial: Duration::from_millis(250),
-    max: Duration::from_secs(5),
-};
-
-/// An intent or an effect whose task stopped before finishing it.
-#[derive(Debug)]
-pub(super) struct Abandoned {
-    pub(super) pending_op: PendingOp,
-    /// The client session that owns the abandoned intent or effect. It may have expired.
-    pub(super) session: SessionId,
-    pub(super) running: Option<RunningGuard>,
-    /// The last store request that got no response and so may still be executed, if any.
-    pub(super) in_doubt: Option<SentRequest>,
-    /// Why the work was abandoned. For an effect, users see this as its last error.
-    pub(super) reason: String,
-}
-
-impl Abandoned {
-    /// Describes an abandoned effect for which no store request is awaiting a response.
-    pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
-        Self {
-            pending_op: PendingOp::Effect(id),
-            session,
-            running,
-            in_doubt: None,
-            reason: String::new(),
-        }
-    }
-}
 
 /// A writer's ownership of its intent. Dropping it before [`set_ended`](Self::set_ended) starts a
 /// background cleanup of the intent, so no failure path can leave the file's path blocked.
@@ -146,75 +108,6 @@ impl Drop for IntentGuard {
 }
 
 impl EffectRunner {
-    /// Lets other clients claim an intent or effect, and also retries it in this client. Both
-    /// happen in the background.
-    pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
-        let runner = Arc::clone(self);
-        self.tasks.lingering(async move {
-            runner.release(&work).await;
-            runner.finish_in_background(work);
-        });
-    }
-
-    /// Releases the intent or effect `work`, so that other clients can claim it. If one of its
-    /// store requests got no response, they must first wait for that request to expire. If the
-    /// release fails, [`sweep_orphans`] or the expiry of the session releases the work later.
-    pub(super) async fn release(&self, work: &Abandoned) {
-        if let Err(error) = self.try_release(work).await {
-            tracing::debug!(pending_op = ?work.pending_op, %error, "cannot release abandoned work yet");
-        }
-    }
-
-    async fn try_release(&self, work: &Abandoned) -> Result<()> {
-        let pending_op = work.pending_op;
-        let session = work.session;
-        let command = match pending_op {
-            PendingOp::Intent(_) => Command::NoteInDoubt {
-                pending_op,
-                in_doubt_for: work
-                    .in_doubt
-                    .map_or(Duration::ZERO, |sent| self.sessions.time_until_expiry(sent)),
-                release: true,
-            },
-            PendingOp::Effect(effect) => {
-                if let Some(sent) = work.in_doubt {
-                    self.record_in_doubt(session, pending_op, sent).await?;
-                }
-                let error = work.reason.clone();
-                Command::EffectFailed { effect, error }
-            }
-        };
-        self.sessions.propose_in(session, command).await.map(drop)
-    }
-
-    /// Claims and completes the abandoned intent or effect `work` in a background task. If a store
-    /// request got no response, the task first waits for that request to expire (see P5 in
-    /// `docs/semantics.md`). The task retries during outages, and leaves the work to other clients
-    /// after a permanent error.
-    pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
-        let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
-        // The service was told how long the request can remain in flight. Until that time has
-        // passed by its clock, this client's operations would mistake the work for another
-        // client's.
-        let in_doubt_for =
-            |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
-        let in_doubt_for = work.in_doubt.map(in_doubt_for);
-        let runner = Arc::downgrade(self);
-        let pending_op = work.pending_op;
-        let running = work.running;
-        // Dropped here unless it is needed, so that the caller's next operation does not wait.
-        let running = running.filter(|_| in_doubt_for.is_some());
-        self.tasks.background(async move {
-            if let Some(wait) = in_doubt_for {
-                tokio::time::sleep(wait).await;
-            }
-            drop(running);
-            if let Ok(_permit) = permit {
-                claim_until_ended(runner, pending_op).await;
-            }
-        });
-    }
-
     /// Ends the sessions of an exited client, and returns that client's intents and effects. This
     /// client finishes them in the background.
     pub(crate) async fn revoke_sessions(
@@ -284,26 +177,6 @@ impl EffectRunner {
     }
 }
 
-async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
-    for attempt in 0..u32::MAX {
-        tokio::time::sleep(BACKOFF.delay(attempt)).await;
-        let Some(runner) = runner.upgrade() else {
-            return;
-        };
-        match runner.take_over(EffectOrigin::BACKGROUND, pending_op).await {
-            Ok(ClaimResult::Completed | ClaimResult::Rejected) => return,
-            Ok(ClaimResult::RetryAfter(_)) => {}
-            Err(error) if error.is_outage() => {
-                tracing::debug!(?pending_op, %error, "cannot finish abandoned work yet");
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot finish pending work; see `arustio fs pending`");
-                return;
-            }
-        }
-    }
-}
-
 /// Cleans up intents and effects that this client's session owns but that no task is working on.
 /// The search runs after each command that failed with an unknown outcome, because the command may
 /// have recorded or claimed work whose ID this client never received.
@@ -313,7 +186,7 @@ pub(crate) async fn sweep_orphans(
 ) {
     while failed_commands.changed().await.is_ok() {
         for attempt in 0..u32::MAX {
-            tokio::time::sleep(BACKOFF.delay(attempt)).await;
+            tokio::time::sleep(CLEANUP_BACKOFF.delay(attempt)).await;
             let Some(runner) = runner.upgrade() else {
                 return;
             };

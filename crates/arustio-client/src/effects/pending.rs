@@ -1,29 +1,27 @@
-//! Takes over pending operations that have no live owner, and waits for those that do (P2, P4).
+//! Lists pending operations, and takes over those that have no live owner (P4).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::meta::command::{PendingOn, PendingOp};
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::EffectRunner;
-use super::execute::{EffectOrigin, deepest_first, depth_of};
-use super::undo::path_of;
+use super::order::{FILE_DEPTH, deepest_first, depth_of};
+use super::origin::EffectOrigin;
+use super::runner::EffectRunner;
+use super::schedule::ClaimResult;
+use super::wait::POLL_BACKOFF;
 use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
+use crate::mounts::path_of;
 
-pub(super) const POLL_BACKOFF: Backoff = Backoff {
-    initial: Duration::from_millis(20),
-    max: Duration::from_secs(1),
-};
 /// The exponential backoff before a background scan retries a failed operation.
 const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_secs(1),
@@ -172,171 +170,7 @@ impl PendingOpEntry {
     }
 }
 
-/// The result of an attempt to take over and complete an intent or effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ClaimResult {
-    /// The operation is complete, through this attempt or earlier.
-    Completed,
-    /// The operation cannot be claimed yet. Holds the time until its owner's session expires, or
-    /// until a store request that got no response expires.
-    RetryAfter(Duration),
-    /// The metadata service rejected the claim, or this client cannot open the store.
-    Rejected,
-}
-
-/// The state of one command's wait for the intents and effects that block it. The wait has a
-/// timeout, and the user is notified once for each blocking operation.
-#[derive(Debug)]
-pub(crate) struct PendingWait {
-    started: Instant,
-    /// Time spent waiting for other clients' unfinished writes.
-    blocked_by_writers: Duration,
-    waits: u32,
-    last_reported: Option<PendingOp>,
-    /// The last operation that was taken over and that the store denied, with its error.
-    denied: Option<(PendingOp, FsError)>,
-    /// How a blocking operation is executed if it is taken over.
-    origin: EffectOrigin,
-}
-
-impl PendingWait {
-    pub(crate) fn new() -> Self {
-        Self::with_origin(EffectOrigin::ON_DEMAND)
-    }
-
-    pub(super) fn with_origin(origin: EffectOrigin) -> Self {
-        Self {
-            origin,
-            started: Instant::now(),
-            blocked_by_writers: Duration::ZERO,
-            waits: 0,
-            last_reported: None,
-            denied: None,
-        }
-    }
-
-    /// Completes the blocking operation if it has no live owner, and otherwise waits briefly. The
-    /// caller then retries its command. Fails with a busy error once the timeout has elapsed.
-    pub(crate) async fn wait_or_take_over(
-        &mut self,
-        runner: &Arc<EffectRunner>,
-        blocker: &PendingOn,
-    ) -> Result<()> {
-        if let Some((_, error)) = self.denied.take_if(|(op, _)| *op == blocker.pending_op) {
-            return Err(error);
-        }
-        let step_started = Instant::now();
-        let is_other_writer = matches!(blocker.pending_op, PendingOp::Intent(_))
-            && !blocker.claimable_in.is_zero()
-            && !runner.running.contains(blocker.pending_op);
-        let (timeout, waited) = if is_other_writer {
-            (runner.waits.busy_timeout, self.blocked_by_writers)
-        } else {
-            (runner.waits.pending_wait, self.started.elapsed())
-        };
-        let time_left = timeout.saturating_sub(waited);
-        if time_left.is_zero() {
-            return Err(busy_error(blocker, timeout));
-        }
-        let _phase = crate::telemetry::timing::waiting();
-        if runner.running.wait(blocker.pending_op, time_left).await {
-            return Ok(());
-        }
-        if blocker.claimable_in.is_zero() {
-            match runner.take_over(self.origin, blocker.pending_op).await {
-                Ok(ClaimResult::Completed) => return Ok(()),
-                Ok(_) => {}
-                // A rename that has failed only to delete its source no longer blocks its
-                // destination. So fail only if the next attempt has the same blocker.
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                    self.denied = Some((blocker.pending_op, error));
-                    return Ok(());
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if self.last_reported != Some(blocker.pending_op) {
-            self.last_reported = Some(blocker.pending_op);
-            let seconds = time_left.as_secs() + 1;
-            let line = format!(
-                "waiting for {} on {}, at most {seconds} s",
-                blocker.what, blocker.on
-            );
-            (runner.waits.notice)(&line);
-        }
-        let wait = POLL_BACKOFF.delay(self.waits).min(time_left);
-        self.waits += 1;
-        tokio::time::sleep(runner.entropy.jitter(wait)).await;
-        if is_other_writer {
-            self.blocked_by_writers += step_started.elapsed();
-        }
-        Ok(())
-    }
-}
-
-fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
-    FsError::busy(format!(
-        "{} is still in progress after {} s; retry when it has finished (see `arustio fs \
-         pending`)",
-        blocker.what,
-        waited.as_secs()
-    ))
-    .at_text(&blocker.on)
-}
-
 impl EffectRunner {
-    /// Claims an intent or effect for this client's session, and completes it.
-    pub(super) async fn take_over(
-        self: &Arc<Self>,
-        origin: EffectOrigin,
-        pending_op: PendingOp,
-    ) -> Result<ClaimResult> {
-        let take_over = Arc::clone(self).claim_and_complete(origin, pending_op);
-        if origin.awaited {
-            // If the caller were canceled after the claim, this session would hold the work for as
-            // long as the client lives. Background scans are canceled only when their client
-            // closes.
-            self.tasks.run_to_completion(take_over).await
-        } else {
-            take_over.await
-        }
-    }
-
-    fn claim_and_complete(
-        self: Arc<Self>,
-        origin: EffectOrigin,
-        pending_op: PendingOp,
-    ) -> BoxFuture<'static, Result<ClaimResult>> {
-        Box::pin(async move {
-            let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
-            match outcome {
-                // This must precede the next arm, because a write is starting before it is running.
-                Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
-                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
-                }
-                // Another task of this client is working on it, or has just released it.
-                Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
-                    if self.running.contains(pending_op) =>
-                {
-                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
-                }
-                Outcome::EffectClaimed(effect) => {
-                    self.execute_group(origin, vec![effect], session).await?;
-                    Ok(ClaimResult::Completed)
-                }
-                Outcome::IntentClaimed(intent) => {
-                    self.recover(intent, session).await?;
-                    Ok(ClaimResult::Completed)
-                }
-                // The operation has completed in the meantime.
-                Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
-                Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
-                Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
-                other => Err(unexpected("claiming a pending operation", &other)),
-            }
-        })
-    }
-
     /// Scans for intents and effects without a live owner, and takes over and completes at most
     /// `limit` of them. Expired multipart uploads count toward that limit.
     pub(crate) async fn run_pending(
@@ -372,7 +206,7 @@ impl EffectRunner {
                 break;
             }
         }
-        self.take_over_all(EffectOrigin::BACKGROUND, due, |work, result| match result {
+        self.take_over_all(EffectOrigin::Background, due, |work, result| match result {
             Ok(ClaimResult::Completed) => report.finished += 1,
             Ok(ClaimResult::RetryAfter(time_left)) => {
                 scan_state.postpone(work.pending_op, time_left)
@@ -428,7 +262,7 @@ impl EffectRunner {
     ) -> (Vec<PendingOpEntry>, Duration) {
         let mut blocked = Vec::new();
         let mut max_wait = Duration::ZERO;
-        self.take_over_all(EffectOrigin::ON_DEMAND, items, |work, result| {
+        self.take_over_all(EffectOrigin::OnDemand, items, |work, result| {
             let Some(time_left) = work.add_result(result, report) else {
                 return;
             };
@@ -473,7 +307,7 @@ impl EffectRunner {
         items: Vec<PendingOpEntry>,
         mut on_result: impl FnMut(PendingOpEntry, Result<ClaimResult>),
     ) {
-        let depth = |work: &PendingOpEntry| work.effect.as_ref().map_or(usize::MAX, depth_of);
+        let depth = |work: &PendingOpEntry| work.effect.as_ref().map_or(FILE_DEPTH, depth_of);
         for group in deepest_first(items, depth) {
             let mut takeovers = futures::stream::iter(group)
                 .map(|work| async move {

@@ -14,11 +14,11 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, SessionId};
 
-use super::abandoned::Abandoned;
+use super::runner::{Abandoned, EffectRunner};
 use super::uploads::UPLOAD_AGE_MARGIN;
-use super::{EffectRunner, SMALL_REQUEST_DEADLINE};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
+use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use crate::ufs_sync::probe::link_target;
 
 impl EffectRunner {

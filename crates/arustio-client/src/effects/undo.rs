@@ -5,25 +5,15 @@ use std::sync::Arc;
 
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::effect::EffectKind;
-use arustio_types::{ErrorKind, FsPath, UfsKey};
-use parking_lot::Mutex;
+use arustio_types::{ErrorKind, FsPath};
 use tokio::time::Instant;
 
-use super::EffectRunner;
-use super::execute::EffectOrigin;
-use super::pending::{POLL_BACKOFF, PendingOpEntry};
+use super::origin::EffectOrigin;
+use super::pending::PendingOpEntry;
+use super::runner::EffectRunner;
+use super::wait::POLL_BACKOFF;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
-
-/// Collects the paths of undone effects.
-#[derive(Debug, Default)]
-pub(super) struct UndoLog {
-    /// Held by the running request, so that the paths of concurrent requests are not mixed.
-    request: tokio::sync::Mutex<()>,
-    restored: Mutex<Vec<FsPath>>,
-    /// The destinations of undone renames that have another writer's object.
-    conflicts: Mutex<Vec<FsPath>>,
-}
 
 impl EffectRunner {
     /// Retries the pending renames and deletes at or under `scope`, and undoes those that the store
@@ -40,7 +30,7 @@ impl EffectRunner {
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
-        self.sync_conflicts().await;
+        self.sync_uncertain().await;
         let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,
@@ -58,7 +48,7 @@ impl EffectRunner {
         let mut waiting_since = None;
         for round in 0.. {
             let mut in_progress = 0;
-            self.take_over_all(EffectOrigin::UNDO, items, |work, result| {
+            self.take_over_all(EffectOrigin::Operator, items, |work, result| {
                 let failures = report.failed.len();
                 in_progress += usize::from(work.add_result(result, &mut report).is_some());
                 if report.failed.len() > failures {
@@ -142,29 +132,4 @@ impl EffectRunner {
         restored.sort();
         restored
     }
-
-    /// Queues `path`, which has another writer's object, for [`sync_conflicts`](Self::sync_conflicts).
-    pub(super) fn record_conflict(&self, path: &FsPath) {
-        self.undo_log.conflicts.lock().push(path.clone());
-    }
-
-    /// Syncs the destinations that other writers have taken. Call it after the last effect, because a
-    /// sync skips every path in a large directory that is still being moved.
-    pub(super) async fn sync_conflicts(&self) {
-        let paths = std::mem::take(&mut *self.undo_log.conflicts.lock());
-        for path in paths {
-            self.ufs_sync.sync_restored(&path).await;
-        }
-    }
-
-    /// Reports that `path` was restored at the operator's request, because of `cause`.
-    pub(super) fn report_restored(&self, path: &FsPath, cause: &FsError) {
-        (self.waits.notice)(&format!("restored {path}: {}", cause.message()));
-        self.undo_log.restored.lock().push(path.clone());
-    }
-}
-
-/// Returns the path of the object `key` in the mount at `root`, or `None` if it has no valid path.
-pub(super) fn path_of(root: &FsPath, key: &UfsKey) -> Option<FsPath> {
-    root.join_relative(key.as_str().trim_end_matches('/')).ok()
 }

@@ -16,11 +16,12 @@ use arustio_types::{ErrorKind, MountId, SessionId, UfsKey};
 use arustio_ufs::{AbortOptions, UfsError, UploadId};
 use futures::StreamExt as _;
 
-use super::{EffectRunner, SMALL_REQUEST_DEADLINE};
+use super::runner::EffectRunner;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
+use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
 /// The margin added to the age of an unfinished write or rename when deciding whether a multipart
 /// upload belongs to it. The computed age can be too low, because the metadata service's clock does

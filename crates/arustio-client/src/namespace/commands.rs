@@ -15,7 +15,7 @@ use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::future::BoxFuture;
 
 use crate::effects::EffectRunner;
-use crate::effects::pending::PendingWait;
+use crate::effects::wait::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
@@ -167,8 +167,8 @@ impl CommandRunner {
                         }
                     }
                     Outcome::Pending(blocker) if !should_not_wait(&blocker) => {
-                        pending_wait
-                            .wait_or_take_over(&self.effects, &blocker)
+                        self.effects
+                            .wait_or_take_over(&mut pending_wait, &blocker)
                             .await?
                     }
                     Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),

@@ -271,6 +271,29 @@ fn m3_failed_unlink_does_not_discard_writes() {
     });
 }
 
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn p6_a_directory_swap_does_not_wait_for_the_objects_to_move() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("current/model", "one");
+        cluster.put("new/model", "two");
+        let mount = cluster.mount("mount");
+        let outage = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+        cluster.s3.faults().add(outage);
+        mount.shell("mv -T current old && mv -T new current");
+        assert_eq!(mount.shell("ls").trim(), "current\nold");
+        assert_eq!(read(mount.path("current/model")), "two");
+        assert_eq!(read(mount.path("old/model")), "one");
+        assert_eq!(cluster.text("current/model"), "one");
+        cluster.s3.faults().clear();
+        cluster.wait_until_idle();
+        assert_eq!(cluster.keys(""), ["current/model", "old/model"]);
+        assert_eq!(cluster.text("current/model"), "two");
+        assert_eq!(cluster.text("old/model"), "one");
+    });
+}
+
 /// Mounts the cluster and renames `f` to `f.bak`, which the store rejects.
 fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
     cluster.put("f", "original");

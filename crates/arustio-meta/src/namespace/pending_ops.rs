@@ -361,6 +361,7 @@ pub(crate) fn pending_outcome(
         what: "the index of intents and effects",
         detail: format!("{pending_op:?} is in the index but has no record"),
     };
+    let mut copied = 0;
     let (target, description, holder, until) = match pending_op {
         PendingOp::Intent(id) => {
             let intent = txn.intent(id)?.ok_or_else(missing)?;
@@ -372,6 +373,9 @@ pub(crate) fn pending_outcome(
             let effect = txn.effect(id)?.ok_or_else(missing)?;
             let target = describe_target(txn, &effect)?;
             let description = format!("a pending {} in the store", effect.kind.name());
+            if let EffectKind::Rename { progress, .. } = &effect.kind {
+                copied = progress.copied;
+            }
             (target, description, effect.executor, effect.in_doubt_until)
         }
     };
@@ -381,6 +385,7 @@ pub(crate) fn pending_outcome(
         what: description,
         pending_op,
         claimable_in: Duration::from_millis(wait),
+        copied,
     }))
 }
 
@@ -508,6 +513,7 @@ pub(crate) fn await_in_doubt_expiry(
         what: "a request that got no response and may still be executed".to_owned(),
         pending_op,
         claimable_in: Duration::from_millis(remaining_millis),
+        copied: 0,
     };
     Err(Outcome::Pending(pending).into())
 }

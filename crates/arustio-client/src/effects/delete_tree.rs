@@ -1,5 +1,5 @@
 //! Executes the effect of a recursive delete: deletes the objects of a detached tree in batches, and
-//! restores the entries of those that the store rejects (P3, U4).
+//! restores the entries of those that the store rejects (P3, U11).
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -7,22 +7,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::meta::query::DetachedFile;
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
-use arustio_types::{Classify, ContentId, Incarnation, InodeId, RetryAdvice, Source, UfsKey};
+use arustio_types::{
+    Classify, ContentId, ErrorKind, Incarnation, InodeId, RetryAdvice, Source, UfsKey,
+};
 use arustio_ufs::{
-    DeleteRequest, DeleteResult, MAX_DELETES_PER_BATCH, UfsDeleteOptions, delete_many,
+    DeleteRequest, DeleteResult, MAX_DELETES_PER_BATCH, UfsDeleteOptions, UfsError, delete_many,
 };
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use tokio::time::Instant;
 
-use super::{
-    EffectExecutor, StepResult, StopReason, classify_delete_result, deepest_first,
-    depth_of_directory, has_real_directories,
-};
+use super::executor::{EffectExecutor, StepResult, StopReason};
+use super::order::{deepest_first, depth_of_key};
+use super::step::end::MAX_ATTEMPTS;
 use crate::block::BlockExtent;
-use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
+use crate::metadata::session::SentRequest;
 use crate::metadata::unexpected;
+use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
 /// The page size, in entries, for cleaning up a deleted directory tree. The client reads a page of
 /// entries with one query, deletes their objects from the store, and then removes the entries with
@@ -115,7 +116,7 @@ impl EffectExecutor {
                 .filter_map(|file| self.cached_extent(file, incarnation))
                 .collect();
             let stored = files.iter().filter_map(|file| file.source.clone());
-            for same_depth in deepest_first(stored, |source| depth_of_directory(&source.key)) {
+            for same_depth in deepest_first(stored, |source| depth_of_key(&source.key)) {
                 self.delete_all_with_retry(&same_depth, &mut rejected)
                     .await?;
             }
@@ -149,7 +150,7 @@ impl EffectExecutor {
                 (file.source.as_ref()).is_some_and(|source| rejected_keys.contains(&source.key))
             });
             self.record(Command::FreeDetached {
-                restore: self.origin.restore_mode(),
+                restore: self.assignment.origin.restore_mode(),
                 effect: self.effect,
                 inodes: page.iter().map(|file| file.inode).collect(),
                 rejected: rejected.map(|file| file.inode).collect(),
@@ -168,7 +169,7 @@ impl EffectExecutor {
         dirs: Vec<UfsKey>,
         rejected: &mut RejectedDeletes,
     ) -> Result<()> {
-        if !has_real_directories(&self.mounted) {
+        if !self.has_real_directories() {
             return Ok(());
         }
         for key in dirs {
@@ -239,7 +240,7 @@ impl EffectExecutor {
         sources: &[Source],
         rejected: &mut RejectedDeletes,
     ) -> StepResult {
-        let mut retry = self.retry.clone();
+        let mut retry = self.assignment.retry.clone();
         let rejected_before = rejected.clone();
         loop {
             match self.delete_all(sources.to_vec(), rejected).await {
@@ -252,46 +253,63 @@ impl EffectExecutor {
     }
 
     /// Deletes the objects `sources` from the store. A delete that the store rejects permanently is
-    /// counted in `rejected`, and the others continue. Any other error is returned, but only after
-    /// every request has received a response or has expired, because a delayed request could delete
-    /// a newer object (guarantee P5).
+    /// counted in `rejected`, and the others continue.
     async fn delete_all(&self, sources: Vec<Source>, rejected: &mut RejectedDeletes) -> StepResult {
+        let mut remaining = self.send_deletes(sources, rejected).await?;
+        for _ in 1..MAX_ATTEMPTS {
+            if remaining.is_empty() {
+                return Ok(());
+            }
+            let sources = remaining.into_iter().map(|(source, _)| source).collect();
+            remaining = self.send_deletes(sources, rejected).await?;
+        }
+        match remaining.pop() {
+            Some((_, error)) => Err(error.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Sends one delete for each of `sources`, and returns those that got no response, with their
+    /// errors. Returns only after every request has received a response or has expired, even with an
+    /// error, because a delayed request could delete a newer object (guarantee P5).
+    async fn send_deletes(
+        &self,
+        sources: Vec<Source>,
+        rejected: &mut RejectedDeletes,
+    ) -> Result<Vec<(Source, FsError)>> {
         let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
         let failed = Arc::new(AtomicBool::new(false));
         let requests = delete_requests(sources, Arc::clone(&failed));
-        let mut last = SentRequest::now(deadline);
         let mut results = delete_many(&*self.mounted.ufs, requests, deadline);
         let mut key_in_doubt = None;
         let mut to_retry = Vec::new();
         let mut first_result = Ok(());
         while let Some(DeleteResult { request, result }) = results.next().await {
-            // The deadline applies to each request separately, from the time it was sent.
-            last.at = Instant::now();
-            let (in_doubt, removed) = classify_delete_result(result);
+            let DeleteRequest { key, required } = request;
+            let in_doubt = (result.as_ref()).map_or_else(UfsError::in_doubt, |it| it.in_doubt);
             if in_doubt {
-                key_in_doubt = Some(request.key.clone());
+                // The current time is an upper bound for when the request was sent.
+                self.set_in_doubt(SentRequest::now(deadline));
+                key_in_doubt = Some(key.clone());
             }
-            match removed {
-                Ok(()) => {}
-                Err(_) if in_doubt => to_retry.push(request),
-                Err(error) if error.advice() == RetryAdvice::Never => {
-                    rejected.add(request.key, self.store_error(error));
-                }
-                Err(error) => {
-                    failed.store(true, Ordering::Relaxed);
-                    first_result = first_result.and(Err(self.store_error(error)));
-                }
+            // A conflict is a success, because any other version must be left alone.
+            let Some(error) = result.err().filter(|it| it.kind() != ErrorKind::Conflict) else {
+                continue;
+            };
+            let is_permanent = error.advice() == RetryAdvice::Never;
+            let error = self.store_error(error);
+            if in_doubt {
+                to_retry.extend(required.map(|version| (Source { key, version }, error)));
+            } else if is_permanent {
+                rejected.add(key, error);
+            } else {
+                failed.store(true, Ordering::Relaxed);
+                first_result = first_result.and(Err(error));
             }
         }
         if let Some(key) = key_in_doubt {
-            self.wait_for_request_expiry(last, &key).await?;
+            self.await_expiry(&key).await?;
         }
-        first_result?;
-        for DeleteRequest { key, required } in to_retry {
-            if let Some(version) = required {
-                self.delete_version(&key, &version).await?;
-            }
-        }
-        Ok(())
+        first_result.map(|()| to_retry)
     }
 }

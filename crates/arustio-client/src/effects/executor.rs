@@ -1,0 +1,500 @@
+//! Performs the store requests and commands of one effect, as its [`step`](super::step) function
+//! directs. Only the (key, version) pairs that the effect records are touched (P3).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::command::{PendingOn, PendingOp};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
+use arustio_types::meta::{Command, Outcome};
+use arustio_types::{
+    EffectId, ErrorKind, FsPath, ObjectVersion, SessionId, Source, UfsKey, WriteId,
+};
+use arustio_ufs::{
+    Deleted, ObjectEntry, Payload, UfsDeleteOptions, UfsError, UfsRenameOptions, UfsWriteOptions,
+    WriteMode,
+};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+
+use super::in_flight::RunningGuard;
+use super::origin::EffectOrigin;
+use super::runner::{Abandoned, EffectRunner, LARGE_REQUEST_DEADLINE, has_attempt_in_doubt};
+use super::step::delete::{self, DeleteSteps, ObjectDelete};
+use super::step::end::{End, Lost, Undo, rejected_error};
+use super::step::marker::{self, MarkerSteps};
+use super::step::rename::{self, ObjectMove, RenameSteps};
+use crate::error::{FsError, Result};
+use crate::metadata::session::SentRequest;
+use crate::metadata::unexpected;
+use crate::mounts::{OpenedMount, path_of};
+use crate::runtime::cancellation;
+use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
+
+/// Why the execution of an effect stopped early.
+#[derive(Debug, derive_more::From)]
+pub(super) enum StopReason {
+    /// Another client or server has taken over the effect, or it is no longer pending.
+    Superseded,
+    /// The last command can succeed only after this other effect has ended.
+    Blocked(PendingOn),
+    /// The effect was applied to the store, but an earlier request got no response and could still
+    /// be executed. A background task marks it as complete when that request has expired (P5).
+    Deferred,
+    #[from]
+    Failed(FsError),
+}
+
+pub(super) type StepResult<T = ()> = Result<T, StopReason>;
+
+/// The terms on which this client executes a group of effects.
+#[derive(Debug, Clone)]
+pub(super) struct Assignment {
+    /// The session that holds the effects.
+    pub(super) session: SessionId,
+    pub(super) origin: EffectOrigin,
+    /// Whether another executor may have started the effects. That is never true of those that this
+    /// client has expanded from a directory's move.
+    pub(super) is_resumed: bool,
+    /// The initial state for retrying failed store requests. Each step starts with a clone of it.
+    pub(super) retry: StoreRetry,
+}
+
+/// The execution of one effect.
+pub(super) struct EffectExecutor {
+    pub(super) runner: Arc<EffectRunner>,
+    pub(super) mounted: Arc<OpenedMount>,
+    pub(super) assignment: Assignment,
+    pub(super) effect: EffectId,
+    /// The last store request that got no response, until it has expired.
+    in_doubt: Mutex<Option<SentRequest>>,
+    /// The guard that marks the effect as running in this client, until the effect is abandoned.
+    running: Mutex<Option<RunningGuard>>,
+}
+
+impl EffectExecutor {
+    pub(super) fn new(
+        runner: Arc<EffectRunner>,
+        mounted: Arc<OpenedMount>,
+        assignment: Assignment,
+        effect: EffectId,
+        running: RunningGuard,
+    ) -> Self {
+        Self {
+            runner,
+            mounted,
+            assignment,
+            effect,
+            in_doubt: Mutex::new(None),
+            running: Mutex::new(Some(running)),
+        }
+    }
+
+    // ---- renames ----
+
+    /// Copies the object of the rename `effect` to its new key, and returns what to record.
+    pub(super) async fn copy_object(&self, effect: &Effect) -> Result<End> {
+        let EffectKind::Rename {
+            from,
+            version,
+            to,
+            expected,
+            write_id,
+            old_path,
+            new_path,
+            progress,
+            ..
+        } = &effect.kind
+        else {
+            return Err(unexpected("moving an object", effect));
+        };
+        let object = ObjectMove {
+            from,
+            version,
+            to,
+            expected: expected.as_ref(),
+            write_id: *write_id,
+            old_path,
+            new_path,
+            has_real_directories: self.has_real_directories(),
+        };
+        let request = CopyRequest {
+            source: Source {
+                key: from.clone(),
+                version: version.clone(),
+            },
+            size: progress.size,
+            target: to.clone(),
+            write_id: *write_id,
+            headers: None,
+            tags: None,
+        };
+        let retry = self.assignment.retry.clone();
+        let copy = StoreCopy::new(Arc::clone(&self.mounted), request, retry);
+        let end = self.run_rename(object, &copy, progress, effect.recorded_time);
+        let end = Box::pin(end).await;
+        copy.abort().await;
+        end
+    }
+
+    async fn run_rename(
+        &self,
+        object: ObjectMove<'_>,
+        copy: &StoreCopy,
+        progress: &MoveProgress,
+        recorded_at: u64,
+    ) -> Result<End> {
+        use rename::{Action, Event};
+        let assignment = &self.assignment;
+        let mut retry = assignment.retry.clone();
+        let (mut steps, mut action) =
+            RenameSteps::start(object, assignment.origin, assignment.is_resumed);
+        loop {
+            action = steps.step(match action {
+                // A listing would include this executor's own upload, whose parts it still needs.
+                Action::AbortUploads if copy.has_upload() => Event::UploadsAborted(Ok(())),
+                Action::AbortUploads => {
+                    let aborted = self.abort_uploads(object.to, progress, recorded_at);
+                    Event::UploadsAborted(aborted.await)
+                }
+                Action::CheckDestination => Event::DestinationChecked(self.head(object.to).await),
+                Action::CheckSource => Event::SourceChecked(self.head(object.from).await),
+                Action::Copy(mode) => self.send_copy(object, copy, mode).await?,
+                Action::AwaitExpiry => {
+                    self.await_expiry(object.to).await?;
+                    Event::RequestExpired
+                }
+                Action::Backoff(error) if retry.backoff(&error).await => Event::Retrying,
+                Action::Backoff(error) => return Err(error),
+                Action::CheckCaller(cause) => Event::CallerChecked {
+                    cause,
+                    is_waiting: cancellation::try_reopen(),
+                },
+                Action::End(end) => return Ok(end),
+            });
+        }
+    }
+
+    /// Aborts the uploads to `key` that were started since `recorded_at`, in milliseconds on the
+    /// metadata service's clock. Their sender died, or the store's response was lost.
+    async fn abort_uploads(
+        &self,
+        key: &UfsKey,
+        progress: &MoveProgress,
+        recorded_at: u64,
+    ) -> Result<()> {
+        let max_age = self.runner.max_upload_age(recorded_at).await?;
+        let known = progress.upload_id.as_slice();
+        self.runner
+            .abort_uploads(&self.mounted, key, known, max_age, self.assignment.session)
+            .await
+    }
+
+    /// Creates the object at the destination. Fails only if the session's lease has expired.
+    async fn send_copy(
+        &self,
+        object: ObjectMove<'_>,
+        copy: &StoreCopy,
+        mode: WriteMode,
+    ) -> Result<rename::Event> {
+        let ufs = &self.mounted.ufs;
+        let is_atomic = ufs.capabilities().atomic_rename && !object.is_marker();
+        let mut staged = Ok(());
+        if !is_atomic {
+            let report = |progress| self.record_progress(progress).boxed();
+            let sessions = &self.runner.sessions;
+            let staging = sessions.run_under_lease(self.assignment.session, copy.stage(&report));
+            staged = staging.await?;
+        }
+        let sent = SentRequest::now(self.deadline(LARGE_REQUEST_DEADLINE).await?);
+        let written = match staged {
+            Err(error) => Err(error),
+            Ok(()) if is_atomic => {
+                let options = UfsRenameOptions {
+                    source_version: object.version.clone(),
+                    mode,
+                    write_id: object.write_id,
+                    deadline: sent.deadline,
+                };
+                ufs.rename(object.from, object.to, options).await
+            }
+            Ok(()) => copy.commit(mode, sent.deadline).await,
+        };
+        let in_doubt = has_attempt_in_doubt(&written);
+        if in_doubt {
+            self.set_in_doubt(sent);
+        }
+        let result = written.map(|written| written.version);
+        let result = result.map_err(|error| self.store_error(error));
+        Ok(rename::Event::Copied { result, in_doubt })
+    }
+
+    /// Records the progress of a copy. A failure is harmless, because the copy stops with the lease.
+    async fn record_progress(&self, progress: CopyProgress) {
+        let command = Command::CopyProgress {
+            effect: self.effect,
+            upload_id: progress.upload.as_str().to_owned(),
+            copied: progress.copied,
+        };
+        if let Err(reason) = self.record(command).await {
+            tracing::debug!(?reason, "failed to record the progress of a rename");
+        }
+    }
+
+    // ---- deletes ----
+
+    /// Continues the delete of `object` after its first request has had the result `first`, and
+    /// returns what to record.
+    pub(super) async fn delete_object(
+        &self,
+        object: &Source,
+        copied_to: Option<&FsPath>,
+        first: delete::Event,
+    ) -> Result<End> {
+        use delete::{Action, Event};
+        let target = ObjectDelete {
+            key: &object.key,
+            path: path_of(&self.mounted.entry.spec.path, &object.key),
+            copied_to,
+        };
+        let mut steps = DeleteSteps::start(target, self.assignment.origin, self.may_defer());
+        let mut retry = self.assignment.retry.clone();
+        let mut event = first;
+        loop {
+            event = match steps.step(event) {
+                Action::Delete => {
+                    let sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
+                    let options =
+                        UfsDeleteOptions::new(Some(object.version.clone()), sent.deadline);
+                    self.deleted(self.mounted.ufs.delete(&object.key, options).await, sent)
+                }
+                Action::AwaitExpiry => {
+                    self.await_expiry(&object.key).await?;
+                    Event::RequestExpired
+                }
+                Action::Backoff(error) if retry.backoff(&error).await => Event::Retrying,
+                Action::Backoff(error) => Event::NotRetried(error),
+                Action::CheckCaller(cause) => Event::CallerChecked {
+                    cause,
+                    is_waiting: cancellation::try_reopen(),
+                },
+                Action::End(end) => return Ok(end),
+            };
+        }
+    }
+
+    /// Converts the `result` of the delete request `sent`.
+    pub(super) fn deleted(
+        &self,
+        result: Result<Deleted, UfsError>,
+        sent: SentRequest,
+    ) -> delete::Event {
+        let in_doubt = (result.as_ref()).map_or_else(UfsError::in_doubt, |it| it.in_doubt);
+        if in_doubt {
+            self.set_in_doubt(sent);
+        }
+        let result = result.map(drop).map_err(|error| self.store_error(error));
+        delete::Event::Deleted { result, in_doubt }
+    }
+
+    // ---- markers ----
+
+    /// Writes the directory marker `key`, and returns what to record.
+    pub(super) async fn put_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<End> {
+        use marker::{Action, Event};
+        let mut retry = self.assignment.retry.clone();
+        let (mut steps, mut action) = MarkerSteps::start(self.assignment.origin, self.may_defer());
+        loop {
+            action = steps.step(match action {
+                Action::Put => {
+                    let result = retry.run(|| self.send_marker(key, write_id)).await;
+                    let in_doubt = self.in_doubt.lock().is_some();
+                    Event::Written { result, in_doubt }
+                }
+                Action::Check => Event::Checked(retry.run(|| self.head(key)).await),
+                Action::CheckStore(cause) => Event::StoreChecked {
+                    cause,
+                    accepts_other_keys: self.head(&UfsKey::new(".arustio-probe")).await.is_ok(),
+                },
+                Action::AwaitExpiry => {
+                    self.await_expiry(key).await?;
+                    Event::RequestExpired
+                }
+                Action::End(end) => return Ok(end),
+            });
+        }
+    }
+
+    async fn send_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<ObjectVersion> {
+        let sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
+        let options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, sent.deadline);
+        let result = self.mounted.ufs.write(key, Payload::default(), options);
+        let result = result.await;
+        if has_attempt_in_doubt(&result) {
+            self.set_in_doubt(sent);
+        }
+        Ok(result.map_err(|error| self.store_error(error))?.version)
+    }
+
+    // ---- commands ----
+
+    /// Records `end` in the namespace. Returns the old object of a rename, which the caller has to
+    /// delete.
+    pub(super) async fn record_end(&self, end: End) -> StepResult<Option<Source>> {
+        match end {
+            End::RecordCopy(version) => return self.record_copy(version).await.map(Some),
+            End::Finish(marker) => self.finish(marker).await?,
+            End::Cancel(cause) => {
+                self.finish(None).await?;
+                if self.assignment.origin != EffectOrigin::Operator {
+                    return Err(cause.into());
+                }
+                let cause = cause.message();
+                (self.runner.waits.notice)(&format!("canceled a directory marker: {cause}"));
+            }
+            End::Undo(undo) => self.undo(undo).await?,
+            End::Drop(lost) => self.drop_lost(lost).await?,
+            End::Defer => return Err(StopReason::Deferred),
+            End::Fail(error) => return Err(error.into()),
+        }
+        Ok(None)
+    }
+
+    async fn record_copy(&self, version: ObjectVersion) -> StepResult<Source> {
+        let effect = self.effect;
+        match self
+            .record(Command::CopyCompleted { effect, version })
+            .await?
+        {
+            Outcome::CopyCompleted(Effect {
+                kind: EffectKind::Delete { key, version },
+                ..
+            }) => Ok(Source { key, version }),
+            Outcome::Done => Err(StopReason::Superseded),
+            other => Err(unexpected("recording a copy", &other).into()),
+        }
+    }
+
+    async fn undo(&self, undo: Undo) -> StepResult {
+        let command = Command::UndoEffect {
+            effect: self.effect,
+            restore: undo.mode,
+        };
+        match self.record(command).await {
+            Err(StopReason::Failed(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                let message = format!("{}; {}", undo.cause.message(), error.message());
+                return Err(rejected_error(message).into());
+            }
+            undone => undone?,
+        };
+        let log = &self.runner.undo_log;
+        log.uncertain.lock().extend(undo.uncertain);
+        if let Some(error) = undo.error {
+            return Err(error.into());
+        }
+        if let Some(path) = undo.restored {
+            (self.runner.waits.notice)(&format!("restored {path}: {}", undo.cause.message()));
+            log.restored.lock().push(path);
+        }
+        Ok(())
+    }
+
+    async fn drop_lost(&self, lost: Lost) -> StepResult {
+        let command = Command::DropRename {
+            effect: self.effect,
+            // A waiting caller receives only one error, so every lost file is recorded.
+            report: true,
+            restore: lost.mode,
+        };
+        self.record(command).await?;
+        let Some((path, error)) = lost.file else {
+            return Ok(());
+        };
+        self.runner.ufs_sync.sync_restored(&path).await;
+        if self.assignment.origin == EffectOrigin::Caller {
+            return Err(error.into());
+        }
+        // The rest of the move continues, and so does an operation that waited for this file.
+        tracing::warn!("{error}");
+        Ok(())
+    }
+
+    pub(super) async fn finish(&self, marker: Option<ObjectVersion>) -> StepResult {
+        let effect = self.effect;
+        let finished = self.record(Command::FinishEffect { effect, marker });
+        finished.await.map(drop)
+    }
+
+    pub(super) async fn record(&self, command: Command) -> StepResult<Outcome> {
+        let session = self.assignment.session;
+        match self.runner.retry_until_quiesced(session, command).await? {
+            Outcome::Superseded => Err(StopReason::Superseded),
+            Outcome::Pending(blocker) => Err(StopReason::Blocked(blocker)),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection).into()),
+            outcome => Ok(outcome),
+        }
+    }
+
+    // ---- common ----
+
+    /// Returns whether the store has real directories, as a local file system does, instead of key
+    /// prefixes and empty marker objects.
+    pub(super) fn has_real_directories(&self) -> bool {
+        self.mounted.entry.spec.has_real_directories()
+    }
+
+    /// Returns whether a background task may await an expiry. A client without `store_timeout` may
+    /// exit right after the operation.
+    fn may_defer(&self) -> bool {
+        self.assignment.retry.is_enabled()
+    }
+
+    /// Returns the deadline for a store request sent now: at most `max_deadline`, and within the
+    /// session's lease.
+    pub(super) async fn deadline(&self, max_deadline: Duration) -> Result<Duration> {
+        let sessions = &self.runner.sessions;
+        sessions
+            .deadline(self.assignment.session, max_deadline)
+            .await
+    }
+
+    /// Records that a store request got no response and may still be executed. Call it right after
+    /// the call that sent the request has returned.
+    pub(super) fn set_in_doubt(&self, sent: SentRequest) {
+        *self.in_doubt.lock() = Some(sent.closed());
+    }
+
+    /// Waits until the last request that got no response has expired. `key` is shown to the user.
+    pub(super) async fn await_expiry(&self, key: &UfsKey) -> Result<()> {
+        let Some(sent) = *self.in_doubt.lock() else {
+            return Ok(());
+        };
+        let pending_op = PendingOp::Effect(self.effect);
+        let location = self.mounted.ufs.describe().location(key).to_string();
+        let waited = self
+            .runner
+            .wait_for_request_expiry(self.assignment.session, pending_op, sent, &location)
+            .await;
+        *self.in_doubt.lock() = None;
+        waited
+    }
+
+    async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
+        let found = self.mounted.ufs.head(key).await;
+        found.map_err(|error| self.store_error(error))
+    }
+
+    pub(super) fn store_error(&self, error: UfsError) -> FsError {
+        self.runner.mounts.store_failed(&self.mounted, error)
+    }
+
+    /// Ends this execution, and returns what is needed to release the effect.
+    pub(super) fn take_abandoned(&self) -> Abandoned {
+        let running = self.running.lock().take();
+        Abandoned {
+            in_doubt: *self.in_doubt.lock(),
+            ..Abandoned::effect(self.effect, self.assignment.session, running)
+        }
+    }
+}

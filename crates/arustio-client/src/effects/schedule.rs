@@ -1,0 +1,555 @@
+//! Runs groups of effects, takes over the work that blocks them, and retries those that fail (P2,
+//! P4).
+//!
+//! These are mutually recursive: an effect can wait for another one, which this client then claims
+//! and executes. The recursion is confined to this module.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_types::meta::command::{PendingOn, PendingOp};
+use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::{Command, Outcome};
+use arustio_types::{Backoff, ErrorKind, FsPath, SessionId, Source, UfsKey};
+use arustio_ufs::{DeleteRequest, DeleteResult, delete_many};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+
+use super::executor::{Assignment, EffectExecutor, StepResult, StopReason};
+use super::in_flight::RunningGuard;
+use super::order::{FILE_DEPTH, deepest_first, depth_of};
+use super::origin::EffectOrigin;
+use super::runner::{Abandoned, EffectRunner};
+use super::step::end::End;
+use super::wait::PendingWait;
+use crate::error::{FsError, Result};
+use crate::metadata::session::SentRequest;
+use crate::metadata::{clock_skew, unexpected};
+use crate::mounts::OpenedMount;
+use crate::runtime::cancellation;
+use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+
+/// The maximum number of effects, such as object moves or deletes, that one command executes
+/// concurrently.
+const EFFECT_CONCURRENCY: usize = 128;
+
+/// The backoff between background attempts to finish an abandoned intent or effect, each of which
+/// costs two metadata commands. An operation that needs the path does not wait for the next
+/// attempt: it claims the work itself.
+pub(super) const CLEANUP_BACKOFF: Backoff = Backoff {
+    initial: Duration::from_millis(250),
+    max: Duration::from_secs(5),
+};
+
+/// An effect with the guard that marks it as running in this client.
+type RunningEffect = (Effect, RunningGuard);
+
+/// The result of an attempt to take over and complete an intent or effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClaimResult {
+    /// The operation is complete, through this attempt or earlier.
+    Completed,
+    /// The operation cannot be claimed yet. Holds the time until its owner's session expires, or
+    /// until a store request that got no response expires.
+    RetryAfter(Duration),
+    /// The metadata service rejected the claim, or this client cannot open the store.
+    Rejected,
+}
+
+/// An object to delete, as the last step of a delete or a rename.
+struct PendingDelete {
+    executor: EffectExecutor,
+    object: Source,
+    /// The new path, if this client has just copied the object for a rename.
+    copied_to: Option<FsPath>,
+}
+
+// ---- executing ----
+
+impl EffectRunner {
+    /// Executes the effects of one command, which `session` holds. Tries all of them and returns the
+    /// first error.
+    pub(crate) async fn execute(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) -> Result<()> {
+        let started = self.mark_running(effects);
+        cancellation::set_decided();
+        let assignment = self.assignment(session, EffectOrigin::Caller);
+        let executed = self.execute_in_order(assignment, started).await;
+        if executed.is_err() {
+            self.sync_uncertain().await;
+        }
+        executed.map_err(FsError::after_change_applied)
+    }
+
+    /// Executes a rename's effects in the background, after the rename has returned success. An
+    /// effect that fails stays pending and records its error.
+    pub(crate) fn execute_in_background(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) {
+        // Mark the effects as running before another task of this client can encounter them.
+        let runner = Arc::clone(self);
+        let started = self.mark_running(effects);
+        let assignment = self.assignment(session, EffectOrigin::Acknowledged);
+        self.tasks.required(async move {
+            if let Err(error) = runner.execute_in_order(assignment, started).await {
+                tracing::warn!(%error, "failed to move the objects of a rename in the background");
+            }
+        });
+    }
+
+    fn assignment(&self, session: SessionId, origin: EffectOrigin) -> Assignment {
+        let is_resumed = origin.is_taken_over();
+        // After a takeover, the caller retries. Until then the effect is released for others.
+        let retry = if is_resumed {
+            StoreRetry::new(None, Arc::clone(&self.entropy))
+        } else {
+            self.store_retry()
+        };
+        Assignment {
+            session,
+            origin,
+            is_resumed,
+            retry,
+        }
+    }
+
+    /// Marks `effects` as running in this client. Omits those that another task of this client is
+    /// already executing.
+    fn mark_running(&self, effects: Vec<Effect>) -> Vec<RunningEffect> {
+        let mark_running = |effect: Effect| {
+            let running = self.running.try_begin(PendingOp::Effect(effect.id))?;
+            Some((effect, running))
+        };
+        effects.into_iter().filter_map(mark_running).collect()
+    }
+
+    /// Executes effects of one mount, in an order that suits its store.
+    ///
+    /// If the store has real directories, files are processed first, and then directories, deepest
+    /// first. Otherwise directory markers (empty objects that represent directories) are processed
+    /// concurrently with files, so that a large file does not delay a client that wants to recreate
+    /// a directory.
+    fn execute_in_order(
+        self: &Arc<Self>,
+        assignment: Assignment,
+        started: Vec<RunningEffect>,
+    ) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some((first, _)) = started.first() else {
+                return Ok(());
+            };
+            let mounted = match self.mounts.mounted_for_write(first.mount).await {
+                Ok(mounted) => mounted,
+                Err(error) => {
+                    for (effect, running) in started {
+                        let work = Abandoned::effect(effect.id, assignment.session, Some(running));
+                        self.effect_failed(work, &assignment, &error).await;
+                    }
+                    return Err(error);
+                }
+            };
+            // Execution continues if the future is dropped, so that requests in flight complete.
+            let run_group = |group| {
+                let runner = Arc::clone(self);
+                let work = runner.execute_group(Arc::clone(&mounted), assignment.clone(), group);
+                self.tasks.run_to_completion(work)
+            };
+            let depth = |(effect, _): &RunningEffect| depth_of(&effect.kind);
+            if !mounted.entry.spec.has_real_directories() {
+                let is_file = |effect: &RunningEffect| depth(effect) == FILE_DEPTH;
+                let (files, markers) = started.into_iter().partition(is_file);
+                let (markers, files) = tokio::join!(run_group(markers), run_group(files));
+                return files.and(markers);
+            }
+            let mut first_result = Ok(());
+            for group in deepest_first(started, depth) {
+                first_result = first_result.and(run_group(group).await);
+            }
+            first_result
+        })
+    }
+
+    /// Executes effects that do not depend on each other. If the last step of an effect is to delete
+    /// an object, that delete is postponed, and all such deletes are then sent in batches.
+    async fn execute_group(
+        self: Arc<Self>,
+        mounted: Arc<OpenedMount>,
+        assignment: Assignment,
+        effects: Vec<RunningEffect>,
+    ) -> Result<()> {
+        let execute = |(effect, running): RunningEffect| {
+            let executor = EffectExecutor::new(
+                Arc::clone(&self),
+                Arc::clone(&mounted),
+                assignment.clone(),
+                effect.id,
+                running,
+            );
+            self.execute_until_delete(executor, effect).boxed()
+        };
+        let executions: Vec<_> = effects.into_iter().map(execute).collect();
+        let mut results = futures::stream::iter(executions).buffer_unordered(EFFECT_CONCURRENCY);
+        let mut first_result = Ok(());
+        let mut deletes = Vec::new();
+        while let Some(result) = results.next().await {
+            first_result = first_result.and(result.map(|delete| deletes.extend(delete)));
+        }
+        first_result.and(self.delete_batch(&mounted, deletes).await)
+    }
+
+    /// Applies `effect` to the store. If its last step is to delete one object, returns that step.
+    async fn execute_until_delete(
+        self: &Arc<Self>,
+        executor: EffectExecutor,
+        effect: Effect,
+    ) -> Result<Option<PendingDelete>> {
+        let mut copied_to = None;
+        let result = match &effect.kind {
+            EffectKind::Delete { key, version } => Ok(Some(Source {
+                key: key.clone(),
+                version: version.clone(),
+            })),
+            EffectKind::Rename { new_path, .. } => {
+                copied_to = Some(new_path.clone());
+                let end = executor.copy_object(&effect).await;
+                self.record_end(&executor, end).await
+            }
+            EffectKind::PutMarker { key, write_id, .. } => {
+                let end = executor.put_marker(key, *write_id).await;
+                self.record_end(&executor, end).await
+            }
+            EffectKind::DeleteTree { prefix, root } => {
+                executor.delete_tree(prefix, *root).await.map(|()| None)
+            }
+            EffectKind::RenameTree(_) => self.move_tree(&executor).await.map(|()| None),
+            EffectKind::LostFile { .. } => Err(unexpected("executing an effect", &effect).into()),
+        };
+        let object = self.conclude(&executor, result).await?;
+        Ok(object.map(|object| PendingDelete {
+            executor,
+            object,
+            copied_to,
+        }))
+    }
+
+    /// Expands a directory rename into one effect per object, in batches, and executes those. An
+    /// object that cannot be moved stays pending and does not block the others.
+    async fn move_tree(self: &Arc<Self>, executor: &EffectExecutor) -> StepResult {
+        let effect = executor.effect;
+        let assignment = &executor.assignment;
+        let mut first_result = Ok(());
+        loop {
+            let expand = || executor.record(Command::ExpandRename { effect });
+            let mut effects = match self.after_blockers(assignment.origin, expand).await? {
+                Outcome::Renamed { effects } => effects,
+                other => return Err(unexpected("moving a directory", &other).into()),
+            };
+            let continues = effects.pop_if(|last| last.id == effect).is_some();
+            let for_children = Assignment {
+                is_resumed: false,
+                retry: self.store_retry(),
+                ..*assignment
+            };
+            let executed = self.execute_in_order(for_children, self.mark_running(effects));
+            let executed = executed.await;
+            // Every further batch would wait for the whole timeout again.
+            let timed_out =
+                assignment.retry.is_enabled() && executed.as_ref().is_err_and(FsError::is_outage);
+            first_result = first_result.and(executed);
+            // An error may affect every object, so avoid recording it on a million effects.
+            let gives_up = first_result.is_err() && !assignment.origin.is_awaited();
+            if !continues || timed_out || gives_up {
+                return Ok(first_result?);
+            }
+        }
+    }
+
+    /// Deletes objects of one mount with as few requests as the store allows, and completes their
+    /// effects.
+    async fn delete_batch(
+        self: &Arc<Self>,
+        mounted: &OpenedMount,
+        deletes: Vec<PendingDelete>,
+    ) -> Result<()> {
+        let Some(first) = deletes.first() else {
+            return Ok(());
+        };
+        let deadline = match first.executor.deadline(SMALL_REQUEST_DEADLINE).await {
+            Ok(deadline) => deadline,
+            Err(error) => {
+                for PendingDelete { executor, .. } in &deletes {
+                    let work = executor.take_abandoned();
+                    self.effect_failed(work, &executor.assignment, &error).await;
+                }
+                return Err(error);
+            }
+        };
+        let requests = deletes.iter().map(|delete| DeleteRequest {
+            key: delete.object.key.clone(),
+            required: Some(delete.object.version.clone()),
+        });
+        let requests = futures::stream::iter(requests.collect::<Vec<_>>()).boxed();
+        let mut deletes: HashMap<UfsKey, PendingDelete> = deletes
+            .into_iter()
+            .map(|delete| (delete.object.key.clone(), delete))
+            .collect();
+        // A completion can send store requests, which must not wait for deletes that are not polled.
+        let mut completions = Vec::new();
+        let mut results = delete_many(&*mounted.ufs, requests, deadline);
+        while let Some(DeleteResult { request, result }) = results.next().await {
+            let Some(delete) = deletes.remove(&request.key) else {
+                continue;
+            };
+            // The current time is an upper bound for when the request was sent.
+            let first = delete.executor.deleted(result, SentRequest::now(deadline));
+            completions.push(Box::pin(async move {
+                let executor = &delete.executor;
+                let end = executor.delete_object(&delete.object, delete.copied_to.as_ref(), first);
+                let result = self.record_end(executor, end.await).await;
+                self.conclude(executor, result).await.map(drop)
+            }));
+        }
+        let mut results = futures::stream::iter(completions).buffer_unordered(EFFECT_CONCURRENCY);
+        let mut first_result = Ok(());
+        while let Some(result) = results.next().await {
+            first_result = first_result.and(result);
+        }
+        first_result
+    }
+
+    async fn record_end(
+        self: &Arc<Self>,
+        executor: &EffectExecutor,
+        end: Result<End>,
+    ) -> StepResult<Option<Source>> {
+        let end = end?;
+        let record = || executor.record_end(end.clone());
+        self.after_blockers(executor.assignment.origin, record)
+            .await
+    }
+
+    /// Runs `command` until no other effect blocks it, and completes or awaits each that does. A real
+    /// directory waits for its entries, and a queued move for the move that frees its destination.
+    async fn after_blockers<T, F: Future<Output = StepResult<T>>>(
+        self: &Arc<Self>,
+        origin: EffectOrigin,
+        command: impl Fn() -> F,
+    ) -> StepResult<T> {
+        let mut wait = PendingWait::with_origin(origin.for_blocker());
+        loop {
+            let blocker = match command().await {
+                Err(StopReason::Blocked(blocker)) => blocker,
+                result => return result,
+            };
+            if !origin.is_awaited() {
+                // No caller is waiting, and the other effect may take hours.
+                wait.restart_timeout();
+            }
+            self.wait_or_take_over(&mut wait, &blocker).await?;
+        }
+    }
+
+    /// Converts the result of executing an effect. A failure is saved in the effect's record and
+    /// returned. An effect that another client took over, or that will be completed in the
+    /// background, counts as a success.
+    async fn conclude(
+        self: &Arc<Self>,
+        executor: &EffectExecutor,
+        result: StepResult<Option<Source>>,
+    ) -> Result<Option<Source>> {
+        let error = match result {
+            Ok(object) => return Ok(object),
+            Err(StopReason::Superseded) => return Ok(None),
+            Err(StopReason::Deferred) => {
+                self.abandon(Abandoned {
+                    reason: "waiting for a request that got no response to expire".to_owned(),
+                    ..executor.take_abandoned()
+                });
+                return Ok(None);
+            }
+            Err(StopReason::Blocked(blocker)) => unexpected("completing an effect", &blocker),
+            Err(StopReason::Failed(error)) => error,
+        };
+        let work = executor.take_abandoned();
+        self.effect_failed(work, &executor.assignment, &error).await;
+        Err(error)
+    }
+
+    /// Records the error of a failed effect and lets other clients claim it. After an outage, this
+    /// client keeps retrying its own effects in the background.
+    async fn effect_failed(
+        self: &Arc<Self>,
+        mut work: Abandoned,
+        assignment: &Assignment,
+        error: &FsError,
+    ) {
+        error.message().clone_into(&mut work.reason);
+        let retry_later = error.is_outage() && !assignment.is_resumed;
+        if error.kind() == ErrorKind::Unknown {
+            // The metadata service did not respond, so the caller must not wait for it again.
+            if retry_later {
+                self.abandon(work);
+            }
+            return;
+        }
+        self.release(&work).await;
+        if retry_later {
+            self.finish_in_background(work);
+        }
+    }
+}
+
+// ---- taking over ----
+
+impl EffectRunner {
+    /// Completes `blocker` if it has no live owner, and otherwise waits briefly. The caller then
+    /// retries its command. Fails with a busy error once the timeout of `wait` has elapsed.
+    pub(crate) async fn wait_or_take_over(
+        self: &Arc<Self>,
+        wait: &mut PendingWait,
+        blocker: &PendingOn,
+    ) -> Result<()> {
+        let round = wait.begin_round(self, blocker)?;
+        let _phase = crate::telemetry::timing::waiting();
+        if self.running.wait(blocker.pending_op, round.time_left).await {
+            return Ok(());
+        }
+        if blocker.claimable_in.is_zero() {
+            match self.take_over(wait.origin, blocker.pending_op).await {
+                Ok(ClaimResult::Completed) => return Ok(()),
+                Ok(_) => {}
+                // A rename that has failed only to delete its source no longer blocks its
+                // destination. So fail only if the next attempt has the same blocker.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    wait.denied = Some((blocker.pending_op, error));
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        wait.sleep(self, blocker, round).await;
+        Ok(())
+    }
+
+    /// Claims an intent or effect for this client's session, and completes it.
+    pub(super) async fn take_over(
+        self: &Arc<Self>,
+        origin: EffectOrigin,
+        pending_op: PendingOp,
+    ) -> Result<ClaimResult> {
+        let take_over = Arc::clone(self).claim_and_complete(origin, pending_op);
+        if origin.is_awaited() {
+            // If the caller were canceled after the claim, this session would hold the work for as
+            // long as the client lives. Background scans are canceled only when their client
+            // closes.
+            self.tasks.run_to_completion(take_over).await
+        } else {
+            take_over.await
+        }
+    }
+
+    fn claim_and_complete(
+        self: Arc<Self>,
+        origin: EffectOrigin,
+        pending_op: PendingOp,
+    ) -> BoxFuture<'static, Result<ClaimResult>> {
+        Box::pin(async move {
+            let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
+            match outcome {
+                // This must precede the next arm, because a write is starting before it is running.
+                Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
+                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
+                }
+                // Another task of this client is working on it, or has just released it.
+                Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
+                    if self.running.contains(pending_op) =>
+                {
+                    Ok(ClaimResult::RetryAfter(Duration::ZERO))
+                }
+                Outcome::EffectClaimed(effect) => {
+                    let assignment = self.assignment(session, origin);
+                    let started = self.mark_running(vec![effect]);
+                    self.execute_in_order(assignment, started).await?;
+                    Ok(ClaimResult::Completed)
+                }
+                Outcome::IntentClaimed(intent) => {
+                    self.recover(intent, session).await?;
+                    Ok(ClaimResult::Completed)
+                }
+                // The operation has completed in the meantime.
+                Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
+                Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
+                Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
+                other => Err(unexpected("claiming a pending operation", &other)),
+            }
+        })
+    }
+}
+
+// ---- retrying in the background ----
+
+impl EffectRunner {
+    /// Lets other clients claim an intent or effect, and also retries it in this client. Both
+    /// happen in the background.
+    pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
+        let runner = Arc::clone(self);
+        self.tasks.lingering(async move {
+            runner.release(&work).await;
+            runner.finish_in_background(work);
+        });
+    }
+
+    /// Claims and completes the abandoned intent or effect `work` in a background task. If a store
+    /// request got no response, the task first waits for that request to expire (see P5 in
+    /// `docs/semantics.md`). The task retries during outages, and leaves the work to other clients
+    /// after a permanent error.
+    pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
+        let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
+        // The service was told how long the request can remain in flight. Until that time has
+        // passed by its clock, this client's operations would mistake the work for another
+        // client's.
+        let in_doubt_for =
+            |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
+        let in_doubt_for = work.in_doubt.map(in_doubt_for);
+        let runner = Arc::downgrade(self);
+        let pending_op = work.pending_op;
+        let running = work.running;
+        // Dropped here unless it is needed, so that the caller's next operation does not wait.
+        let running = running.filter(|_| in_doubt_for.is_some());
+        self.tasks.background(async move {
+            if let Some(wait) = in_doubt_for {
+                tokio::time::sleep(wait).await;
+            }
+            drop(running);
+            if let Ok(_permit) = permit {
+                claim_until_ended(runner, pending_op).await;
+            }
+        });
+    }
+}
+
+async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
+    for attempt in 0..u32::MAX {
+        tokio::time::sleep(CLEANUP_BACKOFF.delay(attempt)).await;
+        let Some(runner) = runner.upgrade() else {
+            return;
+        };
+        match runner.take_over(EffectOrigin::Background, pending_op).await {
+            Ok(ClaimResult::Completed | ClaimResult::Rejected) => return,
+            Ok(ClaimResult::RetryAfter(_)) => {}
+            Err(error) if error.is_outage() => {
+                tracing::debug!(?pending_op, %error, "cannot finish abandoned work yet");
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot finish pending work; see `arustio fs pending`");
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! P6: a directory move that queues behind the move that frees its destination.
+
+use std::time::Duration;
+
+use arustio_client::{
+    Client, ErrorKind, FileSystem as _, ObjectsMove, RecoveryControl as _, RenameOptions, Result,
+};
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::test_cluster::{TestCluster, p};
+
+use crate::client::clients::{FileSystemExt as _, assert_fails};
+
+/// The numbers of files in a directory that is moved by one command, and in one that needs batches.
+const SIZES: [usize; 2] = [3, 300];
+
+async fn rename(fs: &Client, from: &str, to: &str, objects: ObjectsMove) -> Result<()> {
+    let from = p(&format!("/data/{from}"));
+    let to = p(&format!("/data/{to}"));
+    let options = RenameOptions::new().objects(objects);
+    fs.rename_with(&from, &to, options).await.map(drop)
+}
+
+/// Writes `count` objects under `dir`, whose contents are `version`.
+fn put_version(cluster: &TestCluster, dir: &str, version: &str, count: usize) {
+    for number in 0..count {
+        cluster.put(&format!("{dir}/{number:03}"), version.to_owned());
+    }
+}
+
+/// Asserts that the bucket has `count` objects in each directory, with the given contents, and no
+/// others.
+fn assert_bucket(cluster: &TestCluster, count: usize, versions: &[(&str, &str)]) {
+    assert_eq!(cluster.keys().len(), count * versions.len());
+    for (dir, version) in versions {
+        for number in 0..count {
+            let key = format!("{dir}/{number:03}");
+            assert_eq!(cluster.object(&key).unwrap(), *version, "{key}");
+        }
+    }
+}
+
+/// Returns a cluster in which `current` and `new` have been swapped, and no object has moved.
+async fn swapped_cluster(count: usize) -> (TestCluster, Client) {
+    let (cluster, fs) = TestCluster::mounted().await;
+    put_version(&cluster, "current", "one", count);
+    put_version(&cluster, "new", "two", count);
+    for (from, to) in [("current", "old"), ("new", "current")] {
+        rename(&fs, from, to, ObjectsMove::ByServer).await.unwrap();
+    }
+    assert_bucket(&cluster, count, &[("current", "one"), ("new", "two")]);
+    (cluster, fs)
+}
+
+#[tokio::test]
+async fn p6_a_swap_is_readable_before_any_object_has_moved() {
+    for count in SIZES {
+        let (cluster, fs) = swapped_cluster(count).await;
+        fs.sync_all("/data").await;
+        assert_eq!(fs.names("/data").await, ["current", "old"]);
+        assert_eq!(fs.read_to_string("/data/old/001").await.unwrap(), "one");
+        assert_eq!(fs.read_to_string("/data/current/001").await.unwrap(), "two");
+        let pending = fs.pending_ops().await;
+        assert!(
+            pending
+                .iter()
+                .any(|item| item.description.contains("queued"))
+        );
+        let report = fs.settle_pending().await.unwrap();
+        assert!(report.failed.is_empty(), "{report:?}");
+        assert_bucket(&cluster, count, &[("old", "one"), ("current", "two")]);
+    }
+}
+
+#[tokio::test]
+async fn p6_the_next_version_can_be_written_while_a_move_is_queued() {
+    for count in SIZES {
+        let (cluster, fs) = swapped_cluster(count).await;
+        fs.write_new("/data/new/001", "three").await.unwrap();
+        for (key, contents) in [
+            ("old/001", "one"),
+            ("current/001", "two"),
+            ("new/001", "three"),
+        ] {
+            assert_eq!(cluster.object(key).unwrap(), contents);
+        }
+        assert_eq!(cluster.object("old/002"), None);
+        fs.rm("/data/new/001").await.unwrap();
+        fs.settle_pending().await.unwrap();
+        assert_bucket(&cluster, count, &[("old", "one"), ("current", "two")]);
+    }
+}
+
+#[tokio::test]
+async fn p6_three_swaps_in_a_row_keep_every_version() {
+    for count in SIZES {
+        let (cluster, fs) = TestCluster::mounted().await;
+        put_version(&cluster, "current", "0", count);
+        for version in ["1", "2", "3"] {
+            put_version(&cluster, &format!("new-{version}"), version, count);
+        }
+        for version in 1..=3 {
+            let old = format!("old-{}", version - 1);
+            let new = format!("new-{version}");
+            for (from, to) in [("current", &*old), (&new, "current")] {
+                rename(&fs, from, to, ObjectsMove::ByClient).await.unwrap();
+            }
+            let current = fs.read_to_string("/data/current/000").await.unwrap();
+            assert_eq!(current, version.to_string());
+        }
+        fs.wait_until_no_pending_ops().await;
+        let versions = [
+            ("old-0", "0"),
+            ("old-1", "1"),
+            ("old-2", "2"),
+            ("current", "3"),
+        ];
+        assert_bucket(&cluster, count, &versions);
+    }
+}
+
+#[tokio::test]
+async fn p6_a_queued_move_outlasts_the_timeout_for_pending_operations() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    put_version(&cluster, "current", "one", 3);
+    put_version(&cluster, "new", "two", 3);
+    let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
+    cluster.fault(slow.on(S3Operation::CopyObject).key_prefix("old/"));
+    rename(&fs, "current", "old", ObjectsMove::ByClient)
+        .await
+        .unwrap();
+    let impatient = cluster.client_with(|config| config.pending_wait = Duration::from_millis(100));
+    let impatient = impatient.await;
+    rename(&impatient, "new", "current", ObjectsMove::ByClient)
+        .await
+        .unwrap();
+    impatient.close().await.unwrap();
+    assert_bucket(&cluster, 3, &[("old", "one"), ("current", "two")]);
+}
+
+#[tokio::test]
+async fn p6_both_moves_stay_readable_if_the_store_rejects_the_first() {
+    for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
+        let (cluster, fs) = swapped_cluster(3).await;
+        for operation in [denied, S3Operation::DeleteObject] {
+            cluster.fault(FaultRule::new(FaultAction::Deny).on(operation));
+        }
+        let report = fs.undo_pending(&p("/data")).await.unwrap();
+        assert_eq!((report.failed.len(), &*report.restored), (4, &[][..]));
+        assert!(
+            format!("{report:?}").contains("has since been moved"),
+            "{report:?}"
+        );
+        let third = rename(&fs, "current", "older", ObjectsMove::ByClient).await;
+        assert_fails(third, ErrorKind::PermissionDenied);
+        assert_eq!(fs.read_to_string("/data/old/001").await.unwrap(), "one");
+        assert_eq!(fs.read_to_string("/data/current/001").await.unwrap(), "two");
+        cluster.s3.faults().clear();
+        fs.settle_pending().await.unwrap();
+        assert_bucket(&cluster, 3, &[("old", "one"), ("current", "two")]);
+    }
+}
