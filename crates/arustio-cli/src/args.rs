@@ -733,7 +733,7 @@ pub struct MirrorArgs {
     /// An unmounted disk looks like an ordinary empty directory, and --delete removes its copy even
     /// without --force. Use --exclude for such mount points.
     ///
-    /// --force is also required if an overlay mount could make the source and the target overlap.
+    /// --delete also requires --force if an overlay mount could make the two sides overlap.
     #[arg(short, long)]
     pub force: bool,
     /// Print what would be copied and removed, without changing anything

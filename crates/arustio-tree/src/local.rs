@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 
 pub use target::LocalFile;
 
-pub(crate) use root::LocalRoot;
+pub(crate) use root::{LocalRoot, mount_id};
 pub(crate) use source::LocalSource;
 pub(crate) use target::{LocalTarget, create_directory, create_link};
 use walk::LocalWalk;

@@ -6,14 +6,15 @@
 //! unmounted disk appears.
 //!
 //! Both sides are synced with their stores first. The walk of the target never follows a symbolic
-//! link or enters another mount, and nothing is written or deleted behind either.
+//! link or enters another mount, and nothing is written or deleted behind either. A mirror that
+//! deletes also rejects a link to a directory in the source, and the operating system's mounts below
+//! either side.
 //!
 //! A target file that is a directory in the source, or the reverse, is deleted with the extra
 //! entries and under the same conditions. A second walk of the source then copies its replacement.
 
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
-use std::sync::Arc;
 
 use arustio_client::internal::is_not_found;
 use arustio_client::internal::setters;
@@ -27,13 +28,13 @@ use parking_lot::Mutex;
 
 use crate::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
 use crate::entry::{Scope, TreeEntry, TreeKind, ancestors, is_below};
-use crate::identity::{FollowedLinks, SideIdentity, check_unchanged};
+use crate::identity::{SideIdentity, check_unchanged};
 use crate::local::LocalRoot;
 use crate::mirror_state::ComparisonState;
 use crate::modes::DirectoryModes;
-use crate::overlap::OverlapCheck;
+use crate::overlap::{MountSnapshot, mount_error};
 use crate::pattern::Filter;
-use crate::place::{StoreLocator, TreePath, copy_into_itself_error, empty_walk};
+use crate::place::{TreePath, copy_into_itself_error, empty_walk};
 use crate::plan::copy_error;
 use crate::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 
@@ -44,8 +45,8 @@ use crate::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 pub struct MirrorOptions {
     /// Deletes target entries that do not exist in the source.
     pub delete: bool,
-    /// Lets `delete` proceed even if the source, or a mount in it, has no files, and lets the
-    /// mirror proceed if an overlap through an overlay cannot be ruled out.
+    /// Lets `delete` proceed even if the source, or a mount in it, has no files, or if the two
+    /// sides could overlap through an overlay mount.
     pub force: bool,
     /// Reports what would be copied and deleted without changing anything.
     pub dry_run: bool,
@@ -392,7 +393,7 @@ impl TreeRunner<'_> {
     /// # Errors
     /// An error means that nothing was changed. It is `NotFound` if the source does not exist,
     /// `NotADirectory` if either side is not a directory, and `InvalidArgument` if the two overlap
-    /// (guarantee T7).
+    /// (guarantee T7) or if deletions would cross a mount of the operating system (T1).
     pub async fn mirror(
         &self,
         from: &TreePath,
@@ -405,15 +406,19 @@ impl TreeRunner<'_> {
                 return Err(FsError::new(ErrorKind::NotFound, message));
             }
         }
-        let stores = StoreLocator::load(self.mounts).await?;
-        let source_mounts = stores.nested(from);
-        let mounts = source_mounts.iter().cloned().map(TreePath::Namespace);
-        let overlaps = |from: TreePath| stores.contains(&from, to) || stores.contains(to, &from);
-        if mounts.chain([from.clone()]).any(overlaps) {
-            return Err(copy_into_itself_error(from, to));
+        let mounts = MountSnapshot::load(self.mounts).await?;
+        let source_mounts = mounts.stores.nested(from);
+        let has_mounts = !mounts.stores.nested(to).is_empty();
+        let nested = source_mounts.iter().cloned().map(TreePath::Namespace);
+        for source in nested.chain([from.clone()]) {
+            if mounts.stores.contains(&source, to) || mounts.stores.contains(to, &source) {
+                return Err(copy_into_itself_error(from, to));
+            }
+            mounts.reject_overlap(&source, to)?;
+            if options.delete && !options.force {
+                mounts.reject_overlay(&source, to)?;
+            }
         }
-        let overlap = OverlapCheck::new(stores.clone(), to.clone(), options.force)?;
-        overlap.reject(from, |path| options.filter.prunes(path))?;
         for side in [from, to] {
             if let TreePath::Namespace(path) = side {
                 self.refresh(path).await?;
@@ -428,22 +433,15 @@ impl TreeRunner<'_> {
             None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
         };
         let mut sides = Vec::new();
-        let links = Arc::new(FollowedLinks::new(from, &stores, &options.filter)?);
+        let scope = Scope::of_source(self.preserve_links);
         if options.delete {
-            for place in [from, to] {
-                sides.push((
-                    place,
-                    SideIdentity::read(self.fs, &stores, place, &options.filter).await?,
-                ));
+            for (place, scope) in [(from, scope), (to, Scope::SameMount)] {
+                let identity = SideIdentity::read(self.fs, &mounts, place, scope, &options.filter);
+                sides.push(identity.await?);
             }
         }
-        let source = self.walk_source(from, &stores, &options.filter)?;
-        let mut source = reject_links_into_target(source, from, overlap, &options.filter);
-        if options.delete {
-            source = Arc::clone(&links).watch(source);
-        }
-        let target_mounts = stores.mount_points(to, |path| options.filter.prunes(path))?;
-        let has_mounts = !target_mounts.is_empty();
+        let source = from.walk_with(self.fs, scope, &options.filter);
+        let source = reject_detours(source, from, to, mounts, options);
         let (target, root) = match (to.stat(self.fs).await?, to) {
             (Some(entry), _) if entry.kind != TreeKind::Directory => {
                 let message = "it is not a directory";
@@ -455,7 +453,7 @@ impl TreeRunner<'_> {
                     TreePath::Namespace(_) => None,
                 };
                 let walk = to.walk_with(self.fs, Scope::SameMount, &options.filter);
-                (stop_at_mounts(walk, target_mounts), root)
+                (walk, root)
             }
             (None, _) => (empty_walk(), None),
         };
@@ -488,26 +486,14 @@ impl TreeRunner<'_> {
         let replaced = std::mem::take(&mut state.replaced);
         if state.extra.count() > 0 {
             let dirs = &state.dirs_with_extra;
-            let checked = check_unchanged(
-                self.fs,
-                self.mounts,
-                from,
-                &sides,
-                dirs,
-                &links,
-                &options.filter,
-            )
-            .await;
+            let checked =
+                check_unchanged(self.fs, self.mounts, from, &sides, dirs, &options.filter).await;
             self.remove_extra(&side, state, checked, options, &mut summary)
                 .await;
         }
         // After a failure, a mount or a link that was not deleted may be at one of these paths.
         if !replaced.is_empty() && summary.failed == 0 {
-            let source = from.walk_with(
-                self.fs,
-                Scope::of_source(self.preserve_links),
-                &options.filter,
-            );
+            let source = from.walk_with(self.fs, scope, &options.filter);
             let walks = [only_subtrees(source, replaced), empty_walk()];
             let state = Mutex::default();
             let comparison = Comparison::new(from, &side, walks, &state, options, &modes);
@@ -517,33 +503,6 @@ impl TreeRunner<'_> {
         }
         modes.finish(self, &mut summary).await;
         Ok(summary)
-    }
-
-    /// Returns a walk of the source in which the operating system's mount points are marked too.
-    fn walk_source(
-        &self,
-        from: &TreePath,
-        stores: &StoreLocator,
-        filter: &Filter,
-    ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
-        let mut mounts = stores.mount_points(from, |path| filter.prunes(path))?;
-        let walk = from.walk_with(self.fs, Scope::of_source(self.preserve_links), filter);
-        let from = from.clone();
-        let stores = stores.clone();
-        let filter = filter.clone();
-        let mut mark = move |mut entry: TreeEntry| {
-            entry.mount_point |= mounts.contains(&entry.path);
-            if entry.followed_link
-                && entry.kind == TreeKind::Directory
-                && !filter.prunes(&entry.path)
-            {
-                let is_pruned = |below: &str| filter.prunes(&format!("{}/{below}", entry.path));
-                let below = stores.mount_points(&from.join(&entry.path)?, is_pruned)?;
-                mounts.extend(below.iter().map(|path| format!("{}/{path}", entry.path)));
-            }
-            Ok(entry)
-        };
-        Ok(walk.map(move |entry| mark(entry?)).boxed())
     }
 
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
@@ -690,7 +649,7 @@ impl TreeRunner<'_> {
                  (library: `force`, CLI: --force)"
             }
             (0, _) if state.has_emptied_root() && !options.force => {
-                "a mount or a linked directory in the source is empty or has no selected files; if \
+                "a mount in the source is empty or has no selected files; if \
                  that is intended, force the deletion (library: `force`, CLI: --force)"
             }
             (0, _) => "",
@@ -764,51 +723,58 @@ impl TreeRunner<'_> {
     }
 }
 
-/// Filters the source `walk` so that a mirror does not read its own target through a symbolic link.
-/// Each followed link that overlaps the target becomes an error item, and the entries below that
-/// link are dropped.
-fn reject_links_into_target(
+/// Checks each followed link and each local mount point in the source `walk`. It becomes an error item
+/// if it overlaps the target, or if it is a directory and the mirror deletes. The entries below it are
+/// then dropped.
+fn reject_detours(
     walk: BoxStream<'static, Result<TreeEntry>>,
     from: &TreePath,
-    overlap: OverlapCheck,
-    filter: &Filter,
+    to: &TreePath,
+    mounts: MountSnapshot,
+    options: &MirrorOptions,
 ) -> BoxStream<'static, Result<TreeEntry>> {
     let from = from.clone();
-    let filter = filter.clone();
+    let to = to.clone();
+    let MirrorOptions { filter, delete, .. } = options.clone();
+    let check = move |entry: &TreeEntry| {
+        let is_dir = entry.kind == TreeKind::Directory;
+        let is_read = || {
+            if is_dir {
+                !filter.prunes(&entry.path)
+            } else {
+                filter.selects(&entry.path)
+            }
+        };
+        let is_local_mount = entry.mount_point && matches!(from, TreePath::Local(_));
+        if !((entry.followed_link || is_local_mount) && is_read()) {
+            return Ok(());
+        }
+        let place = from.join(&entry.path)?;
+        mounts.reject_overlap(&place, &to)?;
+        if !(delete && is_dir) {
+            Ok(())
+        } else if entry.followed_link {
+            let message = "it is a symbolic link to a directory, which a mirror that deletes does \
+                           not follow; exclude it, or copy it as a link (library: `keep_links`, \
+                           CLI: --links)";
+            Err(copy_error(ErrorKind::InvalidArgument, &place, message))
+        } else {
+            Err(mount_error(&from, &entry.path))
+        }
+    };
     let mut rejected: Option<String> = None;
-    let mut check = move |entry: TreeEntry| {
+    let mut admit = move |entry: TreeEntry| {
         if rejected
             .as_ref()
-            .is_some_and(|link| is_below(&entry.path, link))
+            .is_some_and(|top| is_below(&entry.path, top))
         {
             return Ok(None);
         }
-        let is_read = || match entry.kind {
-            TreeKind::Directory => !filter.prunes(&entry.path),
-            TreeKind::File | TreeKind::Stream => filter.selects(&entry.path),
-        };
-        if entry.followed_link && is_read() {
-            let is_pruned = |below: &str| filter.prunes(&format!("{}/{below}", entry.path));
-            let checked = overlap.reject(&from.join(&entry.path)?, is_pruned);
-            checked.inspect_err(|_| rejected = Some(entry.path.clone()))?;
-        }
+        check(&entry).inspect_err(|_| rejected = Some(entry.path.clone()))?;
         Ok(Some(entry))
     };
-    walk.try_filter_map(move |entry| std::future::ready(check(entry)))
+    walk.try_filter_map(move |entry| std::future::ready(admit(entry)))
         .boxed()
-}
-
-/// Marks the entries at `mounts` as mount points, and drops everything below them.
-fn stop_at_mounts(
-    walk: BoxStream<'static, Result<TreeEntry>>,
-    mounts: HashSet<String>,
-) -> BoxStream<'static, Result<TreeEntry>> {
-    let mark = move |mut entry: TreeEntry| {
-        entry.mount_point |= mounts.contains(&entry.path);
-        let is_inside = mounts.iter().any(|mount| is_below(&entry.path, mount));
-        std::future::ready(Ok((!is_inside).then_some(entry)))
-    };
-    walk.try_filter_map(mark).boxed()
 }
 
 /// Drops the entries that are not at or below one of `tops`.

@@ -29,14 +29,12 @@ pub(crate) struct ComparisonState {
     left_emptied_root: bool,
 }
 
-/// A source directory that may be empty only because its data is unavailable: the top directory, a
-/// mount point, or a followed link, which can lead to either.
+/// A source directory that may be empty only because its data is unavailable: the top directory
+/// or a mount point.
 #[derive(Debug, Default)]
 struct SourceRoot {
     path: String,
-    /// Whether this is a link that is not known to lead to another mount. Its files also count for
-    /// the enclosing root, unlike those of a mount.
-    is_link: bool,
+    /// Whether it has files outside the mounts below it.
     has_files: bool,
     /// Whether the target has entries under this root's path that the mirror would delete.
     has_extra: bool,
@@ -75,10 +73,9 @@ impl ComparisonState {
             self.left_emptied_root |= root.is_emptied();
         }
         if source.kind == TreeKind::Directory {
-            if source.mount_point || source.followed_link {
+            if source.mount_point {
                 self.open_roots.push(SourceRoot {
                     path: source.path.clone(),
-                    is_link: !source.mount_point,
                     ..SourceRoot::default()
                 });
             }
@@ -88,11 +85,8 @@ impl ComparisonState {
             return;
         }
         self.files += 1;
-        for root in self.open_roots.iter_mut().rev() {
+        if let Some(root) = self.open_roots.last_mut() {
             root.has_files = true;
-            if !root.is_link {
-                break;
-            }
         }
     }
 
@@ -114,8 +108,8 @@ impl ComparisonState {
         }
     }
 
-    /// Returns whether the top directory, a mount or a linked directory of the source has no files,
-    /// while its copy has entries to delete.
+    /// Returns whether the top directory or a mount of the source has no files, while
+    /// its copy has entries to delete.
     pub(crate) fn has_emptied_root(&self) -> bool {
         self.left_emptied_root || self.open_roots.iter().any(SourceRoot::is_emptied)
     }

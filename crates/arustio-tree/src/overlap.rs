@@ -1,230 +1,218 @@
-//! Detects a source and a target that share data through a symbolic link, a bind mount, an overlay or
-//! an Arustio FUSE mount.
+//! Resolves the top directory of a mirror's side to where its data is stored, and rejects two sides
+//! that overlap there (T7).
 //!
-//! Each side is expanded to every location under which its data is known, and the locations are
-//! compared. When in doubt, the sides overlap: a FUSE mount is assumed to belong to this cluster, and a
-//! mount that another one hides still counts.
-//!
-//! The mount table lists an overlay's layers as they were spelled when it was mounted. They may be
-//! relative, or may have been renamed since. They can therefore prove an overlap but never rule one out,
-//! and a mirror that crosses the boundary of an overlay must be forced.
+//! Only a top directory is resolved, through links, bind mounts and Arustio FUSE mounts, which are
+//! assumed to belong to this cluster. The operating system's mounts below it are not modeled: a mirror
+//! that deletes rejects them (T1).
 
-use std::collections::{HashSet, VecDeque};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
-use arustio_client::Result;
-use arustio_client::internal::mount_table::{SystemMount, join};
-use arustio_types::ErrorKind;
+use arustio_client::internal::mount_table::{SystemMount, join, system_mounts};
+use arustio_client::{FsError, MountControl, Result};
+use arustio_types::{ErrorKind, FsPath};
+use rustix::fs::{AtFlags, CWD};
 
-use crate::place::{MAX_MOUNT_CHAIN, StoreLocator, TreePath, read_mount_table, shown_by_fuse};
+use crate::local::mount_id;
+use crate::pattern::Filter;
+use crate::place::{StoreLocator, TreePath};
 use crate::plan::copy_error;
 
+/// The most FUSE mounts that are followed. A `file://` store inside a FUSE mount can form a cycle.
+const MAX_FUSE_MOUNTS: usize = 4;
+
 /// A directory tree in a store or on a device.
-#[derive(Debug)]
-struct Location {
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Location {
     store: String,
     path: PathBuf,
-    /// The name of this location in an error message.
-    label: String,
-    /// The overlay that this location is on, unless that overlay is the root file system.
-    overlay: Option<Overlay>,
-    /// The operating system's mount through which this location is reached.
-    mount_point: Option<PathBuf>,
+    /// The device and inode numbers of a local directory that exists.
+    inode: Option<(u64, u64)>,
+    is_local: bool,
+    /// Whether the tree is in an overlay other than the root file system.
+    is_in_overlay: bool,
 }
 
-/// An overlay mount that a side of the mirror uses.
+/// A place, resolved.
 #[derive(Debug)]
-struct Overlay {
-    mount_point: PathBuf,
-    /// Whether all of the side is in the overlay: it is below the mount point, and no other mount is.
-    contains_side: bool,
+struct Resolved {
+    location: Location,
+    /// The mount points below the place, relative to it, that a listing shows as plain directories.
+    hidden_mounts: Vec<PathBuf>,
 }
 
-impl Location {
-    fn overlaps(&self, other: &Self) -> bool {
-        self.store == other.store
-            && (self.path.starts_with(&other.path) || other.path.starts_with(&self.path))
-    }
-}
-
-/// Returns an overlay that `locations` use, unless `others` are inside the same one. In that case,
-/// comparing their paths is enough.
-fn unshared_overlay<'a>(locations: &'a [Location], others: &[Location]) -> Option<&'a Overlay> {
-    let is_inside = |location: &Location| {
-        location
-            .overlay
-            .as_ref()
-            .is_some_and(|overlay| overlay.contains_side)
-    };
-    let is_shared = |location: &Location| {
-        is_inside(location)
-            && others
-                .iter()
-                .any(|other| other.store == location.store && is_inside(other))
-    };
-    locations
-        .iter()
-        .filter(|location| !is_shared(location))
-        .find_map(|location| location.overlay.as_ref())
-}
-
-/// Checks that the source of a mirror shares no data with its target, even through different
-/// mounts.
+/// The mounts of the namespace and of the operating system at one moment.
 #[derive(Debug)]
-pub(crate) struct OverlapCheck {
-    stores: StoreLocator,
-    /// The operating system's mounts, read when the first local path is seen.
-    table: OnceLock<Vec<SystemMount>>,
-    target: TreePath,
-    target_locations: Vec<Location>,
-    /// Whether to accept an overlap that is possible but not proven.
-    force: bool,
+pub(crate) struct MountSnapshot {
+    pub(crate) stores: StoreLocator,
+    /// The operating system's mounts, or the reason why they are unknown.
+    system: std::io::Result<Vec<SystemMount>>,
 }
 
-impl OverlapCheck {
-    pub(crate) fn new(stores: StoreLocator, target: TreePath, force: bool) -> Result<Self> {
-        let mut check = Self {
-            stores,
-            table: OnceLock::new(),
-            target,
-            target_locations: Vec::new(),
-            force,
-        };
-        check.target_locations = check.locations(&check.target, false, |_| false)?;
-        Ok(check)
+impl MountSnapshot {
+    pub(crate) async fn load(mounts: &dyn MountControl) -> Result<Self> {
+        Ok(Self {
+            stores: StoreLocator::load(mounts).await?,
+            system: system_mounts(),
+        })
     }
 
-    /// Returns every store or device that holds data at or below `place`, with the path in it and, for
-    /// a device, its mount point. The location of `place` itself is the first.
-    pub(crate) fn resolve(
-        stores: &StoreLocator,
-        place: &TreePath,
-        is_pruned: impl Fn(&str) -> bool,
-    ) -> Result<Vec<(String, PathBuf, Option<PathBuf>)>> {
-        let check = Self::new(stores.clone(), place.clone(), true)?;
-        let locations = check.locations(place, true, is_pruned)?.into_iter();
-        Ok(locations
-            .map(|location| (location.store, location.path, location.mount_point))
-            .collect())
+    /// Returns where the data of `place` is stored.
+    pub(crate) fn locate(&self, place: &TreePath) -> Result<Location> {
+        Ok(self.resolve(place)?.location)
     }
 
-    /// Fails if `source` shares any data with the target. Local mounts below `source` are ignored if
-    /// `is_pruned` returns `true` for their relative path.
-    pub(crate) fn reject(&self, source: &TreePath, is_pruned: impl Fn(&str) -> bool) -> Result<()> {
-        let locations = self.locations(source, true, is_pruned)?;
-        for location in &locations {
-            let mut targets = self.target_locations.iter();
-            if let Some(target) = targets.find(|target| target.overlaps(location)) {
-                let message = format!(
-                    "it overlaps the target {} through a mount or a link: the source includes {} and \
-                     the target includes {}; choose a target outside the source",
-                    self.target, location.label, target.label
-                );
-                return Err(copy_error(ErrorKind::InvalidArgument, source, message));
-            }
+    /// Fails with `InvalidArgument` if one of `from` and `to` contains the other.
+    pub(crate) fn reject_overlap(&self, from: &TreePath, to: &TreePath) -> Result<()> {
+        let source = self.locate(from)?;
+        let target = self.locate(to)?;
+        let is_nested =
+            source.path.starts_with(&target.path) || target.path.starts_with(&source.path);
+        if source.store != target.store || !is_nested {
+            return Ok(());
         }
-        let overlay = unshared_overlay(&locations, &self.target_locations)
-            .or_else(|| unshared_overlay(&self.target_locations, &locations));
-        match overlay {
-            Some(overlay) if !self.force => {
-                let message = format!(
-                    "it may overlap the target {} through the overlay at {}, whose layers cannot be \
-                     located reliably; if the two share no files, force the mirror (library: \
-                     `force`, CLI: --force)",
-                    self.target,
-                    overlay.mount_point.display()
-                );
-                Err(copy_error(ErrorKind::InvalidArgument, source, message))
-            }
-            _ => Ok(()),
-        }
+        let message = format!(
+            "it overlaps the target {to} through a mount or a link; choose a target outside the source"
+        );
+        Err(copy_error(ErrorKind::InvalidArgument, from, message))
     }
 
-    fn table(&self, place: &TreePath) -> Result<&[SystemMount]> {
-        if let Some(table) = self.table.get() {
-            return Ok(table);
+    /// Fails with `InvalidArgument` if one side is in an overlay, and the other could be in its layers.
+    pub(crate) fn reject_overlay(&self, from: &TreePath, to: &TreePath) -> Result<()> {
+        let source = self.locate(from)?;
+        let target = self.locate(to)?;
+        let uses_overlay = source.is_in_overlay || target.is_in_overlay;
+        if !(uses_overlay && source.is_local && target.is_local) || source.store == target.store {
+            return Ok(());
         }
-        let table = read_mount_table(place)?;
-        Ok(self.table.get_or_init(|| table))
+        let message = format!(
+            "it may overlap the target {to} through an overlay mount; if the two share no files, \
+             force the deletion (library: `force`, CLI: --force)"
+        );
+        Err(copy_error(ErrorKind::InvalidArgument, from, message))
     }
 
-    /// Returns the locations of the data at `top`, and with `enter_mounts` of the mounts below it.
-    fn locations(
+    /// Fails with `InvalidArgument` if the operating system has a mount below `place` that `filter`
+    /// does not exclude. A mount of the namespace counts too if it is seen through FUSE. `prefix` is
+    /// the path of `place` relative to the top directory of its side.
+    pub(crate) fn reject_mounts_below(
         &self,
-        top: &TreePath,
-        enter_mounts: bool,
-        is_pruned: impl Fn(&str) -> bool,
-    ) -> Result<Vec<Location>> {
-        let mut all_locations = Vec::new();
-        let mut visited = HashSet::new();
-        let mut queue = VecDeque::from([(top.clone(), enter_mounts, 0)]);
-        while let Some((place, enter_mounts, chain)) = queue.pop_front() {
-            if chain > MAX_MOUNT_CHAIN || !visited.insert((place.clone(), enter_mounts)) {
-                continue;
+        place: &TreePath,
+        prefix: &str,
+        filter: &Filter,
+    ) -> Result<()> {
+        for below in self.resolve(place)?.hidden_mounts {
+            let relative = Path::new(prefix).join(below);
+            let relative = relative.to_string_lossy();
+            if !filter.prunes(&relative) {
+                return Err(mount_error(place, &relative));
             }
-            if enter_mounts {
-                let nested = self.stores.nested(&place).into_iter();
-                queue.extend(nested.map(|path| (TreePath::Namespace(path), true, chain)));
-            }
+        }
+        Ok(())
+    }
+
+    fn resolve(&self, top: &TreePath) -> Result<Resolved> {
+        let mut place = top.clone();
+        let mut hidden_mounts = Vec::new();
+        for _ in 0..=MAX_FUSE_MOUNTS {
             let (store, path) = self.stores.locate(&place);
-            let is_local = store.is_empty();
-            all_locations.push(Location {
-                store,
-                path: path.clone(),
-                label: place.to_string(),
-                overlay: None,
-                mount_point: None,
-            });
-            if !is_local {
-                continue;
-            }
-            let is_entered = |mount: &SystemMount| {
-                let below = mount.path.strip_prefix(&path).ok().and_then(Path::to_str);
-                enter_mounts && below.is_some_and(|below| place != *top || !is_pruned(below))
-            };
-            let table = self.table(top)?;
-            let is_root = |device: &str| {
-                table
-                    .iter()
-                    .any(|mount| mount.device == device && mount.path == Path::new("/"))
-            };
-            for mount in table {
-                let relative = match path.strip_prefix(&mount.path) {
-                    Ok(relative) => relative,
-                    Err(_) if is_entered(mount) => Path::new(""),
-                    Err(_) => continue,
-                };
-                if let Some(shown) = shown_by_fuse(mount, relative) {
-                    // FUSE shows nested mounts as ordinary directories, so every walk enters them.
-                    queue.push_back((shown, true, chain + 1));
-                }
-                let inner = join(&mount.root, relative);
-                // The layers of a container's root, for example, cannot be reached from inside it.
-                let is_reachable = |layer: &&PathBuf| !layer.starts_with(&mount.path);
-                for layer in mount.layers.iter().filter(is_reachable) {
-                    queue.push_back((TreePath::Local(join(layer, &inner)), false, chain + 1));
-                }
-                let store = format!("device {}", mount.device);
-                let overlay =
-                    (mount.fs_type == "overlay" && !is_root(&mount.device)).then(|| Overlay {
-                        mount_point: mount.path.clone(),
-                        contains_side: path.starts_with(&mount.path)
-                            && table
-                                .iter()
-                                .filter(|other| other.path.starts_with(&mount.path))
-                                .count()
-                                == 1,
-                    });
-                all_locations.push(Location {
-                    label: format!("{} on {store}", inner.display()),
+            if !store.is_empty() {
+                let location = Location {
                     store,
-                    path: inner,
-                    overlay,
-                    mount_point: Some(mount.path.clone()),
+                    path,
+                    inode: None,
+                    is_local: false,
+                    is_in_overlay: false,
+                };
+                return Ok(Resolved {
+                    location,
+                    hidden_mounts,
                 });
             }
+            let table = self.system_mounts(top)?;
+            let below = table
+                .iter()
+                .filter_map(|mount| mount.path.strip_prefix(&path).ok());
+            hidden_mounts.extend(
+                below
+                    .filter(|below| *below != Path::new(""))
+                    .map(Path::to_owned),
+            );
+            let mount = containing_mount(table, &path);
+            let Some(shown) = mount.and_then(|mount| shown_by_fuse(mount, &path)) else {
+                let location = local_location(table, mount, path);
+                return Ok(Resolved {
+                    location,
+                    hidden_mounts,
+                });
+            };
+            place = TreePath::Namespace(shown.clone());
+            let nested = self.stores.nested(&place);
+            hidden_mounts.extend(
+                nested
+                    .iter()
+                    .filter_map(|mount| mount.relative_to(&shown))
+                    .map(PathBuf::from),
+            );
         }
-        Ok(all_locations)
+        let message = "its FUSE mounts and file:// stores form a cycle; use the path in the store";
+        Err(copy_error(ErrorKind::InvalidArgument, top, message))
     }
+
+    /// Returns the operating system's mounts. `place` is only used in the error.
+    fn system_mounts(&self, place: &TreePath) -> Result<&[SystemMount]> {
+        self.system.as_deref().map_err(|error| {
+            let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
+            copy_error(ErrorKind::Unavailable, place, message).as_part_of("find the mounts in")
+        })
+    }
+}
+
+/// Returns the error for the mount at the path `relative` in a side of a mirror that deletes.
+pub(crate) fn mount_error(side: &TreePath, relative: &str) -> FsError {
+    let message = format!(
+        "{relative} is another mount, which a mirror that deletes does not cross; exclude it \
+         (library: `filter`, CLI: --exclude), and mirror it separately"
+    );
+    copy_error(ErrorKind::InvalidArgument, side, message)
+}
+
+/// Returns the visible mount that contains the canonical `path`, which need not exist.
+fn containing_mount<'a>(table: &'a [SystemMount], path: &Path) -> Option<&'a SystemMount> {
+    let id = path
+        .ancestors()
+        .find_map(|path| mount_id(CWD, path, AtFlags::empty()).ok());
+    let containing = table.iter().filter(|mount| path.starts_with(&mount.path));
+    // Linux reports no ID before 5.8. The innermost mount is visible unless another one covers it.
+    containing.max_by_key(|mount| (Some(mount.id) == id, mount.path.as_os_str().len()))
+}
+
+/// Returns the namespace path that appears at `path`, if `mount` is an Arustio FUSE mount.
+fn shown_by_fuse(mount: &SystemMount, path: &Path) -> Option<FsPath> {
+    let inside = path.strip_prefix(&mount.path).ok()?;
+    FsPath::new(join(&mount.current_namespace_path()?, inside).to_str()?).ok()
+}
+
+/// Returns the location of the canonical `path` in `mount`. The table of a `chroot` may lack the mount.
+fn local_location(table: &[SystemMount], mount: Option<&SystemMount>, path: PathBuf) -> Location {
+    let metadata = std::fs::metadata(&path).ok();
+    let mut location = Location {
+        store: String::new(),
+        path,
+        inode: metadata.map(|metadata| (metadata.dev(), metadata.ino())),
+        is_local: true,
+        is_in_overlay: false,
+    };
+    if let Some(mount) = mount {
+        let is_root =
+            |other: &SystemMount| other.device == mount.device && other.path == Path::new("/");
+        let inside = location
+            .path
+            .strip_prefix(&mount.path)
+            .unwrap_or(&location.path);
+        location.path = join(&mount.root, inside);
+        location.store = format!("device {}", mount.device);
+        location.is_in_overlay = mount.fs_type == "overlay" && !table.iter().any(is_root);
+    }
+    location
 }

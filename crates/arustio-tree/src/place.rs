@@ -1,9 +1,7 @@
 //! The sources and targets of tree operations, which can be on the local disk or in the namespace.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use arustio_client::internal::mount_table::{SystemMount, join, system_mounts};
 use arustio_client::{FileSystem, FsError, ListOptions, MountControl, Result, StatOptions};
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::{ErrorKind, FsPath, MountId};
@@ -13,10 +11,6 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use crate::entry::{Scope, TreeEntry};
 use crate::local;
 use crate::pattern::Filter;
-
-/// The longest chain of FUSE and overlay mounts that is followed. A `file://` store that is inside a
-/// FUSE mount of the namespace can form a cycle.
-pub(crate) const MAX_MOUNT_CHAIN: usize = 4;
 
 /// The path of a source or target, either on the local disk or in the Arustio namespace. It need
 /// not exist.
@@ -161,58 +155,6 @@ impl StoreLocator {
             .collect()
     }
 
-    /// Returns all mount points strictly below `top`, as paths relative to `top`. This includes
-    /// both namespace mounts and operating system mounts, which look like ordinary directories when
-    /// seen through a `file://` store or a FUSE mount.
-    ///
-    /// If `is_pruned` returns `true` for the path of a FUSE mount, that mount is not queried,
-    /// because the query could hang.
-    pub(crate) fn mount_points(
-        &self,
-        top: &TreePath,
-        is_pruned: impl Fn(&str) -> bool,
-    ) -> Result<HashSet<String>> {
-        let mut points = Vec::new();
-        // Each place appears at a path relative to `top`, behind a number of FUSE mounts.
-        let mut queue = vec![(top.clone(), PathBuf::new(), 0)];
-        while let Some((place, at, chain)) = queue.pop() {
-            let mut stores = vec![(place.clone(), at.clone())];
-            if let TreePath::Namespace(path) = &place {
-                for nested in self.nested(&place) {
-                    let at = at.join(nested.relative_to(path).unwrap_or_default());
-                    points.push(at.clone());
-                    stores.push((TreePath::Namespace(nested), at));
-                }
-            }
-            for (place, at) in stores {
-                let (store, path) = self.locate(&place);
-                if !store.is_empty() {
-                    continue;
-                }
-                for mount in read_mount_table(top)? {
-                    let (at, inside) = if let Ok(inside) = path.strip_prefix(&mount.path) {
-                        (at.clone(), inside)
-                    } else if let Ok(below) = mount.path.strip_prefix(&path) {
-                        points.push(at.join(below));
-                        (at.join(below), Path::new(""))
-                    } else {
-                        continue;
-                    };
-                    if chain < MAX_MOUNT_CHAIN
-                        && !at
-                            .to_str()
-                            .is_some_and(|at| !at.is_empty() && is_pruned(at))
-                        && let Some(shown) = shown_by_fuse(&mount, inside)
-                    {
-                        queue.push((shown, at, chain + 1));
-                    }
-                }
-            }
-        }
-        let text = |point: PathBuf| point.into_os_string().into_string().ok();
-        Ok(points.into_iter().filter_map(text).collect())
-    }
-
     /// Returns whether the physical location of `inner` is at or below that of `outer`.
     pub(crate) fn contains(&self, outer: &TreePath, inner: &TreePath) -> bool {
         let outer = self.locate(outer);
@@ -247,23 +189,6 @@ impl StoreLocator {
         let store = format!("{scheme} {}", endpoint.map_or("", String::as_str));
         (store, Path::new("/").join(rest).join(relative))
     }
-}
-
-/// Returns the namespace path that corresponds to the relative path `inside` within `mount`.
-/// Returns `None` if `mount` is not an Arustio FUSE mount.
-pub(crate) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<TreePath> {
-    let path = join(&mount.current_namespace_path()?, inside);
-    FsPath::new(path.to_str()?).ok().map(TreePath::Namespace)
-}
-
-/// Reads the operating system's mount table. `place` is only used in the error.
-pub(crate) fn read_mount_table(place: &TreePath) -> Result<Vec<SystemMount>> {
-    system_mounts().map_err(|error| {
-        let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
-        FsError::new(ErrorKind::Unavailable, message)
-            .during("find the mounts in")
-            .at_text(&place.to_string())
-    })
 }
 
 /// Returns the absolute form of a local path, with symbolic links resolved in the part that exists.

@@ -15,6 +15,8 @@ pub const PATH_XATTR: &str = "user.arustio.path";
 /// One mount of this process's mount namespace. Bytes that are not UTF-8 are replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemMount {
+    /// The ID of the mount, which `statx` reports for the files in it.
+    pub id: u64,
     /// The device number as `major:minor`. All mounts of one file system have the same device
     /// number.
     pub device: String,
@@ -27,8 +29,6 @@ pub struct SystemMount {
     pub fs_type: String,
     /// The device, or another name that the file system chooses.
     pub source: String,
-    /// The absolute paths of the directories that an overlay file system combines. Empty otherwise.
-    pub layers: Vec<PathBuf>,
 }
 
 impl SystemMount {
@@ -91,36 +91,19 @@ pub fn join(top: &Path, below: &Path) -> PathBuf {
 
 fn parse_line(line: &str) -> Option<SystemMount> {
     let mut fields = line.split(' ');
-    let device = fields.nth(2)?.to_owned();
+    let id = fields.next()?.parse().ok()?;
+    let device = fields.nth(1)?.to_owned();
     let root = unescape(fields.next()?).into();
     let path = unescape(fields.next()?).into();
     let mut rest = fields.skip_while(|field| *field != "-").skip(1);
     Some(SystemMount {
+        id,
         device,
         root,
         path,
         fs_type: unescape(rest.next()?),
         source: unescape(rest.next()?),
-        layers: overlay_layers(rest.next().unwrap_or_default()),
     })
-}
-
-/// Returns the absolute directories among the options of an overlay mount.
-fn overlay_layers(options: &str) -> Vec<PathBuf> {
-    let mut layers = Vec::new();
-    for (name, value) in options
-        .split(',')
-        .filter_map(|option| option.split_once('='))
-    {
-        let value = unescape(value);
-        match name {
-            "upperdir" | "lowerdir+" => layers.push(PathBuf::from(value)),
-            "lowerdir" => layers.extend(value.split(':').map(PathBuf::from)),
-            _ => {}
-        }
-    }
-    layers.retain(|layer| layer.is_absolute());
-    layers
 }
 
 /// Decodes the octal escapes that the mount table uses for spaces and backslashes.
@@ -150,12 +133,12 @@ mod tests {
     fn octal_escapes_are_decoded_and_optional_fields_are_skipped() {
         let line = r"36 35 98:0 / /mnt/my\040data\134x rw shared:1 - ext4 /dev/sda rw";
         let expected = SystemMount {
+            id: 36,
             device: "98:0".to_owned(),
             root: "/".into(),
             path: r"/mnt/my data\x".into(),
             fs_type: "ext4".to_owned(),
             source: "/dev/sda".to_owned(),
-            layers: Vec::new(),
         };
         assert_eq!(parse_line(line), Some(expected));
     }

@@ -421,35 +421,25 @@ async fn mirror_rejects_an_empty_local_path() {
 }
 
 #[tokio::test]
-async fn t2_an_empty_directory_behind_a_link_prevents_deletion() {
+async fn t1_a_mirror_that_deletes_rejects_a_link_to_a_directory() {
     let env = TestEnv::mounted().await;
-    // The source consists only of links, so the files behind them must count for its top directory.
-    for name in ["disk/backup", "other/f", "to/old"] {
+    for name in ["disk/backup", "src/f", "to/old"] {
         env.file(name, b"x");
     }
-    fs::create_dir(env.path("src")).unwrap();
     symlink("../disk", env.path("src/a")).unwrap();
-    symlink("../other", env.path("src/b")).unwrap();
+    env.line("fs mirror local:@/src local:@/to").await.ok();
+    fs::remove_file(env.path("disk/backup")).unwrap();
     let line = "fs mirror --delete local:@/src local:@/to";
-    env.line(line).await.ok();
-    assert!(!env.path("to/old").exists());
-
-    // The link is not the last entry, and then it is.
-    for (file, copy) in [("disk/backup", "to/a/backup"), ("other/f", "to/b/f")] {
-        fs::remove_file(env.path(file)).unwrap();
+    for line in [line, &format!("{line} --force")] {
         let output = env.line(line).await;
         assert!(
-            output.code != 0
-                && output
-                    .stderr
-                    .contains("linked directory in the source is empty"),
+            output.code != 0 && output.stderr.contains("symbolic link to a directory"),
             "{output:?}"
         );
-        assert!(env.path(copy).exists());
-        env.line(&format!("{line} --force")).await.ok();
-        assert!(!env.path(copy).exists());
-        env.file(file, b"x");
+        assert!(env.path("to/a/backup").exists() && env.path("to/old").exists());
     }
+    env.line(&format!("{line} --exclude a")).await.ok();
+    assert!(env.path("to/a/backup").exists() && !env.path("to/old").exists());
 }
 
 #[tokio::test]

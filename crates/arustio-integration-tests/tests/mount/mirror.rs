@@ -1,4 +1,5 @@
-//! Tests that `mirror --delete` deletes nothing if an operating system mount changes during the run.
+//! Tests that `mirror --delete` rejects links to directories and operating system mounts, and deletes
+//! nothing if such a mount changes during the run.
 //!
 //! The tests bind-mount plain directories, so their files can still be checked after an unmount. They
 //! share the mount table with the other tests: a private mount namespace would hold copies of those
@@ -8,7 +9,7 @@ use std::fs;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use arustio_client::{Client, MountControl as _, MountRequest};
+use arustio_client::{Client, MountControl as _, MountRequest, Result};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_tree::mirror::MirrorOptions;
 use arustio_tree::pattern::Filter;
@@ -22,7 +23,7 @@ use crate::fixture::{Cluster, MountOptions};
 use crate::isolation::isolated_as_root;
 
 const SIDE_CHANGED: &str = "it was replaced or its mounts changed during the run";
-const LINK_CHANGED: &str = "a mount behind this link changed";
+const LINK_REJECTED: &str = "it is a symbolic link to a directory";
 
 /// More entries than the walk of a local directory reads ahead of the comparison.
 const MORE_THAN_READ_AHEAD: usize = 4000;
@@ -81,6 +82,24 @@ impl Fixture {
     /// Mirrors the source to the target with deletion, one file at a time. Calls `change` when the
     /// last file has been copied, which is after both walks and before the first deletion.
     fn mirror_around(&self, from: Access, to: Access, change: impl Fn() + Sync) -> TreeSummary {
+        self.try_mirror_around(from, to, change).unwrap()
+    }
+
+    /// Asserts that the mirror is rejected because of a mount, and changes nothing.
+    fn assert_mount_rejected(&self, from: Access, to: Access) {
+        let error = self.try_mirror_around(from, to, || ()).unwrap_err();
+        assert!(error.to_string().contains("is another mount"), "{error}");
+        self.unmount_all();
+        assert!(self.path("target/d/extra").exists() && self.path("disk/d/extra").exists());
+        assert!(!self.path("target/z").exists());
+    }
+
+    fn try_mirror_around(
+        &self,
+        from: Access,
+        to: Access,
+        change: impl Fn() + Sync,
+    ) -> Result<TreeSummary> {
         Runtime::new().unwrap().block_on(async {
             let cluster = TestCluster::start().await;
             let client = cluster.client().await;
@@ -116,7 +135,7 @@ impl Fixture {
         let [from, to] = ["source", "target"].map(|name| TreePath::Local(self.path(name)));
         cluster.runtime.block_on(async {
             let client = arustio_client::connect(&cluster.address).await.unwrap();
-            mirror(&client, &from, &to, "/a", change).await
+            mirror(&client, &from, &to, "/a", change).await.unwrap()
         })
     }
 
@@ -132,6 +151,18 @@ impl Fixture {
         for (error, text) in summary.failures.iter().zip([cause, reason]) {
             assert!(error.to_string().contains(text), "{error}");
         }
+    }
+
+    /// Asserts that both extra files still exist, and that the mirror reported the link.
+    #[track_caller]
+    fn assert_link_rejected(&self, summary: &TreeSummary) {
+        self.unmount_all();
+        assert!(self.path("target/d/extra").exists() && self.path("disk/d/extra").exists());
+        assert_eq!(summary.removed, 0, "{summary:?}");
+        assert!(
+            summary.failures[0].to_string().contains(LINK_REJECTED),
+            "{summary:?}"
+        );
     }
 
     fn unmount_all(&self) {
@@ -155,7 +186,7 @@ async fn mirror(
     to: &TreePath,
     trigger: &str,
     change: impl Fn() + Sync,
-) -> TreeSummary {
+) -> Result<TreeSummary> {
     let on_event = |event: TreeEvent<'_>| {
         if matches!(event, TreeEvent::Copied { to, .. } if to.ends_with(trigger)) {
             change();
@@ -164,7 +195,7 @@ async fn mirror(
     let runner = TreeRunner::new(client, Some(NonZeroUsize::MIN), &on_event);
     let filter = Filter::new(&[], &["*.excluded".to_owned()]).unwrap();
     let options = MirrorOptions::default().delete(true).filter(filter);
-    runner.mirror(from, to, &options).await.unwrap()
+    runner.mirror(from, to, &options).await
 }
 
 /// Returns a fixture whose source has a symbolic link to a mount of the disk at `mounted`.
@@ -182,7 +213,7 @@ fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
         let fixture = with_link_to_a_mount();
         let change = || fixture.unmount("mounted");
         let summary = fixture.mirror_around(Access::Local, Access::Local, change);
-        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+        fixture.assert_link_rejected(&summary);
     });
 }
 
@@ -199,27 +230,25 @@ fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_mount_moved_in_a_file_store_target_prevents_deletion() {
+fn t1_a_mount_in_the_target_is_rejected() {
     isolated_as_root(|| {
-        let fixture = Fixture::new();
-        fixture.bind("disk/d", "target/keep");
-        let summary = fixture.mirror_around(Access::Local, Access::FileStore, || {
-            fixture.unmount("target/keep");
-            fixture.bind("disk/d", "target/d");
-        });
-        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+        for access in [Access::FileStore, Access::Local] {
+            let fixture = Fixture::new();
+            fixture.bind("disk/d", "target/keep");
+            fixture.assert_mount_rejected(Access::Local, access);
+        }
     });
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_unmount_in_a_file_store_source_prevents_deletion() {
+fn t1_a_mount_in_the_source_is_rejected() {
     isolated_as_root(|| {
-        let fixture = Fixture::new();
-        fixture.bind("disk", "source/mounted");
-        let change = || fixture.unmount("source/mounted");
-        let summary = fixture.mirror_around(Access::FileStore, Access::Local, change);
-        fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
+        for access in [Access::FileStore, Access::Local] {
+            let fixture = Fixture::new();
+            fixture.bind("disk", "source/mounted");
+            fixture.assert_mount_rejected(access, Access::Local);
+        }
     });
 }
 
@@ -242,7 +271,7 @@ fn t2_a_remounted_local_target_prevents_deletion() {
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn t2_an_unrelated_mount_does_not_prevent_deletion() {
     isolated_as_root(|| {
-        let fixture = with_link_to_a_mount();
+        let fixture = Fixture::new();
         let change = || fixture.bind("disk", "unrelated");
         let summary = fixture.mirror_around(Access::Local, Access::FileStore, change);
         assert!(fixture.path("unrelated/d/extra").exists());
@@ -266,8 +295,10 @@ fn replace_mount(fixture: &Fixture, mount_point: &str) {
 fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
-        fixture.bind("disk", "source/mounted");
-        let change = || replace_mount(&fixture, "source/mounted");
+        fixture.create("disk/z");
+        fs::remove_file(fixture.path("disk/d/extra")).unwrap();
+        fixture.bind("disk", "source");
+        let change = || replace_mount(&fixture, "source");
         let summary = fixture.mirror_around(Access::FileStore, Access::Local, change);
         fixture.assert_nothing_deleted(&summary, SIDE_CHANGED);
     });
@@ -280,7 +311,7 @@ fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
         let fixture = with_link_to_a_mount();
         let change = || replace_mount(&fixture, "mounted");
         let summary = fixture.mirror_around(Access::Local, Access::Local, change);
-        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+        fixture.assert_link_rejected(&summary);
     });
 }
 
@@ -294,23 +325,20 @@ fn t2_a_link_that_is_redirected_prevents_deletion() {
             fs::remove_file(fixture.path("source/link")).unwrap();
             std::os::unix::fs::symlink(fixture.path("other"), fixture.path("source/link")).unwrap();
         });
-        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+        fixture.assert_link_rejected(&summary);
     });
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_mount_on_an_excluded_directory_behind_a_link_does_not_prevent_deletion() {
+fn t2_a_mount_on_an_excluded_directory_does_not_prevent_deletion() {
     isolated_as_root(|| {
-        let fixture = with_link_to_a_mount();
+        let fixture = Fixture::new();
         fixture.create("other/file");
-        let change = || fixture.bind("other", "mounted/cache.excluded/inner");
+        fixture.bind("other", "target/cache.excluded/inner");
+        let change = || fixture.bind("other", "source/cache.excluded/inner");
         let summary = fixture.mirror_around(Access::Local, Access::Local, change);
-        assert!(
-            fixture
-                .path("source/link/cache.excluded/inner/file")
-                .exists()
-        );
+        assert!(fixture.path("other/file").exists());
         assert_eq!((summary.removed, summary.failed), (1, 0), "{summary:?}");
     });
 }
@@ -329,7 +357,7 @@ fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
             cluster.cli(&["fs", "sync", "-r", "/store"]);
         });
         assert!(fixture.path("target/link/disk/d/extra").exists());
-        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+        fixture.assert_link_rejected(&summary);
     });
 }
 
@@ -348,6 +376,6 @@ fn t2_a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
             cluster.cli(&["fs", "mount", "/store/disk", &fixture.uri("other")]);
         });
         assert!(fixture.path("target/link/disk/d/extra").exists());
-        fixture.assert_nothing_deleted(&summary, LINK_CHANGED);
+        fixture.assert_link_rejected(&summary);
     });
 }

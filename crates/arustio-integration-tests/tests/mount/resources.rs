@@ -405,14 +405,28 @@ fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
         let store = format!("file://{}", cluster.path("store").display());
         cluster.cli(&["fs", "mount", "/store", &store]);
         let source = format!("local:{}", cluster.path("source").display());
-        cluster.cli(&["fs", "mirror", "--delete", &source, "/store/to"]);
+        let done = cluster.try_cli(&["fs", "mirror", "--delete", &source, "/store/to"]);
+        assert!(
+            done.code != 0 && done.stderr.contains("is another mount"),
+            "{done:?}"
+        );
+        assert!(kept.exists() && extra.exists());
+        cluster.cli(&[
+            "fs",
+            "mirror",
+            "--delete",
+            "--exclude",
+            "disk*",
+            &source,
+            "/store/to",
+        ]);
         assert!(kept.exists() && !extra.exists());
     });
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
+fn t1_an_empty_operating_system_mount_in_the_source_is_rejected() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         fs::create_dir_all(cluster.path("source")).unwrap();
@@ -430,7 +444,7 @@ fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
         for source in [&format!("local:{}", path.display()), "/store"] {
             let done = cluster.try_cli(&["fs", "mirror", "--delete", source, "/data"]);
             assert!(
-                done.code != 0 && done.stderr.contains("--force"),
+                done.code != 0 && done.stderr.contains("is another mount"),
                 "{done:?}"
             );
             assert_eq!(cluster.text("sub.cache/b"), "x");
@@ -468,7 +482,6 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
             ("mount/o", "/data/o/new"),
             ("outer/view", "store"),
             ("outer/view", "/store"),
-            ("outer", "/store"),
             ("/store", "outer/view"),
         ] {
             let done = mirror(from, to);
@@ -477,6 +490,11 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
                 "{from} {to}: {done:?}"
             );
         }
+        let done = mirror("outer", "/store");
+        assert!(
+            done.code != 0 && done.stderr.contains("is another mount"),
+            "{done:?}"
+        );
         assert_eq!(cluster.text("o/sub/b"), "x");
         assert!(view.0.join("a").exists());
         mirror("mount/o", "/data/other").ok();
@@ -496,7 +514,7 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
         let assert_rejected = |from: &str, to: &str| {
             let done = mirror(from, to);
             assert!(
-                done.code != 0 && done.stderr.contains("overlaps"),
+                done.code != 0 && done.stderr.contains("overlap"),
                 "{done:?}"
             );
         };
@@ -509,7 +527,16 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
         cluster.cli(&["fs", "mv", "--wait", "/data/old", "/data/new"]);
         assert_rejected(&local("home/mount/sub"), "/data/new");
         assert_rejected("/data/new/sub", &local("home/mount"));
-        assert_rejected(&local("home"), "/data/new/backup");
+        let done = mirror(&local("home"), "/data/new/backup");
+        assert!(
+            done.code != 0 && done.stderr.contains("is another mount"),
+            "{done:?}"
+        );
+        let done = cluster.try_cli(&["fs", "mirror", &local("home"), "/data/new/backup"]);
+        assert!(
+            done.code != 0 && done.stderr.contains("overlaps"),
+            "{done:?}"
+        );
         assert_eq!(cluster.text("new/sub/b"), "x");
         let home = local("home");
         cluster.cli(&[
@@ -594,7 +621,7 @@ fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
+fn t1_an_empty_mount_behind_a_symbolic_link_is_rejected() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("link/disk/b", "x");
@@ -607,7 +634,7 @@ fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
         let source = format!("local:{}", cluster.path("source").display());
         let done = cluster.try_cli(&["fs", "mirror", "--delete", &source, "/data"]);
         assert!(
-            done.code != 0 && done.stderr.contains("--force"),
+            done.code != 0 && done.stderr.contains("link to a directory"),
             "{done:?}"
         );
         assert_eq!(cluster.text("link/disk/b"), "x");
@@ -632,13 +659,17 @@ fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
         fs::write(&copy, "x").unwrap();
         let done = cluster.try_cli(&["fs", "mirror", "--delete", &fuse, &local]);
         assert!(
-            done.stderr.contains("is empty") && copy.exists(),
+            done.stderr.contains("is another mount") && copy.exists(),
             "{done:?}"
         );
 
         fs::remove_dir_all(cluster.path("local/nested")).unwrap();
         mount.shell("echo precious > d/nested/file");
-        cluster.cli(&["fs", "mirror", "--delete", &local, &fuse]);
+        let done = cluster.try_cli(&["fs", "mirror", "--delete", &local, &fuse]);
+        assert!(
+            done.code != 0 && done.stderr.contains("is another mount"),
+            "{done:?}"
+        );
         assert!(cluster.path("store/file").exists());
     });
 }
@@ -666,14 +697,18 @@ fn t1_t2_mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_moun
         for names in [["linking", "copy"], ["mount/d", "copy/link"]] {
             let done = mirror(names);
             assert!(
-                done.code != 0 && done.stderr.contains("is empty"),
+                done.code != 0 && done.stderr.contains("a mirror that deletes does not"),
                 "{done:?}"
             );
             assert!(cluster.path("copy/link/disk/backup").exists());
         }
         fs::write(disk.0.join("precious"), "x").unwrap();
         cluster.cli(&["fs", "sync", "-r", "/data/d"]);
-        mirror(["plain", "mount/d"]).ok();
+        let done = mirror(["plain", "mount/d"]);
+        assert!(
+            done.code != 0 && done.stderr.contains("is another mount"),
+            "{done:?}"
+        );
         assert!(disk.0.join("precious").exists());
     });
 }

@@ -94,7 +94,7 @@ impl LocalRoot {
 
 /// Returns a number that identifies the mount that contains `path`. Before Linux 5.8 this is the
 /// device number, which does not distinguish bind mounts.
-pub(super) fn mount_id(dir: impl AsFd, path: &Path, flags: AtFlags) -> io::Result<u64> {
+pub(crate) fn mount_id(dir: impl AsFd, path: &Path, flags: AtFlags) -> io::Result<u64> {
     let flags = flags | AtFlags::NO_AUTOMOUNT;
     match statx(&dir, path, flags, StatxFlags::MNT_ID) {
         Ok(stat) if stat.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Ok(stat.stx_mnt_id),
