@@ -30,6 +30,7 @@ mod wait;
 
 use std::sync::Arc;
 
+use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 
 pub use self::handles::{ReadDir, Reader, Writer};
@@ -37,6 +38,7 @@ use self::wait::{ProcessBound, block_on};
 use crate::client;
 use crate::client::builder::Builder;
 use crate::error::Result;
+use crate::fs::{Copied, FileCopyOptions, FileSystem as _};
 
 /// Connects to the metadata service at `host:port`, like [`connect`](crate::connect).
 ///
@@ -109,6 +111,21 @@ impl Client {
     pub fn create(&self, path: impl AsRef<str>) -> Result<Writer> {
         let writer = self.call(async |client| client.create(path).await)?;
         Ok(Writer::new(writer))
+    }
+
+    /// Copies a file or a symbolic link, with options.
+    ///
+    /// # Errors
+    /// Fails like the [async method](crate::FileSystem::copy_with).
+    pub fn copy_with(
+        &self,
+        from: impl AsRef<str>,
+        to: impl AsRef<str>,
+        options: FileCopyOptions,
+    ) -> Result<Copied> {
+        let from = FsPath::new(from.as_ref())?;
+        let to = FsPath::new(to.as_ref())?;
+        self.call(async |client| client.copy_with(&from, &to, options).await)
     }
 
     /// Returns an iterator over the entries of a directory, sorted by name.

@@ -4,6 +4,7 @@
 //! ([`ClientTasks`]), and adds the operation name and path to its errors. The one-call methods in `files` are built on the trait methods.
 
 pub(crate) mod builder;
+mod copy;
 mod explain;
 mod files;
 mod markers;
@@ -42,11 +43,12 @@ use crate::effects::pending::RecoveryScanState;
 use crate::error::{FsError, Result};
 use crate::fs::identity::CallerIdentity;
 use crate::fs::{
-    CacheControl, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
-    FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
-    MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView,
-    PendingItem, PendingReport, PinOptions, RecoveryControl, RenameOptions, RenameSummary,
-    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
+    CacheControl, Copied, CreateOptions, DeleteOptions, DeleteSummary, FileCopyOptions,
+    FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions,
+    LoadEvent, LoadOptions, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
+    OpenOptions, PathConfView, PendingItem, PendingReport, PinOptions, RecoveryControl,
+    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
+    UnmountSummary, Usage, UsageOptions,
 };
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
@@ -253,6 +255,16 @@ impl FileSystem for Client {
         let created = self.services.write.symlink(target, path, options);
         let created = created.instrument(timing::operation("link", path)).await;
         created.map_err(|error| error.at(path).during("link"))
+    }
+
+    async fn copy_with(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: FileCopyOptions,
+    ) -> Result<Copied> {
+        let copied = self.copy_file(from, to, &options);
+        copied.instrument(timing::operation("copy", from)).await
     }
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {

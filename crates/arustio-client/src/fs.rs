@@ -9,6 +9,7 @@
 //! to the guarantees in `docs/semantics.md`.
 
 mod control;
+mod copy;
 mod explanation;
 pub(crate) mod identity;
 mod location;
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 
 pub use control::{CacheControl, MountControl, RecoveryControl};
+pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use explanation::{CachedRange, Explanation, ReadCost};
 pub use location::{FileLocation, NodeShare};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
@@ -125,6 +127,24 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         path: &FsPath,
         options: CreateOptions,
     ) -> Result<FileStatus>;
+
+    /// Copies a file or a symbolic link. The copy appears atomically, like any write.
+    ///
+    /// The source is first checked against its store. Within a mount, the store copies the data
+    /// itself if it can. Otherwise the data passes through this process. The copy keeps the HTTP
+    /// headers, user metadata and tags, where both stores have them. A new file gets the permission
+    /// bits of the source (guarantee U12).
+    ///
+    /// # Errors
+    /// Fails like [`open_with`](Self::open_with) for `from`, and like
+    /// [`create_with`](Self::create_with) and a commit for `to`. Returns `Stale` if `from` is replaced
+    /// during each of three attempts.
+    async fn copy_with(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: FileCopyOptions,
+    ) -> Result<Copied>;
 
     /// Returns the status of the file, directory or symbolic link at `path`.
     ///

@@ -105,9 +105,9 @@ pub use arustio_types::meta::command::{AttributeChange, Principal};
 pub use arustio_types::meta::pin::{Pin, PinStatus};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
-pub use arustio_ufs::PartInfo;
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
+pub use arustio_ufs::{ObjectTags, PartInfo};
 pub use bytes::Bytes;
 pub use cache::hedge::HedgeStats;
 pub use client::builder::{Builder, connect};
@@ -122,13 +122,13 @@ pub use fs::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
 pub use fs::{
-    CacheControl, Committed, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader,
-    FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions,
-    LoadedFile, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
-    MultipartControl, NodeShare, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind,
-    PendingReport, PinOptions, Precondition, ReadStats, RecoveryControl, RenameOptions,
-    RenameSummary, Shard, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary,
-    UploadInfo, UploadOptions, Usage, UsageOptions, WriteStats,
+    CacheControl, Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary,
+    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder,
+    ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountControl,
+    MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove, OpenOptions,
+    PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition, ReadStats,
+    RecoveryControl, RenameOptions, RenameSummary, Shard, StatOptions, SyncFinding, SyncOptions,
+    SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage, UsageOptions, WriteStats,
 };
 pub use fs::{CachedRange, Explanation, ReadCost};
 pub use read::sequential::SequentialReader;

@@ -26,7 +26,7 @@ use arustio_ufs::read_signer::ReadSigner;
 use arustio_ufs::registry::{COMMIT_OPTION, Environment, OpenRequest, UfsRegistry};
 use arustio_ufs::secrets::Secrets;
 use arustio_ufs::uri::{Scheme, UfsUri};
-use arustio_ufs::{UfsError, UnderFileSystem};
+use arustio_ufs::{ObjectTags, UfsError, UnderFileSystem};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -101,6 +101,15 @@ pub(crate) struct OpenedMount {
 }
 
 impl OpenedMount {
+    /// Fails with `Unsupported` if the caller specified `tags` for `path` and the store has none.
+    pub(crate) fn check_tags(&self, path: &FsPath, tags: Option<&ObjectTags>) -> Result<()> {
+        if tags.is_none_or(ObjectTags::is_empty) || self.ufs.capabilities().tags {
+            return Ok(());
+        }
+        let message = "tags are supported only in S3 stores; write the file without them";
+        Err(FsError::on(ErrorKind::Unsupported, path, message))
+    }
+
     /// Returns whether the mount has its own credentials, so that a server can open the store
     /// without being authorized by its operator.
     pub(crate) fn has_mount_credentials(&self) -> bool {

@@ -31,7 +31,7 @@ use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
-    Committed, CreateOptions, DeleteOptions, FileSystem, FileWriter, ListOptions, OpenOptions,
+    Committed, CreateOptions, DeleteOptions, FileCopyOptions, FileSystem, FileWriter, ListOptions,
     Precondition, RenameOptions, StatOptions,
 };
 
@@ -318,26 +318,20 @@ impl ObjectStore for ArustioStore {
     ) -> object_store::Result<()> {
         let source = self.path_of(from)?;
         let target = self.target_of(to)?;
-        let options = CreateOptions::new().precondition(Precondition::overwrite_if(
-            options.mode == CopyMode::Overwrite,
-        ));
-        let reader = (self.client).open_with(&source, OpenOptions::new().resolve_headers(true));
-        let reader = reader.await.map_err(|error| read_error(from, error))?;
-        let mut chunks = reader.stream(0..u64::MAX).fuse();
-        // Until the first read, the reader can switch to a newer version.
-        let first = chunks.next().await;
-        let mut chunks = futures::stream::iter(first).chain(chunks);
-        let status = reader.status();
-        let options = options
-            .length(status.size)
-            .headers(status.headers.as_deref().cloned());
-        let to_error = |error| write_error(to, error);
-        let mut writer = self.create(&target, options).await.map_err(to_error)?;
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| read_error(from, error))?;
-            writer.write(chunk).await.map_err(to_error)?;
-        }
-        writer.commit().await.map(drop).map_err(to_error)
+        let precondition = Precondition::overwrite_if(options.mode == CopyMode::Overwrite);
+        let options = FileCopyOptions::new()
+            .precondition(precondition)
+            .parents(true);
+        let copy = || self.client.copy_with(&source, &target, options.clone());
+        // A source that is a directory must not remove the directory at the target.
+        let copy = || async {
+            match copy().await {
+                Err(error) if error.operation() == "copy" => Ok(Err(read_error(from, error))),
+                copied => copied.map(|_| Ok(())),
+            }
+        };
+        let copied = self.in_place_of_empty_tree(&target, copy).await;
+        copied.map_err(|error| write_error(to, error))?
     }
 
     /// Renames the file atomically in the namespace, and returns when its object has been moved.

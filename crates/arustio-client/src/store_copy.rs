@@ -61,6 +61,8 @@ pub(crate) struct CopyProgress {
     pub(crate) upload: UploadId,
     /// The number of bytes in the finished parts of `upload`.
     pub(crate) copied: u64,
+    /// The number of those parts.
+    pub(crate) parts: u64,
 }
 
 /// A callback that receives the progress of a copy. The copy waits for the returned future.
@@ -147,7 +149,7 @@ impl StoreCopy {
         let Some(upload) = upload else {
             return self.copy_with_one_request(mode, deadline).await;
         };
-        let completed = upload.complete(CompleteOptions::new(mode, deadline)).await;
+        let completed = self.complete(&*upload, mode, deadline).await;
         if completed
             .as_ref()
             .err()
@@ -279,6 +281,31 @@ impl StoreCopy {
         copied
     }
 
+    /// Completes `upload`. While the store is busy, retries until the deadline, because a caller that
+    /// gives up discards the parts.
+    async fn complete(
+        &self,
+        upload: &dyn Upload,
+        mode: WriteMode,
+        deadline: Duration,
+    ) -> Result<Written> {
+        let end = Instant::now() + deadline;
+        let time_left = || end.saturating_duration_since(Instant::now());
+        let mut retry = self.retry.clone();
+        loop {
+            let error = match upload
+                .complete(CompleteOptions::new(mode.clone(), time_left()))
+                .await
+            {
+                Err(error) if !error.in_doubt() => error,
+                completed => return completed,
+            };
+            if !retry.backoff(&FsError::from_store(error.clone())).await || time_left().is_zero() {
+                return Err(error);
+            }
+        }
+    }
+
     async fn stage_parts(
         &self,
         source: ObjectEntry,
@@ -299,6 +326,7 @@ impl StoreCopy {
         let mut progress = CopyProgress {
             upload: upload.id().clone(),
             copied: 0,
+            parts: 0,
         };
         report(progress.clone()).await;
         let part = |number: u32| {
@@ -324,10 +352,11 @@ impl StoreCopy {
         let mut finished = finished.boxed();
         while let Some(results) = finished.next().await {
             for result in results {
-                match result? {
-                    Some(bytes) => progress.copied += bytes,
-                    None => return Ok(false),
-                }
+                let Some(bytes) = result? else {
+                    return Ok(false);
+                };
+                progress.copied += bytes;
+                progress.parts += 1;
             }
             report(progress.clone()).await;
         }

@@ -4,12 +4,13 @@
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
 //! final request, and `tee` copies the data to block nodes. `recorded` has the multipart uploads
-//! that other clients can continue (S7).
+//! that other clients can continue (S7), and `copy` the writes whose data the store copies.
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
 //! the intent stays until it has expired (P5).
 
 pub(crate) mod commit;
+pub(crate) mod copy;
 mod recorded;
 pub(crate) mod sequential;
 pub(crate) mod tee;
@@ -17,7 +18,7 @@ pub(crate) mod upload;
 pub(crate) mod writer;
 
 use std::slice::from_ref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::headers::ObjectHeaders;
@@ -27,7 +28,7 @@ use arustio_types::meta::command::{
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::path::check_target;
 use arustio_types::{ContentId, ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
-use arustio_ufs::{Support, UfsError, WriteMode};
+use arustio_ufs::{ObjectTags, Support, UfsError, WriteMode};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -70,6 +71,8 @@ pub(crate) struct PendingWrite {
     target: Option<String>,
     /// The headers that the caller specified, without reserved entries.
     headers: Option<Arc<ObjectHeaders>>,
+    /// The tags of the new object, if the write is a copy from another mount.
+    tags: OnceLock<ObjectTags>,
     /// Ownership of the intent, the metadata record of this write. While it is held, other tasks of
     /// this client wait instead of recovering the write as abandoned.
     intent: IntentGuard,
@@ -409,6 +412,7 @@ impl WritePath {
             modified: options.attributes.modified,
             target,
             headers: begin.headers.clone(),
+            tags: OnceLock::new(),
             intent,
         };
         if changed {

@@ -8,6 +8,7 @@ mod blocking;
 mod cache_control;
 mod cancellation;
 mod clients;
+mod copies;
 mod deep_trees;
 mod errors;
 mod fake_blocks;

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use arustio_client::FileStatus;
+use arustio_client::{FileStatus, ObjectTags};
 use arustio_types::headers::{InvalidHeaders, STANDARD_HEADERS, is_link_mode};
 use arustio_types::{ObjectHeaders, Timestamp};
 use http::HeaderMap;
+use percent_encoding::percent_decode_str;
 use s3s::dto::{self, ETag, Metadata};
 use s3s::{S3Result, s3_error};
 
@@ -77,6 +78,21 @@ pub(crate) fn requested_headers(
         _ => s3_error!(InvalidArgument, "{error}"),
     })?;
     Ok(headers)
+}
+
+/// Decodes the value of an `x-amz-tagging` header. The store checks its own limits.
+pub(crate) fn requested_tags(header: Option<&str>) -> S3Result<ObjectTags> {
+    let decode = |text: &str| -> S3Result<String> {
+        let text = text.replace('+', " ");
+        let decoded = percent_decode_str(&text).decode_utf8();
+        let decoded = decoded.map_err(|_| s3_error!(InvalidTag, "a tag is not valid UTF-8"))?;
+        Ok(decoded.into_owned())
+    };
+    let pairs = header.unwrap_or_default().split_terminator('&');
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs
+        .map(|(key, value)| Ok((decode(key)?, decode(value)?)))
+        .collect()
 }
 
 /// Fails unless `version_id` is absent or `null`, which is the only version of an object.

@@ -117,7 +117,10 @@ impl Operation {
             let is_unsupported = |(prefix, harmless): &(&str, &[&str])| {
                 name.as_str().starts_with(prefix) && !harmless.iter().any(|text| value == text)
             };
-            if !value.is_empty() && UNSUPPORTED_HEADERS.iter().any(is_unsupported) {
+            // A copy needs these two to keep or replace the tags of its source.
+            let sets_tags = name == "x-amz-tagging"
+                && matches!(self.name, "CopyObject" | "CreateMultipartUpload");
+            if !value.is_empty() && !sets_tags && UNSUPPORTED_HEADERS.iter().any(is_unsupported) {
                 return Err(s3_error!(
                     NotImplemented,
                     "Arustio does not implement what the header {name} requests; remove the header"

@@ -1,11 +1,13 @@
 //! Copying files and trees between the local disk and the namespace, in every direction.
 
 use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
 
 use arustio_client::internal::setters;
 use arustio_client::{
-    CreateOptions, FileReader, FileSystem, FileWriter, FsError, MkdirOptions, OpenOptions,
-    Precondition, ReadStats, RenameOptions, Result,
+    CopyCallback, CreateOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FsError,
+    MkdirOptions, OpenOptions, Precondition, ReadStats, RenameOptions, Result,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
@@ -13,6 +15,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::entry::{TreeEntry, TreeKind, is_below};
 use crate::local::{LocalSource, LocalTarget, create_directory, create_link, link as local_link};
@@ -261,6 +264,63 @@ impl TreeRunner<'_> {
         overwrite: bool,
         keep_links: bool,
     ) -> Result<JobOutcome> {
+        let (bytes, read) = match (from, to) {
+            (TreePath::Namespace(from), TreePath::Namespace(to)) => {
+                self.copy_in_namespace(from, to, overwrite).await?
+            }
+            _ => self.transfer(from, to, overwrite, keep_links).await?,
+        };
+        (self.on_event)(TreeEvent::Copied {
+            to: &to.to_string(),
+            bytes,
+            read: &read,
+        });
+        Ok(JobOutcome {
+            bytes,
+            read,
+            ..JobOutcome::default()
+        })
+    }
+
+    /// Copies a file with [`FileSystem::copy_with`], and returns its size and the statistics.
+    async fn copy_in_namespace(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        overwrite: bool,
+    ) -> Result<(u64, ReadStats)> {
+        // The callback cannot borrow `on_event`.
+        let (sender, mut total) = watch::channel(0);
+        let add: CopyCallback = Arc::new(move |bytes| sender.send_modify(|total| *total += bytes));
+        let options = FileCopyOptions::new()
+            .precondition(Precondition::overwrite_if(overwrite))
+            .parents(true)
+            .keep_modified(true)
+            .progress(add);
+        let mut copy = pin!(self.fs.copy_with(from, to, options));
+        let mut reported = 0;
+        loop {
+            let result = tokio::select! {
+                result = &mut copy => Some(result),
+                Ok(()) = total.changed() => None,
+            };
+            let copied = *total.borrow_and_update();
+            (self.on_event)(TreeEvent::Bytes(copied - reported));
+            reported = copied;
+            if let Some(copied) = result.transpose()? {
+                return Ok((copied.status.size, copied.read));
+            }
+        }
+    }
+
+    /// Copies a file to or from the local disk, and returns its size and the statistics.
+    async fn transfer(
+        &self,
+        from: &TreePath,
+        to: &TreePath,
+        overwrite: bool,
+        keep_links: bool,
+    ) -> Result<(u64, ReadStats)> {
         let mut source = self.open(from).await?;
         let entry = source.entry();
         let mut target = match to {
@@ -280,16 +340,7 @@ impl TreeRunner<'_> {
         let requests = target.publish(&entry).await?;
         let mut read = source.stats(bytes);
         read.ufs_requests += requests;
-        (self.on_event)(TreeEvent::Copied {
-            to: &to.to_string(),
-            bytes,
-            read: &read,
-        });
-        Ok(JobOutcome {
-            bytes,
-            read,
-            ..JobOutcome::default()
-        })
+        Ok((bytes, read))
     }
 
     /// Creates a symbolic link to `target` at `to`, as a copy of the link `from`.

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client::{
-    Committed, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileReader, FileSystem,
-    FileWriter, FsError, FsPath, ListOptions, MkdirOptions, MountCheck, MountControl, MountOutcome,
-    MountRequest, OpenOptions, PathConfView, ReadStats, RenameOptions, RenameSummary, Result,
-    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
-    WriteStats,
+    Committed, Copied, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileCopyOptions,
+    FileReader, FileSystem, FileWriter, FsError, FsPath, ListOptions, MkdirOptions, MountCheck,
+    MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView, ReadStats, RenameOptions,
+    RenameSummary, Result, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary,
+    Usage, UsageOptions, WriteStats,
 };
 use arustio_tree::copy::CopyOptions;
 use arustio_tree::mirror::MirrorOptions;
@@ -97,6 +97,9 @@ impl FileSystem for SyntheticFs {
     }
     async fn create_with(&self, path: &FsPath, _: CreateOptions) -> Result<Box<dyn FileWriter>> {
         Ok(Box::new(EmptyFile(path.clone())))
+    }
+    async fn copy_with(&self, _: &FsPath, to: &FsPath, _: FileCopyOptions) -> Result<Copied> {
+        Ok(Copied::new(status(to.as_str(), FileKind::File)))
     }
     async fn symlink_with(&self, _: &str, path: &FsPath, _: CreateOptions) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::File))

@@ -22,7 +22,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectHeaders, ObjectVersion, Source, Timestamp, UfsKey, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, Timestamp, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -95,9 +95,9 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     /// Returns the metadata of the object `key`, or `None` if it does not exist.
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>>;
 
-    /// Returns the tags of one version of an object, or none unless [`Capabilities::tags`] is set.
-    /// Fails with [`UfsError::Stale`] if that version no longer exists.
-    async fn tags(&self, _object: &Source) -> Result<ObjectTags> {
+    /// Returns the tags of the object `key`, or none unless [`Capabilities::tags`] is set. Fails with
+    /// [`UfsError::Stale`] if the object no longer exists.
+    async fn tags(&self, _key: &UfsKey) -> Result<ObjectTags> {
         Ok(ObjectTags::new())
     }
 

@@ -17,8 +17,8 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use super::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{
-    CreateOptions, DeleteOptions, FileReader, FileSystem, FileWriter, ListOptions, MkdirOptions,
-    OpenOptions, Precondition, RenameOptions, StatOptions,
+    CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, ListOptions,
+    MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use crate::read::reader::read_to_end;
 
@@ -371,29 +371,16 @@ impl Client {
     /// Copies a file's contents and permission bits, replacing a file at `to` atomically, and
     /// returns the number of bytes copied. A symbolic link is copied as a link.
     ///
-    /// The data passes through this process, so the paths can be in different mounts.
+    /// The paths can be in different mounts. See [`copy_with`](FileSystem::copy_with) for details.
     ///
     /// # Errors
-    /// Fails like [`open`](Self::open) for `from`, and like [`write`](Self::write) for `to`. Returns
-    /// `Stale` if `from` is replaced during the copy.
+    /// Fails like [`copy_with`](FileSystem::copy_with).
     pub async fn copy(&self, from: impl AsRef<str>, to: impl AsRef<str>) -> Result<u64> {
         let from = parse(from)?;
         let to = parse(to)?;
-        let source = self.metadata(&from).await;
-        let source = source.map_err(|error| error.as_part_of("copy"))?;
-        let options = CreateOptions::new().precondition(Precondition::Any);
-        if let Some(target) = &source.target {
-            return Ok(self.symlink_with(target, &to, options).await?.size);
-        }
-        let mut options = options.length(source.size);
-        options.attributes.mode = Some(source.mode);
-        let reader = self.open(&from).await?;
-        let mut writer = self.create_with(&to, options).await?;
-        let mut chunks = reader.stream(0..u64::MAX);
-        while let Some(chunk) = chunks.try_next().await? {
-            writer.write(chunk).await?;
-        }
-        Ok(writer.commit().await?.status.size)
+        let mut options = FileCopyOptions::new().precondition(Precondition::Any);
+        options.replace_mode = true;
+        Ok(self.copy_with(&from, &to, options).await?.status.size)
     }
 
     /// Returns the target of a symbolic link.

@@ -1,9 +1,11 @@
 //! Implements [`MultipartControl`] for [`Client`].
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_types::FsPath;
+use arustio_types::meta::FileStatus;
 use arustio_ufs::{PartBody, PartInfo};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -57,6 +59,24 @@ impl MultipartControl for Client {
         stored
             .await
             .map_err(|error| error.at(path).during("upload a part of"))
+    }
+
+    async fn copy_part(
+        &self,
+        path: &FsPath,
+        id: &str,
+        number: u32,
+        source: &FileStatus,
+        range: Range<u64>,
+    ) -> Result<Option<PartInfo>> {
+        let id = id.to_owned();
+        let source = source.clone();
+        let stored = self.query(path, |it, path| async move {
+            it.write.copy_part(&path, &id, number, &source, range).await
+        });
+        stored
+            .await
+            .map_err(|error| error.at(path).during("copy a part of"))
     }
 
     async fn list_parts(&self, path: &FsPath, id: &str) -> Result<Vec<PartInfo>> {

@@ -1,11 +1,13 @@
 //! The [`MultipartControl`] trait, with its options and results.
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::upload::UploadRecord;
 use arustio_types::{FsPath, ObjectHeaders, Timestamp};
-use arustio_ufs::PartInfo;
+use arustio_ufs::{ObjectTags, PartInfo};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -60,6 +62,21 @@ pub trait MultipartControl: Send + Sync {
         body: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo>;
 
+    /// Has the store copy `range` of the file version in `source` into part `number`, like
+    /// [`upload_part`](Self::upload_part). Returns `None` if the file is in another mount, or if the
+    /// store cannot or may not copy parts. The caller then has to upload the data.
+    ///
+    /// # Errors
+    /// `Stale` if that version no longer exists.
+    async fn copy_part(
+        &self,
+        path: &FsPath,
+        id: &str,
+        number: u32,
+        source: &FileStatus,
+        range: Range<u64>,
+    ) -> Result<Option<PartInfo>>;
+
     /// Returns the parts of an upload, sorted by number.
     async fn list_parts(&self, path: &FsPath, id: &str) -> Result<Vec<PartInfo>>;
 
@@ -106,6 +123,8 @@ pub trait MultipartControl: Send + Sync {
 pub struct UploadOptions {
     /// The HTTP headers and user metadata of the file.
     pub headers: ObjectHeaders,
+    /// The tags of the object. With any, the upload fails with `Unsupported` outside S3 stores.
+    pub tags: ObjectTags,
     /// The time after which the upload is aborted unless it has been completed. Default: 7 days.
     /// Longer times than 30 days are shortened to that.
     pub expires_in: Duration,
@@ -117,6 +136,7 @@ impl Default for UploadOptions {
     fn default() -> Self {
         Self {
             headers: ObjectHeaders::default(),
+            tags: ObjectTags::new(),
             expires_in: Duration::from_secs(7 * 24 * 60 * 60),
             tag: String::new(),
         }
@@ -125,6 +145,7 @@ impl Default for UploadOptions {
 
 setters!(UploadOptions {
     headers: ObjectHeaders,
+    tags: ObjectTags,
     expires_in: Duration,
     tag: impl Into<String>,
 });

@@ -15,6 +15,8 @@ use super::budget::Budget;
 
 /// The maximum number of bytes that the copies buffer if the store cannot copy them itself.
 pub(crate) const BUFFER_BYTES: u64 = 128 << 20;
+/// The maximum number of bytes that the copies from other mounts buffer.
+const STREAM_BYTES: u64 = 256 << 20;
 /// The smallest window in MiB, and the most that one request takes of it. This is one part.
 const MIN_WINDOW_MIB: u32 = 64;
 const INITIAL_WINDOW_MIB: u32 = 8 * MIN_WINDOW_MIB;
@@ -29,6 +31,8 @@ const FAST_REQUEST: Duration = Duration::from_secs(15);
 pub(crate) struct CopyLimits {
     /// Limits the data that passes through this client.
     pub(crate) buffers: Budget,
+    /// Limits the copies whose source is read through the cache.
+    pub(crate) streams: Budget,
     /// Whether the store has turned out to copy only whole objects.
     pub(crate) lacks_part_copy: AtomicBool,
     window: Arc<Window>,
@@ -54,6 +58,7 @@ impl Default for CopyLimits {
     fn default() -> Self {
         Self {
             buffers: Budget::new(BUFFER_BYTES),
+            streams: Budget::new(STREAM_BYTES),
             lacks_part_copy: AtomicBool::new(false),
             window: Arc::new(Window {
                 permits: Arc::new(Semaphore::new(INITIAL_WINDOW_MIB as usize)),

@@ -65,8 +65,13 @@ impl WritePath {
     async fn start_in_store(&self, upload: &UploadRecord, options: &UploadOptions) -> Result<()> {
         let deadline = SMALL_REQUEST_DEADLINE;
         let mounted = self.mounts.mounted_for_write(upload.mount).await?;
+        if let Err(error) = mounted.check_tags(&upload.path, Some(&options.tags)) {
+            self.remove_unused_record(upload).await;
+            return Err(error);
+        }
         let store_options = UfsUploadOptions {
             headers: Some(Arc::new(upload.headers.clone())),
+            tags: Some(options.tags.clone()),
             ..UfsUploadOptions::new(upload.id, deadline)
         };
         let to_error = |error| self.mounts.ufs_failed(&mounted, &upload.path, error);
@@ -324,7 +329,12 @@ impl WritePath {
         Ok((mounted, resumed))
     }
 
-    fn upload_failed(&self, mounted: &OpenedMount, path: &FsPath, error: UfsError) -> FsError {
+    pub(super) fn upload_failed(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        error: UfsError,
+    ) -> FsError {
         not_found_if_gone(path, self.mounts.ufs_failed(mounted, path, error))
     }
 }

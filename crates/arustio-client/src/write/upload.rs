@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Command, Outcome};
-use arustio_ufs::{AbortOptions, Payload, UfsUploadOptions, Upload};
+use arustio_ufs::{AbortOptions, Payload, UfsUploadOptions, Upload, UploadId};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
@@ -122,7 +122,7 @@ impl PendingWrite {
             bytes_in_flight: 0,
             parts_sent: 0,
         };
-        if let Err(error) = self.record_upload(&multipart).await {
+        if let Err(error) = self.record_upload(multipart.upload.id()).await {
             // The lease may have expired, which makes this the last opportunity to abort the
             // upload.
             let deadline = SMALL_REQUEST_DEADLINE;
@@ -152,6 +152,7 @@ impl PendingWrite {
             let options = UfsUploadOptions {
                 keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
                 headers: self.headers.clone(),
+                tags: self.tags.get().cloned(),
                 mode: Some(self.mode()),
                 ..UfsUploadOptions::new(self.write_id, deadline)
             };
@@ -184,10 +185,11 @@ impl PendingWrite {
         }
     }
 
-    async fn record_upload(&self, multipart: &MultipartUpload) -> Result<()> {
+    /// Adds the ID of an upload to the intent.
+    pub(super) async fn record_upload(&self, upload: &UploadId) -> Result<()> {
         let record = Command::RecordUpload {
             intent: self.grant.intent,
-            upload_id: multipart.upload.id().as_str().to_owned(),
+            upload_id: upload.as_str().to_owned(),
         };
         match self
             .write_path

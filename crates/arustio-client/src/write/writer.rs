@@ -11,7 +11,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
 use arustio_types::{ContentId, ErrorKind, FsPath};
-use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions, Written};
+use arustio_ufs::{AbortOptions, CompleteOptions, ObjectTags, Payload, UfsWriteOptions, Written};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
@@ -20,12 +20,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
+use super::copy::{CopySource, ProgressSink, WriteCopy};
 use super::tee::Tee;
 use super::upload::{MultipartUpload, PartSizes, UploadStart};
 use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
+use crate::mounts::OpenedMount;
 use crate::runtime::cancellation::{self, Proposal};
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::timing;
@@ -67,6 +69,8 @@ struct WriteState {
     /// Receives the result while a multipart upload is being started.
     upload_start: Option<oneshot::Receiver<UploadStart>>,
     multipart: Option<MultipartUpload>,
+    /// The copy that supplies all data, instead of `buffer` and `multipart`.
+    copy: Option<WriteCopy>,
     /// The last request to start a multipart upload that got no response. That request may have
     /// created, or may yet create, an upload whose ID this writer does not know.
     orphan_request: Option<SentRequest>,
@@ -133,6 +137,7 @@ impl Writer {
             changed_end: 0,
             upload_start: None,
             multipart: None,
+            copy: None,
             orphan_request: None,
             tee,
             stats: WriteStats::default(),
@@ -175,6 +180,51 @@ impl Writer {
                 Err(error) => Err(not_committed(error)),
             }
         };
+        self.run_write(write).await
+    }
+
+    /// Returns the mount of the file.
+    pub(crate) fn mounted(&self) -> Result<Arc<OpenedMount>> {
+        let write = self.write.upgrade().ok_or_else(client_closed)?;
+        Ok(Arc::clone(&write.mounted))
+    }
+
+    /// Sets the tags of the new object. Call it once, before any data is written.
+    pub(crate) fn set_tags(&self, tags: ObjectTags) {
+        if let Some(write) = self.write.upgrade() {
+            write.tags.get_or_init(|| tags);
+        }
+    }
+
+    /// Has the store copy all data of the file from `source`. Only a commit or an abort may follow.
+    pub(crate) async fn copy_from(
+        &mut self,
+        source: CopySource,
+        progress: ProgressSink,
+    ) -> Result<()> {
+        let state = Arc::clone(&self.state);
+        self.failed = true;
+        let stage = async move {
+            let mut state = state.lock().await;
+            let state = state.as_mut().ok_or_else(client_closed)?;
+            if let Some(mut tee) = state.tee.take() {
+                tee.abandon();
+            }
+            state.stats.bytes = source.size;
+            let copy = state
+                .copy
+                .insert(WriteCopy::new(&state.write, source, progress));
+            state.stats.ufs_requests += copy.stage().await.map_err(not_committed)?;
+            Ok(state.stats)
+        };
+        self.run_write(stage).await
+    }
+
+    /// Runs a call that adds data, until the write is aborted. `failed` must be set.
+    async fn run_write(
+        &mut self,
+        write: impl Future<Output = Result<WriteStats>> + Send + 'static,
+    ) -> Result<()> {
         let write = self.ended.clone().run_until_cancelled_owned(write);
         let write = write.map(|written| written.unwrap_or_else(|| Err(client_closed())));
         let write = write.instrument(timing::operation("write", &self.path));
@@ -418,6 +468,9 @@ impl WriteState {
     async fn finish_object(&mut self) -> Result<CommitOutcome> {
         self.stats.ufs_requests += 1;
         let write = &self.write;
+        if let Some(copy) = &self.copy {
+            return Box::pin(copy.commit()).await;
+        }
         let Some(multipart) = &self.multipart else {
             let payload = self.buffer.take(u64::MAX);
             let put = |deadline| {
@@ -425,6 +478,7 @@ impl WriteState {
                     link: write.target.is_some(),
                     keep_headers: write.is_edit,
                     headers: write.headers.clone(),
+                    tags: write.tags.get().cloned(),
                     ..UfsWriteOptions::new(write.mode(), write.write_id, deadline)
                 };
                 let key = &write.grant.key;
@@ -480,6 +534,9 @@ impl WriteState {
                 .await?;
             let aborted = multipart.upload.abort(AbortOptions { deadline }).await;
             aborted.map_err(|error| self.write.ufs_failed(error))?;
+        }
+        if let Some(copy) = &self.copy {
+            self.orphan_request = copy.abort().await?;
         }
         if let Some(orphan_request) = self.orphan_request {
             // The request may still create an upload, which can be listed reliably only after it

@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _,
 use std::path::Path;
 use std::process::Stdio;
 
-use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::BUCKET;
+use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, eventually};
 use tokio::io::AsyncWriteExt as _;
 
 use super::env::{CommandOutput, TestEnv};
@@ -660,4 +660,51 @@ async fn copy_with_no_cache_bypasses_the_cache() {
             "{line}"
         );
     }
+}
+
+#[tokio::test]
+async fn u12_cp_and_mirror_copy_in_the_store_and_keep_headers_and_tags() {
+    let env = TestEnv::mounted().await;
+    let bucket = env.s3.backdoor();
+    let attributes = ObjectAttributes {
+        content_encoding: Some("gzip".to_owned()),
+        metadata: [("schema".to_owned(), "7".to_owned())].into(),
+        tags: [("retain".to_owned(), "forever".to_owned())].into(),
+        ..ObjectAttributes::default()
+    };
+    bucket.put_with_attributes(BUCKET, "source/f", "bytes", attributes.clone());
+    env.s3.stats().reset();
+    env.line("fs cp /data/source/f /data/copied").await.ok();
+    env.line("fs mirror /data/source /data/mirrored").await.ok();
+    for key in ["copied", "mirrored/f"] {
+        let mut stored = bucket.attributes(BUCKET, key).unwrap();
+        stored.metadata.remove("arustio-write-id");
+        assert_eq!(stored, attributes);
+        assert_eq!(env.object(key), "bytes");
+    }
+    assert_eq!(
+        env.s3.stats().snapshot().requests(S3Operation::GetObject),
+        0
+    );
+}
+
+#[tokio::test]
+async fn u12_pending_shows_the_progress_of_a_rename() {
+    let env = TestEnv::mounted().await;
+    env.s3.backdoor().put_sparse(BUCKET, "a", 1 << 30, &[]);
+    let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::UploadPartCopy);
+    env.s3.faults().add(busy.skip(4));
+    let mut mover = env.spawn(&["fs", "mv", "--wait", "/data/a", "/data/b"]);
+    eventually(async || {
+        let json = env.line("--json fs pending").await.ok();
+        let has_progress = json.contains(r#""copied_bytes":268435456"#)
+            && json.contains(r#""total_bytes":1073741824"#);
+        has_progress.then_some(()).ok_or(json)
+    })
+    .await;
+    let text = env.line("fs pending").await.ok();
+    assert!(text.contains("copied 256"), "{text}");
+    env.s3.faults().clear();
+    assert!(mover.wait().await.unwrap().success());
+    assert_eq!(env.objects(), ["b"]);
 }

@@ -9,7 +9,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, multipart_content};
 
-fn attributes() -> ObjectAttributes {
+pub(super) fn attributes() -> ObjectAttributes {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     ObjectAttributes {
         content_type: Some("application/x-custom".to_owned()),
@@ -24,7 +24,7 @@ fn attributes() -> ObjectAttributes {
 
 /// Returns the headers, metadata and tags of an object, without the `arustio-write-id` metadata
 /// entry.
-fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
+pub(super) fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
     let mut attributes = cluster.bucket().attributes(BUCKET, key).unwrap();
     attributes.metadata.remove("arustio-write-id");
     attributes

@@ -1,4 +1,4 @@
-//! U4 and U11: renames of objects that the store copies in parts.
+//! U4 and U12: renames of objects that the store copies in parts.
 
 use std::num::NonZeroU64;
 
@@ -13,9 +13,10 @@ use crate::client::clients::{
 
 pub(super) const PART_BYTES: u64 = 64 << 20;
 
-/// Returns the data of a sparse object of `size` bytes: its own offset, at ten offsets.
+/// Returns the data of a sparse object of `size` bytes: its own offset, at ten offsets. They
+/// are aligned, so that none crosses the boundary of a part.
 pub(super) fn extents(size: u64) -> Vec<(u64, Bytes)> {
-    let offsets = (0..10).map(|index| index * (size / 10) + 1);
+    let offsets = (0..10).map(|index| (index * (size / 10)).next_multiple_of(16));
     offsets
         .map(|offset| (offset, offset.to_string().into()))
         .collect()
@@ -52,7 +53,7 @@ async fn wait_for_progress(fs: &Client, copied: u64, size: u64) {
 }
 
 #[tokio::test]
-async fn u11_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
+async fn u12_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
     const SIZE: u64 = 100_000_000_000;
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -62,7 +63,7 @@ async fn u11_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
         let before = rate.bytes_started();
         cluster.fault(on_parts(FaultAction::InternalError).skip(700).times(40));
         cluster.fault(on_parts(FaultAction::ApplyThenReset).skip(1400).times(3));
-        let busy = FaultRule::new(FaultAction::SlowDown).times(2);
+        let busy = FaultRule::new(FaultAction::SlowDown).times(4);
         cluster.fault(busy.on(S3Operation::CompleteMultipartUpload));
         cluster.s3.stats().reset();
         fs.mv("/data/a", "/data/b").await.unwrap();
@@ -75,7 +76,7 @@ async fn u11_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
 }
 
 #[tokio::test]
-async fn u11_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
+async fn u12_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
@@ -88,7 +89,7 @@ async fn u11_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
 }
 
 #[tokio::test]
-async fn u11_the_copies_of_a_directory_share_one_window_and_block_no_other_request() {
+async fn u12_the_copies_of_a_directory_share_one_window_and_block_no_other_request() {
     let (cluster, fs) = TestCluster::mounted().await;
     for index in 0..100 {
         put_large(&cluster, &format!("a/{index}"), 4 * PART_BYTES);
@@ -111,7 +112,7 @@ async fn u11_the_copies_of_a_directory_share_one_window_and_block_no_other_reque
 }
 
 #[tokio::test]
-async fn u11_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
+async fn u12_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
     const SIZE: u64 = 3 * PART_BYTES;
     let scenario = async |parts: u64| {
         let (cluster, fs) = TestCluster::mounted().await;
@@ -132,7 +133,7 @@ async fn u11_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
 }
 
 #[tokio::test]
-async fn u11_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
+async fn u12_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
     const SIZE: u64 = 3 * PART_BYTES;
     for profile in [Profile::Aws, Profile::R2, Profile::NoPreconditions] {
         for new_size in [SIZE + 10, 100] {
@@ -155,7 +156,7 @@ async fn u11_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
 }
 
 #[tokio::test]
-async fn u11_a_store_without_part_copies_still_moves_large_objects() {
+async fn u12_a_store_without_part_copies_still_moves_large_objects() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Gcs, |_| ()).await;
     put_large(&cluster, "a", 3 * PART_BYTES);
     fs.mv("/data/a", "/data/b").await.unwrap();
@@ -173,7 +174,7 @@ async fn u11_a_store_without_part_copies_still_moves_large_objects() {
 }
 
 #[tokio::test]
-async fn u11_a_rejected_copy_names_its_cause_and_leaves_no_upload() {
+async fn u12_a_rejected_copy_names_its_cause_and_leaves_no_upload() {
     let causes = [
         (None, "is archived"),
         (Some(S3Operation::UploadPartCopy), "on the copy source"),

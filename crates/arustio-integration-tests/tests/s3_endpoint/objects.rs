@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use arustio_client::FileSystem as _;
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::s3::ObjectAttributes;
 use arustio_testkit::test_cluster::{eventually, p};
 use arustio_types::ByteSize;
 use arustio_types::access::Access;
@@ -598,9 +599,107 @@ async fn a_copy_keeps_or_replaces_the_headers() {
 }
 
 #[tokio::test]
+async fn u12_a_copy_revalidates_its_source_and_keeps_its_tags_in_the_store() {
+    let s3 = Fixture::start().await;
+    let bucket = s3.cluster.bucket();
+    let tagged = ObjectAttributes {
+        tags: [("retain".to_owned(), "forever".to_owned())].into(),
+        ..ObjectAttributes::default()
+    };
+    let tags = |key| bucket.attributes("test-bucket", key).unwrap().tags;
+    let copy = |to| {
+        s3.request("PUT", to)
+            .header("x-amz-copy-source", "/bucket/key")
+    };
+    for to in ["/bucket/copy", KEY] {
+        s3.put(KEY, "first try").await.success();
+        s3.get(KEY).await.success();
+        bucket.put_with_attributes("test-bucket", "bucket/key", "corrected", tagged.clone());
+        s3.cluster.s3.stats().reset();
+        copy(to)
+            .header("x-amz-metadata-directive", "REPLACE")
+            .send()
+            .await
+            .success();
+        assert_eq!(
+            s3.cluster
+                .s3
+                .stats()
+                .snapshot()
+                .requests(S3Operation::PutObject),
+            0
+        );
+        assert_eq!(s3.cluster.object(&to[1..]).unwrap(), "corrected");
+        assert_eq!(tags(&to[1..]), tagged.tags);
+    }
+    let untagged = copy("/bucket/copy").header("x-amz-tagging-directive", "REPLACE");
+    untagged.send().await.success();
+    assert!(tags("bucket/copy").is_empty());
+}
+
+/// Sends the requests with which the AWS CLI copies a large object.
+#[tokio::test]
+async fn u12_a_copy_in_parts_keeps_tags_and_never_truncates_a_replaced_source() {
+    let s3 = Fixture::start().await;
+    let bucket = s3.cluster.bucket();
+    let tagged = ObjectAttributes {
+        tags: [("retain".to_owned(), "long time".to_owned())].into(),
+        ..ObjectAttributes::default()
+    };
+    s3.put(KEY, "short").await.success();
+    bucket.put_with_attributes("test-bucket", "bucket/key", "corrected", tagged.clone());
+    let tags = s3.request("GET", KEY).query("tagging", "").send().await;
+    assert_eq!(tags.elements("Value"), ["long time"]);
+    let create = s3.request("POST", "/bucket/copy").query("uploads", "");
+    let created = create
+        .header("x-amz-tagging", "retain=long%20time")
+        .send()
+        .await;
+    let id = created.elements("UploadId").remove(0);
+    let copy_part = |range| {
+        let request = s3.request("PUT", "/bucket/copy").query("partNumber", "1");
+        let request = request
+            .query("uploadId", &id)
+            .header("x-amz-copy-source", KEY);
+        request.header("x-amz-copy-source-range", range).send()
+    };
+    copy_part("bytes=0-4")
+        .await
+        .assert_error(412, "PreconditionFailed");
+    s3.cluster.s3.stats().reset();
+    let etag = copy_part("bytes=0-8")
+        .await
+        .success()
+        .elements("ETag")
+        .remove(0);
+    assert_eq!(
+        s3.cluster
+            .s3
+            .stats()
+            .snapshot()
+            .requests(S3Operation::UploadPart),
+        0
+    );
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>\
+         </CompleteMultipartUpload>"
+    );
+    let complete = s3.request("POST", "/bucket/copy").query("uploadId", &id);
+    complete.body(parts).send().await.success();
+    assert_eq!(s3.cluster.object("bucket/copy").unwrap(), "corrected");
+    assert_eq!(
+        bucket
+            .attributes("test-bucket", "bucket/copy")
+            .unwrap()
+            .tags,
+        tagged.tags
+    );
+}
+
+#[tokio::test]
 async fn a_large_copy_has_several_parts_and_retries_each() {
     let s3 = Fixture::start().await;
-    let error = FaultRule::new(FaultAction::InternalError).on(S3Operation::UploadPart);
+    let error = FaultRule::new(FaultAction::InternalError).on(S3Operation::UploadPartCopy);
     s3.cluster.fault(error.times(2));
     let data = pattern((64 << 20) + 1000);
     s3.cluster.put("bucket/key", data.clone());
@@ -620,22 +719,21 @@ async fn a_large_copy_has_several_parts_and_retries_each() {
 }
 
 #[tokio::test]
-async fn a_slow_copy_starts_its_response_and_does_not_block_the_key() {
+async fn a_slow_copy_starts_its_response_and_is_aborted_if_its_client_disconnects() {
     let s3 = without_buffers().await;
-    s3.put("/bucket/source", pattern(STREAMED_BYTES))
-        .await
-        .success();
-    let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart);
+    let bucket = s3.cluster.bucket();
+    bucket.put_sparse("test-bucket", "bucket/source", 1 << 30, &[]);
+    let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPartCopy);
     let hang = s3.cluster.fault(hang);
     let copy = s3
         .request("PUT", KEY)
         .header("x-amz-copy-source", "bucket/source");
     let mut connection = copy.start().await;
     s3.cluster.wait_for_fault(hang).await;
-    s3.put(KEY, "other").await.success();
     let head = connection.response_head().await.success();
     assert_eq!(head.header("transfer-encoding"), Some("chunked"));
     drop(connection);
+    s3.put(KEY, "other").await.success();
     wait_for_uploads(&s3, 0).await;
     assert_eq!(s3.get(KEY).await.body, "other");
 }

@@ -58,8 +58,10 @@ async fn cp_and_mirror_work_between_stores_of_different_types() {
         write_file(&dir.path().join("in").join(name), bytes);
     }
 
-    // The route takes every direction between S3, Azure and GCS once.
-    let route = ["/data", "/az", "/gs", "/data", "/gs", "/az", "/data"];
+    // The route takes every direction between S3, Azure and GCS once, and one hop within each.
+    let route = [
+        "/data", "/az", "/az", "/gs", "/gs", "/data", "/gs", "/az", "/data", "/data",
+    ];
     let mut from = TreePath::Local(dir.path().join("in"));
     for (hop, mount) in route.iter().enumerate() {
         let to = namespace(&format!("{mount}/copy-{hop}"));

@@ -1,44 +1,41 @@
 //! `CopyObject` and `UploadPartCopy`.
 //!
-//! The source is read through the cache as the request's user, so it can be in any mount that the
-//! user may read. All bytes of a request come from one version of the source.
+//! The source is resolved as the request's user, so it can be in any mount that the user may read.
+//! It is checked against its store first, because `aws s3 mv` deletes it next. All bytes of a request
+//! come from one version of the source.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_client::FileStatus;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use arustio_client::{
+    CreateOptions, ErrorKind, FileCopyOptions, FileStatus, FileSystem as _, FsPath,
+    MultipartControl as _, ObjectTags, PartInfo, StatOptions,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use s3s::dto::{
     self, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopyPartResult, CopySource, ETag,
-    MetadataDirective, UploadPartCopyInput, UploadPartCopyOutput,
+    MetadataDirective, TaggingDirective, UploadPartCopyInput, UploadPartCopyOutput,
 };
 use s3s::{S3Error, S3Result, s3_error};
 
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
-use crate::context::{Context, DataStream, collect};
+use crate::context::Context;
 use crate::error::from_fs;
-use crate::handlers::get::{self, OpenObject};
-use crate::handlers::multipart::{MAX_PARTS, part_number, upload_path};
-use crate::handlers::put::{self, Destination};
-use crate::object;
+use crate::handlers::get;
+use crate::handlers::multipart::{part_number, upload_path};
+use crate::handlers::put::{self, Destination, from_upload};
+use crate::{names, object};
 
-/// The size of the parts of a large copy, unless it would need too many.
-const PART_BYTES: u64 = 64 << 20;
-/// The number of parts of one copy that are transferred concurrently.
-const PART_CONCURRENCY: usize = 4;
-/// The delays before the retries of one part. The client library cannot resend a streamed part.
-const PART_RETRY_DELAYS: [Duration; 3] = [
-    Duration::from_millis(100),
-    Duration::from_millis(500),
-    Duration::from_secs(2),
-];
+/// The number of versions that a copy tries, if each is replaced before it has been copied.
+const MAX_VERSIONS_TRIED: usize = 3;
 
 pub(crate) async fn copy_object(
     context: &Context,
     input: CopyObjectInput,
 ) -> S3Result<CopyObjectOutput> {
-    let replacement = match input.metadata_directive.as_ref().map(|d| d.as_str()) {
+    let headers = match input.metadata_directive.as_ref().map(|d| d.as_str()) {
         None | Some(MetadataDirective::COPY) => None,
         Some(MetadataDirective::REPLACE) => {
             Some(object::requested_headers(&context.headers, input.metadata)?)
@@ -50,74 +47,78 @@ pub(crate) async fn copy_object(
             ));
         }
     };
+    let directive = input.tagging_directive.as_ref().map(|d| d.as_str());
+    let tags: Option<ObjectTags> = (directive == Some(TaggingDirective::REPLACE))
+        .then(|| object::requested_tags(input.tagging.as_deref()))
+        .transpose()?;
+    let options = FileCopyOptions::new().headers(headers).tags(tags);
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
-    let select_first_part = |source: &FileStatus| {
-        if source.path == destination.path && replacement.is_none() {
-            return Err(s3_error!(
-                InvalidRequest,
-                "copying an object onto itself changes nothing unless x-amz-metadata-directive is \
-                 REPLACE"
-            ));
+    for _ in 0..MAX_VERSIONS_TRIED {
+        let source = find_source(context, &input.copy_source).await?;
+        if let Some(status) = copy_version(&destination, source, &options).await? {
+            return Ok(CopyObjectOutput {
+                copy_object_result: Some(CopyObjectResult {
+                    e_tag: Some(object::etag(&status)),
+                    last_modified: Some(object::timestamp(status.modified)),
+                    ..CopyObjectResult::default()
+                }),
+                ..CopyObjectOutput::default()
+            });
         }
-        Ok(0..source.size.min(part_bytes(source.size)))
+    }
+    Err(source_keeps_changing())
+}
+
+/// Copies one version, and returns the status of the copy, or `None` if that version is gone.
+async fn copy_version(
+    destination: &Destination<'_>,
+    source: Arc<FileStatus>,
+    options: &FileCopyOptions,
+) -> S3Result<Option<FileStatus>> {
+    if source.path == destination.path && options.headers.is_none() {
+        return Err(s3_error!(
+            InvalidRequest,
+            "copying an object onto itself changes nothing unless x-amz-metadata-directive is \
+             REPLACE"
+        ));
+    }
+    if source.is_dir() || (destination.is_directory && source.size == 0) {
+        let headers = options.headers.clone().unwrap_or_default();
+        return destination.write(Bytes::new(), headers).await.map(Some);
+    }
+    destination.require_file()?;
+    let is_stale = AtomicBool::new(false);
+    let copy = |create: CreateOptions| {
+        let options = options
+            .clone()
+            .version(Arc::clone(&source))
+            .precondition(create.precondition)
+            .parents(create.parents);
+        async {
+            let client = destination.context.client();
+            let copied = client
+                .copy_with(&source.path, &destination.path, options)
+                .await;
+            let kind = copied.as_ref().err().map(arustio_client::FsError::kind);
+            is_stale.store(kind == Some(ErrorKind::Stale), Ordering::Relaxed);
+            Ok(copied?.status)
+        }
     };
-    let (source, first_length, first) =
-        open_source(context, &input.copy_source, select_first_part).await?;
-    let headers = replacement.or_else(|| source.headers.as_deref().cloned());
-    let headers = headers.unwrap_or_default();
-    let status = if let Some(reservation) = destination.try_reserve(source.size) {
-        let data = collect(first, source.size, reservation).await?;
-        let data = data.ok_or_else(|| s3_error!(InternalError, "the source exceeds its size"))?;
-        destination.write(data, headers).await?
-    } else {
-        let upload = destination.start_upload(headers).await?;
-        let source = &source;
-        let mut first = Some(first);
-        let copy_part = |number: u32| {
-            let mut first = first.take();
-            let upload = &upload;
-            let start = u64::from(number - 1) * first_length;
-            let length = first_length.min(source.size - start);
-            async move {
-                let mut delays = PART_RETRY_DELAYS.into_iter();
-                loop {
-                    let data = match first.take() {
-                        Some(data) => data,
-                        None => {
-                            let read = get::read(context, source, start..start + length).await;
-                            read.map_err(from_fs)?.1.into_stream()
-                        }
-                    };
-                    match (upload.add_part(number, length, data).await, delays.next()) {
-                        (Err(error), Some(delay)) if is_transient(&error) => {
-                            tokio::time::sleep(delay).await;
-                        }
-                        (part, _) => return part,
-                    }
-                }
-            }
-        };
-        let count = u32::try_from(source.size.div_ceil(first_length)).unwrap_or(MAX_PARTS);
-        let parts = stream::iter(1..=count).map(copy_part);
-        let parts: Vec<_> = parts.buffered(PART_CONCURRENCY).try_collect().await?;
-        upload.complete(&parts).await?
-    };
-    Ok(CopyObjectOutput {
-        copy_object_result: Some(CopyObjectResult {
-            e_tag: Some(object::etag(&status)),
-            last_modified: Some(object::timestamp(status.modified)),
-            ..CopyObjectResult::default()
-        }),
-        ..CopyObjectOutput::default()
-    })
+    match destination.publish(copy, from_fs).await {
+        Err(_) if is_stale.load(Ordering::Relaxed) => Ok(None),
+        copied => copied.map(Some),
+    }
 }
 
 pub(crate) async fn upload_part_copy(
     context: &Context,
     input: UploadPartCopyInput,
 ) -> S3Result<UploadPartCopyOutput> {
-    let number = part_number(input.part_number)?;
-    let path = upload_path(&input.bucket, &input.key)?;
+    let part = PartTarget {
+        number: part_number(input.part_number)?,
+        path: upload_path(&input.bucket, &input.key)?,
+        upload: &input.upload_id,
+    };
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
         None => None,
         Some(Ok(dto::Range::Int {
@@ -131,34 +132,95 @@ pub(crate) async fn upload_part_copy(
             ));
         }
     };
-    let select = |source: &FileStatus| {
+    let cached_size = cached_size(context, &input.copy_source).await;
+    for _ in 0..MAX_VERSIONS_TRIED {
+        let source = find_source(context, &input.copy_source).await?;
+        // The client may have divided the size from a cached `HEAD` into ranges, and would then
+        // truncate the new version.
+        if let Some((range, cached)) = range.as_ref().zip(cached_size)
+            && (range.end..source.size).contains(&cached)
+        {
+            return Err(s3_error!(
+                PreconditionFailed,
+                "the source has been replaced by a longer object; start the copy again"
+            ));
+        }
         let range = range.clone().unwrap_or(0..source.size);
         if range.end > source.size {
             let size = source.size;
             return Err(s3_error!(InvalidRange, "the source has only {size} bytes"));
         }
-        put::streamed_length(Some(range.end - range.start))?;
-        Ok(range)
-    };
-    let (_, length, data) = open_source(context, &input.copy_source, select).await?;
-    let part = put::send_part(context, &path, &input.upload_id, number, length, data).await?;
-    Ok(UploadPartCopyOutput {
-        copy_part_result: Some(CopyPartResult {
-            e_tag: Some(ETag::Strong(part.etag)),
-            last_modified: Some(object::timestamp(part.modified)),
-            ..CopyPartResult::default()
-        }),
-        ..UploadPartCopyOutput::default()
-    })
+        if let Some(part) = part.copy(context, &source, range).await? {
+            return Ok(UploadPartCopyOutput {
+                copy_part_result: Some(CopyPartResult {
+                    e_tag: Some(ETag::Strong(part.etag)),
+                    last_modified: Some(object::timestamp(part.modified)),
+                    ..CopyPartResult::default()
+                }),
+                ..UploadPartCopyOutput::default()
+            });
+        }
+    }
+    Err(source_keeps_changing())
 }
 
-/// Checks the conditions on the source, and starts to read the range that `select` chooses. Returns
-/// the source's status, the range's length and its data.
-async fn open_source(
-    context: &Context,
-    source: &CopySource,
-    select: impl Fn(&FileStatus) -> S3Result<Range<u64>>,
-) -> S3Result<(Arc<FileStatus>, u64, DataStream)> {
+/// The part that an `UploadPartCopy` writes.
+struct PartTarget<'a> {
+    path: FsPath,
+    upload: &'a str,
+    number: u32,
+}
+
+impl PartTarget<'_> {
+    /// Stores `range` of one version as the part. Returns `None` if that version is gone.
+    async fn copy(
+        &self,
+        context: &Context,
+        source: &Arc<FileStatus>,
+        range: Range<u64>,
+    ) -> S3Result<Option<PartInfo>> {
+        let Self {
+            path,
+            upload,
+            number,
+        } = self;
+        let length = put::streamed_length(Some(range.end - range.start))?;
+        let client = context.client();
+        match client
+            .copy_part(path, upload, *number, source, range.clone())
+            .await
+        {
+            Ok(None) => {}
+            Err(error) if error.kind() == ErrorKind::Stale => return Ok(None),
+            part => return part.map_err(from_upload),
+        }
+        let data = if source.is_dir() {
+            stream::empty().boxed()
+        } else {
+            match get::read(context, source, range).await {
+                Err(error) if error.kind() == ErrorKind::Stale => return Ok(None),
+                read => read.map_err(from_fs)?.1.into_stream(),
+            }
+        };
+        let part = put::send_part(context, path, upload, *number, length, data);
+        part.await.map(Some)
+    }
+}
+
+/// Returns the size of the source according to the namespace, without checking the store.
+async fn cached_size(context: &Context, source: &CopySource) -> Option<u64> {
+    let CopySource::Bucket { bucket, key, .. } = source else {
+        return None;
+    };
+    let path = names::object_path(bucket, key).ok()?;
+    let status = context
+        .client()
+        .stat(&path, StatOptions::new().stale_ok(true));
+    Some(status.await.ok()?.size)
+}
+
+/// Returns the version of the source that its store has now, if the request's conditions hold for it.
+async fn find_source(context: &Context, source: &CopySource) -> S3Result<Arc<FileStatus>> {
     let CopySource::Bucket {
         bucket,
         key,
@@ -171,28 +233,16 @@ async fn open_source(
         ));
     };
     object::check_version_id(version_id.as_deref())?;
-    let conditions = Conditions::for_copy_source(&context.headers);
-    let select = |status: &FileStatus| {
-        if conditions.evaluate(status) != Evaluation::Passed {
-            return Err(precondition_failed());
-        }
-        let range = select(status)?;
-        Ok((range.clone(), range.end - range.start))
-    };
-    let OpenObject {
-        status,
-        selection: length,
-        data,
-    } = get::open(context, bucket, key, select).await?;
-    let data = data.map_or_else(|| stream::empty().boxed(), |(_, data)| data.into_stream());
-    Ok((status, length, data))
+    let status = get::find(context, bucket, key, true).await?;
+    if Conditions::for_copy_source(&context.headers).evaluate(&status) != Evaluation::Passed {
+        return Err(precondition_failed());
+    }
+    Ok(Arc::new(status))
 }
 
-fn is_transient(error: &S3Error) -> bool {
-    let status = error.status_code();
-    status.is_some_and(|status| matches!(status.as_u16(), 500 | 503))
-}
-
-fn part_bytes(size: u64) -> u64 {
-    PART_BYTES.max(size.div_ceil(MAX_PARTS.into()))
+fn source_keeps_changing() -> S3Error {
+    s3_error!(
+        SlowDown,
+        "the source is being replaced faster than it can be copied; retry later"
+    )
 }

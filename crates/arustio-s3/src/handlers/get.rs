@@ -149,14 +149,26 @@ pub(crate) async fn head_object(
     Ok(S3Response::with_headers(output, headers))
 }
 
-/// Returns no tags. The AWS CLI reads the tags of a large object before it copies the object.
+/// Returns the tags that the object has in its store. The AWS CLI reads those of a large object, and
+/// sets them on the upload of its copy.
 pub(crate) async fn get_object_tagging(
     context: &Context,
     input: GetObjectTaggingInput,
 ) -> S3Result<GetObjectTaggingOutput> {
     object::check_version_id(input.version_id.as_deref())?;
-    find(context, &input.bucket, &input.key, false).await?;
-    Ok(GetObjectTaggingOutput::default())
+    let status = find(context, &input.bucket, &input.key, false).await?;
+    let tags = match context.client().object_tags(&status).await {
+        Err(error) if error.kind() == ErrorKind::Stale => return Err(no_such_key()),
+        tags => tags.map_err(from_fs)?,
+    };
+    let to_tag = |(key, value)| dto::Tag {
+        key: Some(key),
+        value: Some(value),
+    };
+    Ok(GetObjectTaggingOutput {
+        tag_set: tags.into_iter().map(to_tag).collect(),
+        ..GetObjectTaggingOutput::default()
+    })
 }
 
 /// Evaluates the request's conditions, and returns the selected bytes and the response's headers.

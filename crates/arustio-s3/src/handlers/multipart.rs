@@ -49,7 +49,8 @@ pub(crate) async fn create_multipart_upload(
     }
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
     destination.require_file()?;
-    let options = UploadOptions::new().headers(headers);
+    let tags = object::requested_tags(input.tagging.as_deref())?;
+    let options = UploadOptions::new().headers(headers).tags(tags);
     let upload = context.client().create_upload(&destination.path, options);
     Ok(CreateMultipartUploadOutput {
         upload_id: Some(upload.await.map_err(from_fs)?.id),

@@ -140,7 +140,7 @@ impl<'a> Destination<'a> {
 
     /// Calls `write` with options that make it fail unless the conditions hold. If another write
     /// gets there first, evaluates the conditions again and retries.
-    async fn publish<F>(
+    pub(crate) async fn publish<F>(
         &self,
         write: impl Fn(CreateOptions) -> F,
         convert: fn(FsError) -> S3Error,

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, Source, UfsKey, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
@@ -308,9 +308,9 @@ impl UnderFileSystem for ManagedUfs {
         }
     }
 
-    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
+    async fn tags(&self, key: &UfsKey) -> Result<ObjectTags> {
         let mut retry_state = self.retry.begin_read();
-        let tags = || self.inner.tags(object);
+        let tags = || self.inner.tags(key);
         self.retry_read(&mut retry_state, Operation::Head, tags)
             .await
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{Source, UfsKey, WriteId};
+use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -99,12 +99,8 @@ impl UnderFileSystem for Rooted {
         Ok(found.map(|entry| self.strip_entry_prefix(entry)))
     }
 
-    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
-        let object = Source {
-            key: self.add_prefix(&object.key),
-            version: object.version.clone(),
-        };
-        self.inner.tags(&object).await
+    async fn tags(&self, key: &UfsKey) -> Result<ObjectTags> {
+        self.inner.tags(&self.add_prefix(key)).await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {

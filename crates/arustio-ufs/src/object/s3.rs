@@ -514,8 +514,8 @@ impl UnderFileSystem for S3Ufs {
         self.shared.head(key).await
     }
 
-    async fn tags(&self, object: &Source) -> Result<ObjectTags> {
-        let source = s3_copy::stat_source(&self.shared, &object.key, Some(&object.version));
+    async fn tags(&self, key: &UfsKey) -> Result<ObjectTags> {
+        let source = s3_copy::stat_source(&self.shared, key, None);
         source.await?.tags(&self.shared).await
     }
 

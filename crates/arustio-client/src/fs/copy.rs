@@ -1,0 +1,74 @@
+//! The options and the result of [`FileSystem::copy_with`](crate::FileSystem::copy_with).
+
+use std::sync::Arc;
+
+use arustio_types::ObjectHeaders;
+use arustio_types::meta::FileStatus;
+use arustio_ufs::ObjectTags;
+
+use super::options::{Precondition, ReadStats};
+use crate::setters;
+
+/// A callback that receives the number of bytes that were copied since its previous call. It runs on
+/// any thread, and must not block.
+pub type CopyCallback = Arc<dyn Fn(u64) + Send + Sync>;
+
+/// Options for [`FileSystem::copy_with`](crate::FileSystem::copy_with). The default creates a new
+/// file in an existing directory and fails if the path exists.
+#[derive(Clone, Default, derive_more::Debug)]
+#[non_exhaustive]
+pub struct FileCopyOptions {
+    /// What the destination must contain for the copy to succeed. Default:
+    /// [`Precondition::Absent`].
+    pub precondition: Precondition,
+    /// Creates missing parent directories of the destination. Default: `false`.
+    pub parents: bool,
+    /// Gives the copy the modification time of its source instead of the time of the commit.
+    /// Default: `false`.
+    pub keep_modified: bool,
+    /// The HTTP headers and user metadata of the copy. The default, `None`, keeps the source's.
+    pub headers: Option<ObjectHeaders>,
+    /// The tags of the copy. The default, `None`, keeps the source's.
+    pub tags: Option<ObjectTags>,
+    /// Copies exactly the version in this status, which must come from a `stat` with
+    /// [`resolve_headers`](crate::StatOptions::resolve_headers). The copy fails with `Stale` if that
+    /// version no longer exists. The default, `None`, checks the store for the current version.
+    pub version: Option<Arc<FileStatus>>,
+    /// Receives the progress of the copy. The numbers add up to the size of the file.
+    #[debug(skip)]
+    pub progress: Option<CopyCallback>,
+    /// Whether a file that is replaced gets the mode of the source too, as in `std::fs::copy`.
+    pub(crate) replace_mode: bool,
+}
+
+setters!(FileCopyOptions {
+    precondition: Precondition,
+    parents: bool,
+    keep_modified: bool,
+    headers: impl Into<Option<ObjectHeaders>>,
+    tags: impl Into<Option<ObjectTags>>,
+    version: impl Into<Option<Arc<FileStatus>>>,
+    progress: impl Into<Option<CopyCallback>>,
+});
+
+/// The result of [`FileSystem::copy_with`](crate::FileSystem::copy_with).
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Copied {
+    /// The status of the copy.
+    pub status: FileStatus,
+    /// The bytes that the client read, which are none for a copy within a mount. `ufs_requests`
+    /// also counts the requests that wrote the copy.
+    pub read: ReadStats,
+}
+
+impl Copied {
+    /// Creates a result with empty statistics, for implementations of
+    /// [`FileSystem`](crate::FileSystem).
+    pub fn new(status: FileStatus) -> Self {
+        Self {
+            status,
+            read: ReadStats::default(),
+        }
+    }
+}

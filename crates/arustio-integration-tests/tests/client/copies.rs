@@ -1,0 +1,201 @@
+//! U12: the copy of a file, within a mount and between mounts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use arustio_client::{
+    CacheControl as _, CopyCallback, ErrorKind, FileCopyOptions, FileSystem as _, LoadOptions,
+    MountControl as _, MountRequest,
+};
+use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
+use futures::StreamExt as _;
+
+use crate::client::clients::{
+    FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
+    multipart_content,
+};
+use crate::client::headers::{attributes, stored};
+use crate::client::large_moves::{PART_BYTES, assert_large, on_parts, put_large};
+
+async fn wait_for_parts(cluster: &TestCluster, count: usize) {
+    eventually(async || match &cluster.bucket().uploads(BUCKET)[..] {
+        [upload] if upload.parts.len() == count => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
+    for profile in PROFILES {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        for size in [1 << 20, 100_000_000_000] {
+            put_large(&cluster, "a", size);
+            let total = Arc::new(AtomicU64::new(0));
+            let counter = Arc::clone(&total);
+            let add: CopyCallback = Arc::new(move |bytes| {
+                counter.fetch_add(bytes, Ordering::Relaxed);
+            });
+            let options = FileCopyOptions::new().parents(true).progress(add);
+            let key = format!("{size}/b");
+            cluster.s3.stats().reset();
+            let to = p(&format!("/data/{key}"));
+            let copied = fs.copy_with(&p("/data/a"), &to, options).await.unwrap();
+            assert_eq!(copied.status.size, size);
+            assert_eq!(total.load(Ordering::Relaxed), size);
+            assert_large(&cluster, &key, size);
+            let stats = cluster.s3.stats().snapshot();
+            assert_eq!(stats.requests(S3Operation::GetObject), 0);
+            assert_eq!(fs.pending_ops().await, []);
+        }
+    }
+}
+
+#[tokio::test]
+async fn u12_a_copy_keeps_headers_metadata_and_tags_within_and_between_mounts() {
+    for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
+        let cluster = TestCluster::start_with(profile, |_| ()).await;
+        let fs = cluster.client().await;
+        for name in ["one", "two"] {
+            let uri = format!("s3://{BUCKET}/{name}");
+            cluster.mount(&fs, &format!("/{name}"), &uri).await.unwrap();
+        }
+        for bytes in [String::new(), "x".to_owned(), multipart_content()] {
+            let bucket = cluster.bucket();
+            bucket.put_with_attributes(BUCKET, "one/a", bytes.clone(), attributes());
+            for key in ["one/b", "two/b", "one/a"] {
+                fs.copy("/one/a", format!("/{key}")).await.unwrap();
+                assert!(cluster.object(key).unwrap() == bytes);
+                assert_eq!(stored(&cluster, key), attributes(), "{profile:?} {key}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn u12_a_copy_revalidates_a_cached_source() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.mount(MountRequest::new(p("/other"), "mem://other"))
+        .await
+        .unwrap();
+    for to in ["/data/b", "/other/b", "/data/a"] {
+        fs.overwrite("/data/a", "first try").await.unwrap();
+        fs.load(vec![p("/data/a")], LoadOptions::new())
+            .count()
+            .await;
+        cluster.put("a", "corrected");
+        fs.copy("/data/a", to).await.unwrap();
+        assert_eq!(fs.read_to_string(to).await.unwrap(), "corrected");
+    }
+}
+
+#[tokio::test]
+async fn u12_local_and_memory_stores_copy_files_of_several_parts() {
+    let cluster = TestCluster::start().await;
+    let fs = cluster.client().await;
+    let dir = tempfile::tempdir().unwrap();
+    let local = format!("file://{}", dir.path().display());
+    for (path, uri) in [("/local", local.as_str()), ("/memory", "mem://copies")] {
+        fs.mount(MountRequest::new(p(path), uri)).await.unwrap();
+        for bytes in ["small".to_owned(), multipart_content()] {
+            fs.write(format!("{path}/a"), &bytes).await.unwrap();
+            fs.copy(format!("{path}/a"), format!("{path}/b"))
+                .await
+                .unwrap();
+            assert!(fs.read_to_string(format!("{path}/b")).await.unwrap() == bytes);
+        }
+    }
+}
+
+#[tokio::test]
+async fn u12_a_file_copy_that_misses_its_deadline_is_repeated_in_parts() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
+        .await;
+    put_large(&cluster, "a", PART_BYTES);
+    let hang = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject));
+    fs.copy("/data/a", "/data/b").await.unwrap();
+    assert_large(&cluster, "b", PART_BYTES);
+    assert_eq!(cluster.s3.faults().hits(hang), 1);
+}
+
+#[tokio::test]
+async fn u12_a_source_that_is_replaced_during_a_copy_is_copied_again() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    put_large(&cluster, "a", 3 * PART_BYTES);
+    let busy = cluster.fault(on_parts(FaultAction::SlowDown).skip(1));
+    let replace = async {
+        cluster.wait_for_fault(busy).await;
+        put_large(&cluster, "a", 4 * PART_BYTES);
+        cluster.s3.faults().clear();
+    };
+    let (copied, ()) = tokio::join!(fs.copy("/data/a", "/data/b"), replace);
+    assert_eq!(copied.unwrap(), 4 * PART_BYTES);
+    assert_large(&cluster, "b", 4 * PART_BYTES);
+}
+
+#[tokio::test]
+async fn u12_a_killed_or_canceled_copy_leaves_no_upload() {
+    for is_killed in [true, false] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        put_large(&cluster, "a", 3 * PART_BYTES);
+        cluster.fault(on_parts(FaultAction::Hang).skip(1));
+        let victim = KillableClient::connect(&cluster).await;
+        let copier = victim.fs.clone();
+        let copy = victim.start(async move { copier.copy("/data/a", "/data/b").await });
+        wait_for_parts(&cluster, 1).await;
+        if is_killed {
+            victim.kill().await;
+            fs.take_over_all().await;
+        } else {
+            copy.abort();
+            victim.fs.close().await.unwrap();
+        }
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+        assert_eq!(cluster.keys(), ["a"]);
+        assert_eq!(fs.pending_ops().await, []);
+    }
+}
+
+#[tokio::test]
+async fn u12_a_copy_without_copy_permission_goes_through_the_client() {
+    for profile in PROFILES {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let bytes = multipart_content();
+        cluster
+            .bucket()
+            .put_with_attributes(BUCKET, "a", bytes.clone(), attributes());
+        cluster.fault(on_parts(FaultAction::Deny).on(S3Operation::CopyObject));
+        fs.copy("/data/a", "/data/b").await.unwrap();
+        assert!(cluster.object("b").unwrap() == bytes);
+        assert_eq!(stored(&cluster, "b"), attributes());
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    }
+}
+
+#[tokio::test]
+async fn u12_a_copy_that_cannot_read_the_data_or_the_tags_names_the_cause() {
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
+    let bucket = cluster.bucket();
+    bucket.put_with_attributes(BUCKET, "tagged", vec![1; 1 << 20], attributes());
+    bucket.put_with_attributes(
+        BUCKET,
+        "cold",
+        vec![2; 1 << 20],
+        ObjectAttributes::default(),
+    );
+    bucket.archive(BUCKET, "cold");
+    cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::GetObjectTagging));
+    for (from, cause) in [
+        ("/data/cold", "is archived"),
+        ("/data/tagged", "s3:GetObjectTagging"),
+    ] {
+        let error = assert_fails(fs.copy(from, "/data/b").await, ErrorKind::PermissionDenied);
+        assert!(error.to_string().contains(cause), "{error}");
+        assert_eq!(cluster.keys(), ["cold", "tagged"]);
+        assert_eq!(bucket.uploads(BUCKET), []);
+        assert_eq!(fs.pending_ops().await, []);
+    }
+}
