@@ -100,7 +100,7 @@ impl State {
         if object.version == entry.version && object.content != entry.content {
             self.report(ModelViolation::WrongSource);
         }
-        self.mark_known(key, entry.version);
+        self.mark_known(key, entry.version, entry.stamp);
     }
 
     /// Ends the intent of `owner` without publishing a file.
@@ -124,6 +124,7 @@ impl State {
             key,
             started_at,
             version: object.version,
+            stamp: object.stamp,
             content: object.content,
         }
     }
@@ -150,7 +151,11 @@ impl State {
                 "removed"
             }
             (true, version) if entry.version == version && entry.source == key => {
-                self.mark_known(key, version);
+                if config.has(ModelRule::MergeRecordsStamp) && entry.stamp != listing.stamp {
+                    self.link_listed(listing);
+                    return "recorded its stamp";
+                }
+                self.mark_known(key, version, listing.stamp);
                 "unchanged"
             }
             (true, _) => {
@@ -166,7 +171,9 @@ impl State {
         {
             return "skipped, because its directory had a removal";
         }
-        if self.history.removed[key] == listing.content {
+        // A rewrite has the content of the removed file, but is a new object.
+        let is_new = listing.stamp != Token::NONE && !self.objects[key].is_known;
+        if self.history.removed[key] == listing.content && !is_new {
             self.report(ModelViolation::ResurrectedEntry);
         }
         if self.history.has_secret {
@@ -180,12 +187,13 @@ impl State {
     fn link_listed(&mut self, listing: Listing) {
         let key = listing.key;
         self.entries[key] = Entry::new(listing.content, key, listing.version, self.log_index);
-        self.mark_known(key, listing.version);
+        self.entries[key].stamp = listing.stamp;
+        self.mark_known(key, listing.version, listing.stamp);
     }
 
-    fn mark_known(&mut self, key: Key, version: Version) {
+    fn mark_known(&mut self, key: Key, version: Version, stamp: Token) {
         let object = &mut self.objects[key];
-        object.is_known |= object.version == version;
+        object.is_known |= object.version == version && object.stamp == stamp;
     }
 
     fn last_removal(&mut self, key: Key) -> &mut LogIndex {

@@ -70,10 +70,12 @@ impl Renumbering {
             self.version(&mut object.version);
             self.token(&mut object.content);
             self.token(&mut object.write_id);
+            self.token(&mut object.stamp);
         }
         for entry in &mut state.entries {
             self.version(&mut entry.version);
             self.token(&mut entry.content);
+            self.token(&mut entry.stamp);
         }
         for intent in state.intents.iter_mut().flatten() {
             self.write(&mut intent.write);
@@ -117,6 +119,7 @@ impl Renumbering {
         if let Syncer::Listed(listing) = &mut state.syncer {
             self.version(&mut listing.version);
             self.token(&mut listing.content);
+            self.token(&mut listing.stamp);
         }
     }
 
@@ -157,6 +160,7 @@ impl Renumbering {
 
     fn effect(&mut self, effect: &mut Effect) {
         self.version(&mut effect.version);
+        self.token(&mut effect.stamp);
         if let Some(destination) = &mut effect.destination {
             self.version(&mut destination.expected);
         }

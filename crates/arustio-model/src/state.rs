@@ -58,6 +58,7 @@ impl State {
                 version,
                 content,
                 write_id: Token::NONE,
+                stamp: Token::NONE,
                 is_external: true,
                 is_known: true,
             };
@@ -97,6 +98,9 @@ pub(crate) struct Object {
     pub(crate) version: Version,
     pub(crate) content: Token,
     pub(crate) write_id: Token,
+    /// What distinguishes an external writer's rewrite from the object with the same version that
+    /// it replaced. Other objects need no stamp, and have [`Token::NONE`].
+    pub(crate) stamp: Token,
     /// Whether an external writer created it. Only the invariants read this.
     pub(crate) is_external: bool,
     /// Whether the namespace has ever referred to it. Only the invariants read this.
@@ -106,6 +110,11 @@ pub(crate) struct Object {
 impl Object {
     pub(crate) fn exists(&self) -> bool {
         self.version != Version::NONE
+    }
+
+    /// Returns whether an external writer has replaced an object by this one, with the same bytes.
+    pub(crate) fn is_rewrite(&self) -> bool {
+        self.stamp != Token::NONE
     }
 }
 
@@ -166,6 +175,7 @@ pub(crate) struct Entry {
     /// The key that has the file's object. It differs from the file's path during a rename.
     pub(crate) source: Key,
     pub(crate) version: Version,
+    pub(crate) stamp: Token,
     pub(crate) changed_at: LogIndex,
     /// Whether only the owner can read the file. A store does not record this.
     pub(crate) is_private: bool,
@@ -178,6 +188,7 @@ impl Entry {
             content,
             source,
             version,
+            stamp: Token::NONE,
             changed_at,
             is_private: false,
         }
@@ -201,6 +212,7 @@ pub(crate) struct Effect {
     pub(crate) key: Key,
     pub(crate) version: Version,
     pub(crate) content: Token,
+    pub(crate) stamp: Token,
     /// Where the object has to be copied before it is deleted, if this is a rename.
     pub(crate) destination: Option<Destination>,
     pub(crate) write_id: Token,
@@ -356,6 +368,7 @@ pub(crate) struct Listing {
     pub(crate) key: Key,
     pub(crate) started_at: LogIndex,
     pub(crate) version: Version,
+    pub(crate) stamp: Token,
     pub(crate) content: Token,
 }
 

@@ -28,7 +28,7 @@ impl State {
         {
             return None;
         }
-        if self.has_unknown_external_object(write.key) {
+        if self.destroys_external_object(write.key, write.expected) {
             self.report(ModelViolation::DestroyedExternalObject);
         }
         let mut intents = self.intents.iter().flatten();
@@ -119,7 +119,12 @@ impl State {
             return false;
         }
         if self.has_unknown_external_object(key) {
-            let is_permitted_race = config.store.ignores_conditions()
+            let is_checked = if object.is_rewrite() {
+                config.has(ModelRule::CompareStamp)
+            } else {
+                config.store.ignores_conditions()
+            };
+            let is_permitted_race = is_checked
                 && config.has(ModelRule::HeadBeforeDelete)
                 && config.has(ModelRule::DeleteRecordedVersion);
             match arrival {
@@ -173,6 +178,7 @@ impl State {
             version,
             content,
             write_id,
+            stamp: Token::NONE,
             is_external: false,
             is_known: false,
         };
@@ -182,6 +188,14 @@ impl State {
     fn has_unknown_external_object(&self, key: Key) -> bool {
         let object = self.objects[key];
         object.exists() && object.is_external && !object.is_known
+    }
+
+    /// Returns whether a write to `key` that replaces the version `expected` loses an external
+    /// writer's object. A precondition cannot exclude a rewrite of that version, which P6 permits.
+    fn destroys_external_object(&self, key: Key, expected: Version) -> bool {
+        let object = self.objects[key];
+        self.has_unknown_external_object(key)
+            && !(object.is_rewrite() && object.version == expected)
     }
 
     /// Reports the violation, if any, that committing `copy` causes.
@@ -194,7 +208,7 @@ impl State {
             self.report(ModelViolation::ResurrectedEntry);
         } else if !is_pending {
             self.report(ModelViolation::LateCopy);
-        } else if self.has_unknown_external_object(key) {
+        } else if self.destroys_external_object(key, copy.destination.expected) {
             self.report(ModelViolation::DestroyedExternalObject);
         }
     }

@@ -59,6 +59,8 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
         Rule::AwaitEffects => (Sequence, Strict, WrongSource),
         Rule::RecordEffectAtomically => (Rename, Strict, ResurrectedEntry),
         Rule::DeleteRecordedVersion => (Multipart, Strict, DestroyedExternalObject),
+        Rule::CompareStamp => (Rename, StrictHashed, DestroyedExternalObject),
+        Rule::MergeRecordsStamp => (Multipart, StrictHashed, ResurrectedEntry),
         Rule::ConditionalCopySource => (Rename, Strict, WrongSource),
         Rule::ConditionalCopyDestination => (Rename, LaxHashed, DestroyedExternalObject),
         Rule::CopyBeforeDelete => (Rename, Strict, LostContent),
@@ -97,10 +99,7 @@ fn assert_safe(scenario: Scenario, store: StoreProfile, disabled: &[Rule]) {
         found.is_complete || Scenario::LARGE.contains(&scenario),
         "{report}"
     );
-    assert!(
-        found.delete_race.is_none() || store.ignores_conditions(),
-        "{report}"
-    );
+    assert!(found.delete_race.is_none() || store != Strict, "{report}");
     print!("{report}");
 }
 

@@ -16,6 +16,7 @@ pub(crate) fn steps(state: &State, config: &ModelConfig, out: &mut Successors) {
     if state.budget.external_changes > 0 {
         for &key in config.bounds.keys {
             put_externally(state, config, key, out);
+            rewrite_externally(state, key, out);
             delete_externally(state, key, out);
         }
     }
@@ -79,10 +80,26 @@ fn put_externally(state: &State, config: &ModelConfig, key: Key, out: &mut Succe
         version: next.new_version(config, content),
         content,
         write_id: Token::NONE,
+        stamp: Token::NONE,
         is_external: true,
         is_known: false,
     };
     out.push(next, EXTERNAL_WRITER, format_args!("PUT {key}"));
+}
+
+/// Replaces an object by one with the same bytes. If versions are hashes, the version stays.
+fn rewrite_externally(state: &State, key: Key, out: &mut Successors) {
+    if state.objects[key].content == Token::SHARED {
+        let mut next = start_external_change(state, key);
+        next.objects[key] = Object {
+            write_id: Token::NONE,
+            stamp: next.new_token(),
+            is_external: true,
+            is_known: false,
+            ..state.objects[key]
+        };
+        out.push(next, EXTERNAL_WRITER, format_args!("PUT {key}: same bytes"));
+    }
 }
 
 fn delete_externally(state: &State, key: Key, out: &mut Successors) {

@@ -47,7 +47,7 @@ impl Executor<'_> {
     }
 
     fn execute(&self, out: &mut Successors) {
-        let needs_head = self.config.store.ignores_conditions()
+        let needs_head = (self.config.store.ignores_conditions() || self.compares_stamp())
             && self.config.has(ModelRule::DeleteRecordedVersion);
         match self.execution.step {
             EffectStep::StartDelete if needs_head => self.check_before_delete(out),
@@ -68,11 +68,17 @@ impl Executor<'_> {
     }
 
     fn check_before_delete(&self, out: &mut Successors) {
-        let Effect { key, version, .. } = self.execution.effect;
+        let Effect {
+            key,
+            version,
+            stamp,
+            ..
+        } = self.execution.effect;
         let object = self.state.objects[key];
+        let is_recorded =
+            object.version == version && (object.stamp == stamp || !self.compares_stamp());
         let skips_comparison = !self.config.has(ModelRule::HeadBeforeDelete);
-        let (step, outcome) = if object.version == version || (skips_comparison && object.exists())
-        {
+        let (step, outcome) = if is_recorded || (skips_comparison && object.exists()) {
             (EffectStep::Delete, "the object to delete")
         } else {
             (EffectStep::Finish, "nothing to delete")
@@ -82,6 +88,11 @@ impl Executor<'_> {
             self.actor,
             format_args!("HEAD {key}: {outcome}"),
         );
+    }
+
+    /// Returns whether a delete compares stamps. Only a store whose versions are hashes has them.
+    fn compares_stamp(&self) -> bool {
+        self.config.store.hashes_content() && self.config.has(ModelRule::CompareStamp)
     }
 
     fn delete(&self, out: &mut Successors) {
@@ -333,6 +344,7 @@ impl Executor<'_> {
         next.create_parent(self.config, key);
         next.entries[key] = Entry {
             is_private,
+            stamp: effect.stamp,
             ..Entry::new(effect.content, key, effect.version, next.log_index)
         };
     }
@@ -364,6 +376,7 @@ impl Executor<'_> {
         let entry = &mut next.entries[key];
         entry.source = key;
         entry.version = self.execution.copied;
+        entry.stamp = Token::NONE;
         if self.config.has(ModelRule::NewSourceIsChange) {
             entry.changed_at = next.log_index;
         }

@@ -183,6 +183,7 @@ impl Caller<'_> {
             key: entry.source,
             version: entry.version,
             content: entry.content,
+            stamp: entry.stamp,
             destination,
             write_id: next.new_token(),
             executor: Actor::Client(self.client),
