@@ -21,7 +21,9 @@ use arustio_types::meta::command::{
     Rejection, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, RestoreMode, TreeRename};
+use arustio_types::meta::effect::{
+    Effect, EffectKind, HeldDecision, MoveProgress, RestoreMode, TreeRename,
+};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -31,7 +33,7 @@ use arustio_types::meta::{Command, Guard, Outcome, RequestContext};
 use arustio_types::{
     BlockSize, ClusterId, ContentId, EffectId, ErrorKind, FileId, FsPath, Incarnation, InodeId,
     IntentId, LogIndex, MountId, NodeId, ObjectVersion, RequestId, SessionId, Source, Timestamp,
-    UfsKey, WriteId,
+    UfsKey, WriteId, WriteStamp,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
@@ -66,9 +68,13 @@ pub fn key() -> impl Strategy<Value = UfsKey> {
 
 /// Generates an arbitrary object version.
 pub fn version() -> impl Strategy<Value = ObjectVersion> {
-    (TEXT, of(TEXT)).prop_map(|(identity, version_id)| ObjectVersion {
+    let modified = of(any::<i64>().prop_map(Timestamp::from_millis));
+    let stamp = (modified, any::<Option<u32>>())
+        .prop_map(|(modified, writer)| WriteStamp { modified, writer });
+    (TEXT, of(TEXT), stamp).prop_map(|(identity, version_id, stamp)| ObjectVersion {
         identity: Identity::new(&identity),
         version_id,
+        stamp,
     })
 }
 
@@ -409,8 +415,10 @@ pub fn effect() -> impl Strategy<Value = Effect> {
     (
         (effect_id(), mount_id(), effect_kind(), any::<u64>()),
         (any::<u64>(), index(), any::<u64>(), of(TEXT)),
+        any::<bool>(),
     )
-        .prop_map(|(first, second)| Effect {
+        .prop_map(|(first, second, held)| Effect {
+            held,
             id: first.0,
             mount: first.1,
             kind: first.2,
@@ -460,8 +468,10 @@ fn merge() -> impl Strategy<Value = Merge> {
     (
         (path(), inode(), mount_id(), index()),
         (TEXT, of(TEXT), vec(entry, 0..4)),
+        any::<bool>(),
     )
-        .prop_map(|(first, second)| Merge {
+        .prop_map(|(first, second, restamp)| Merge {
+            restamp,
             dir: first.0,
             dir_inode: first.1,
             mount: first.2,
@@ -804,6 +814,11 @@ fn pending_op_command() -> impl Strategy<Value = Command> {
                 copied,
             }
         }),
+        (
+            effect_id(),
+            prop_oneof![Just(HeldDecision::Confirm), Just(HeldDecision::Discard)]
+        )
+            .prop_map(|(effect, decision)| Command::DecideHeld { effect, decision }),
         (effect_id(), TEXT).prop_map(|(effect, error)| Command::EffectFailed { effect, error }),
     ]
 }

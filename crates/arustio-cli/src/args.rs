@@ -466,6 +466,13 @@ pub enum FsCommand {
         /// with access for its owner only; first stop the programs that use those paths, or they can replace the restored files
         #[arg(long, value_name = "PATH", conflicts_with = "settle")]
         undo: Option<OsString>,
+        /// Execute the deletes and moves at or under PATH that a restore has held
+        #[arg(long, value_name = "PATH", conflicts_with_all = ["settle", "undo"])]
+        confirm: Option<OsString>,
+        /// Drop the deletes and moves at or under PATH that a restore has held, and leave their
+        /// objects as they are
+        #[arg(long, value_name = "PATH", conflicts_with_all = ["settle", "undo", "confirm"])]
+        discard: Option<OsString>,
     },
     /// Copy local files into the namespace; use - to read from stdin
     #[command(alias = "copyFromLocal")]

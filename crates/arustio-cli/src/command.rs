@@ -24,7 +24,7 @@ pub(crate) mod s3;
 mod sync;
 mod usage;
 
-use arustio_client::{DeleteOptions, FsError, ObjectsMove, RenameOptions};
+use arustio_client::{DeleteOptions, FsError, HeldDecision, ObjectsMove, RenameOptions};
 
 use self::copy::Direction;
 use crate::args::{FsCommand, Global};
@@ -160,8 +160,17 @@ pub(crate) async fn fs(
         } => sync::sync(fs, &mut out, &path, recursive, report, global.quiet).await,
         FsCommand::Sync { .. } => Err(sync::use_mirror_error()),
         FsCommand::Pending {
+            confirm: Some(path),
+            ..
+        } => sync::decide_held(fs, &mut out, &path, HeldDecision::Confirm).await,
+        FsCommand::Pending {
+            discard: Some(path),
+            ..
+        } => sync::decide_held(fs, &mut out, &path, HeldDecision::Discard).await,
+        FsCommand::Pending {
             settle: false,
             undo: None,
+            ..
         } => sync::pending(fs, &mut out).await,
         FsCommand::Pending { undo, .. } => sync::settle(fs, &mut out, undo.as_deref()).await,
     };

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::effect::HeldDecision;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::setting::PathConf;
@@ -551,6 +552,15 @@ impl RecoveryControl for Client {
         report
             .await
             .map_err(|error| error.during("undo the changes under"))
+    }
+
+    async fn decide_held(&self, path: &FsPath, decision: HeldDecision) -> Result<PendingReport> {
+        let report = self.query(path, move |it, path| async move {
+            it.effects.decide_held(&path, decision).await
+        });
+        report
+            .await
+            .map_err(|error| error.during("decide about the held operations under"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {

@@ -12,6 +12,7 @@
 pub(crate) mod abandoned;
 mod delete_tree;
 mod executor;
+mod held;
 mod in_flight;
 mod order;
 mod origin;

@@ -102,6 +102,7 @@ mod write;
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
+pub use arustio_types::meta::effect::HeldDecision;
 pub use arustio_types::meta::pin::{Pin, PinStatus};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};

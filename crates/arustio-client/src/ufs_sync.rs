@@ -92,6 +92,9 @@ pub(crate) struct SyncDir {
     /// marker object with the store and, if the directory is fully loaded, to compare its entries
     /// too.
     pub(crate) status: Option<FileStatus>,
+    /// Whether the directory is about to be deleted or moved. Its sync then records the stamps of
+    /// unchanged files too, for the comparison with the listing that precedes their deletion (P7).
+    pub(crate) restamp: bool,
 }
 
 /// The result of syncing one directory entry: what the store has, and whether the namespace was
@@ -413,6 +416,7 @@ impl UfsSync {
                 mount: mounted.id(),
                 seen: lock.seen,
                 status: None,
+                restamp: false,
             };
             let result =
                 self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at, check);
@@ -475,6 +479,7 @@ impl UfsSync {
                     mount,
                     seen: absent.position,
                     status: None,
+                    restamp: false,
                 };
                 (target_dir, None)
             }
@@ -509,6 +514,7 @@ impl UfsSync {
             mount,
             seen: page.position,
             status: Some(page.dir),
+            restamp: false,
         })
     }
 
@@ -527,6 +533,7 @@ impl UfsSync {
             seen: target_dir.seen,
             range,
             entries,
+            restamp: target_dir.restamp,
         };
         match self.sessions.propose(Command::Merge(merge)).await?.0 {
             Outcome::Merged(report) => Ok(report),

@@ -36,6 +36,8 @@ mod process;
 mod read_many;
 mod reads;
 mod requests;
+mod restore;
+mod rewrites;
 mod runtimes;
 mod stores;
 mod swaps;

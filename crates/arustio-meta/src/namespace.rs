@@ -34,6 +34,7 @@ mod detached;
 mod directory;
 mod effect;
 mod guard;
+pub(crate) mod held;
 mod inode;
 mod intent;
 pub mod limits;

@@ -48,9 +48,9 @@ rules! {
     RecordEffectAtomically,
     /// P3: An effect deletes only the object version that was recorded with it.
     DeleteRecordedVersion,
-    /// P6: A HEAD before a DELETE compares the stamp, which differs for a rewrite of the same bytes.
+    /// P7: A HEAD before a DELETE compares the stamp, which differs for a rewrite of the same bytes.
     CompareStamp,
-    /// P6: A merge records the stamp of an object whose version has not changed.
+    /// P7: A merge records the stamp of an object whose version has not changed.
     MergeRecordsStamp,
     /// U4: A copy requires the recorded version of its source.
     ConditionalCopySource,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use sha2::{Digest, Sha256};
 
 use crate::id::{Incarnation, MountId, bits_id};
+use crate::stamp::WriteStamp;
 
 /// The maximum length of an object key in bytes. It is well above what object stores accept; longer
 /// keys are rejected.
@@ -148,16 +149,19 @@ impl Identity {
     }
 }
 
-/// One version of an object in a store: its identity and, optionally, the store's version ID.
+/// One version of an object in a store: its identity, and what is known about the write that
+/// created it.
 ///
-/// Two versions are equal if their identities are equal. The version ID is only a hint for
-/// requesting the version and is ignored in comparisons.
+/// Two versions are equal if their identities are equal, so that they have the same bytes.
+/// [`is_rewrite_of`](Self::is_rewrite_of) distinguishes two writes of those bytes.
 #[derive(Debug, Clone)]
 pub struct ObjectVersion {
     /// The value that distinguishes this version from all other versions of the same key.
     pub identity: Identity,
     /// The store's version ID, if the bucket has versioning enabled.
     pub version_id: Option<String>,
+    /// What the store has reported about the write, if an identity can be a hash of the bytes.
+    pub stamp: WriteStamp,
 }
 
 impl ObjectVersion {
@@ -166,7 +170,20 @@ impl ObjectVersion {
         Self {
             identity: Identity::new(identity),
             version_id: None,
+            stamp: WriteStamp::default(),
         }
+    }
+
+    /// Returns whether this version, which a store has just reported, comes from another write than
+    /// the equal version `recorded`. Returns `false` if nothing shows that (guarantee P7).
+    pub fn is_rewrite_of(&self, recorded: &Self) -> bool {
+        // A listing has no version IDs, so the ID that is stored with its stamp can be outdated.
+        let has_other_id = !recorded.stamp.is_listed()
+            && matches!(
+                (&self.version_id, &recorded.version_id),
+                (Some(found), Some(recorded)) if found != recorded
+            );
+        has_other_id || self.stamp.contradicts(recorded.stamp)
     }
 }
 

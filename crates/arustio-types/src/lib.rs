@@ -27,6 +27,7 @@ pub mod path;
 pub mod pinned;
 pub mod placement;
 pub mod redact;
+pub mod stamp;
 pub mod time;
 pub mod token;
 pub mod unit;
@@ -41,6 +42,7 @@ pub use id::{
     NodeId, RequestId, SessionId,
 };
 pub use path::{FsPath, InvalidPath};
+pub use stamp::WriteStamp;
 pub use time::{ManualClock, SystemClock, Timestamp, WallClock};
 pub use unit::ByteSize;
 

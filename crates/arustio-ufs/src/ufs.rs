@@ -67,7 +67,8 @@ const SINGLE_DELETE_CONCURRENCY: usize = 16;
 ///
 /// *Preconditions.* A create-only write to an existing key fails with [`UfsError::AlreadyExists`].
 /// A replace or delete that finds a version other than the required one fails with
-/// [`UfsError::Conflict`]. Neither changes the store.
+/// [`UfsError::Conflict`]. So does a delete that finds a [rewrite](ObjectVersion::is_rewrite_of) of
+/// the required version of a file. None of these changes the store.
 ///
 /// *Deadlines.* No mutating request takes effect after its `deadline`, measured from the call. A
 /// request still in flight at that time is abandoned and its connection is closed.

@@ -4,7 +4,7 @@ use arustio_types::meta::Command;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, MAX_PROOFS,
 };
-use arustio_types::meta::effect::RestoreMode;
+use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
 use arustio_types::{
@@ -207,6 +207,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             original_modes: *restore == RestoreMode::Original,
             effect: effect.get(),
         }),
+        Command::DecideHeld { effect, decision } => Kind::DecideHeld(wire::DecideHeld {
+            effect: effect.get(),
+            confirm: *decision == HeldDecision::Confirm,
+        }),
         Command::DropRename {
             effect,
             report,
@@ -371,6 +375,14 @@ impl TryFrom<wire::Command> for Command {
             Kind::UndoEffect(undo) => Self::UndoEffect {
                 effect: EffectId::new(undo.effect),
                 restore: restore_mode(undo.original_modes),
+            },
+            Kind::DecideHeld(decided) => Self::DecideHeld {
+                effect: EffectId::new(decided.effect),
+                decision: if decided.confirm {
+                    HeldDecision::Confirm
+                } else {
+                    HeldDecision::Discard
+                },
             },
             Kind::DropRename(dropped) => Self::DropRename {
                 effect: EffectId::new(dropped.effect),

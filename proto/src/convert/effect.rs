@@ -122,6 +122,7 @@ impl From<&Effect> for wire::Effect {
             recorded_at: effect.recorded_at.get(),
             recorded_time: effect.recorded_time,
             last_error: effect.last_error.clone(),
+            held: effect.held,
             kind: Some((&effect.kind).into()),
         }
     }
@@ -139,6 +140,7 @@ impl TryFrom<wire::Effect> for Effect {
             recorded_at: LogIndex::new(effect.recorded_at),
             recorded_time: effect.recorded_time,
             last_error: effect.last_error,
+            held: effect.held,
         })
     }
 }

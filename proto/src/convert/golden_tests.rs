@@ -186,6 +186,7 @@ fn merge() -> Merge {
         dir_inode: InodeId::new(12),
         mount: MountId::new(2),
         seen: LogIndex::new(40),
+        restamp: false,
         range: KeyRange {
             from: "a".to_owned(),
             to: Some("c".to_owned()),
@@ -631,6 +632,7 @@ fn effect(kind: EffectKind) -> Effect {
         recorded_at: LogIndex::new(43),
         recorded_time: 90,
         last_error: Some("access denied".to_owned()),
+        held: false,
     }
 }
 

@@ -25,6 +25,7 @@ impl From<&Merge> for wire::Merge {
             range_from: merge.range.from.clone(),
             range_to: merge.range.to.clone(),
             entries: messages(&merge.entries),
+            restamp: merge.restamp,
         }
     }
 }
@@ -42,6 +43,7 @@ impl TryFrom<wire::Merge> for Merge {
                 to: optional_text(merge.range_to, "merge.range.to")?,
             },
             entries: list(merge.entries, MAX_MERGE_ENTRIES, "merge.entries")?,
+            restamp: merge.restamp,
         })
     }
 }

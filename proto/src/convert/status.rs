@@ -6,7 +6,9 @@ use arustio_types::content::{Identity, MAX_IDENTITY};
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
-use arustio_types::{ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source};
+use arustio_types::{
+    ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source, Timestamp, WriteStamp,
+};
 
 use super::ConvertError;
 use super::field::{
@@ -28,6 +30,8 @@ impl From<&ObjectVersion> for wire::ObjectVersion {
         Self {
             identity: version.identity.as_str().to_owned(),
             version_id: version.version_id.clone(),
+            stamp_modified: version.stamp.modified.map(Timestamp::millis),
+            stamp_writer: version.stamp.writer,
         }
     }
 }
@@ -42,6 +46,10 @@ impl TryFrom<wire::ObjectVersion> for ObjectVersion {
             version_id: version_id
                 .map(|id| text(id, MAX_IDENTITY, "version.version_id"))
                 .transpose()?,
+            stamp: WriteStamp {
+                modified: version.stamp_modified.map(Timestamp::from_millis),
+                writer: version.stamp_writer,
+            },
         })
     }
 }

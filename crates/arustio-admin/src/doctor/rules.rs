@@ -101,6 +101,10 @@ pub(super) fn pending(item: &PendingItem) -> Option<DoctorFinding> {
             "restore the file if you need it, then dismiss the report with: arustio fs pending \
              --settle",
         ),
+        PendingKind::Held => (
+            "operation_held",
+            "run: arustio fs pending --confirm PATH, or: arustio fs pending --discard PATH",
+        ),
         _ if item.last_error.is_some() => (
             "operation_stuck",
             "fix the store's error, then run: arustio fs pending --settle",

@@ -4,8 +4,8 @@ use std::ffi::OsStr;
 use std::io::Write as _;
 
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, FsError, FsPath, MountControl as _, RecoveryControl as _,
-    StatOptions, SyncOptions,
+    Client, ErrorKind, FileSystem as _, FsError, FsPath, HeldDecision, MountControl as _,
+    PendingReport, RecoveryControl as _, StatOptions, SyncOptions,
 };
 use futures::TryStreamExt;
 use serde_json::json;
@@ -94,6 +94,33 @@ pub(crate) async fn settle(
         Some(path) => fs.undo_pending(&fs_path(path)?).await?,
         None => fs.settle_pending().await?,
     };
+    let code = print_report(fs, out, &report).await?;
+    let is_unfinished = undo.is_some() && report.finished < report.seen;
+    Ok(if is_unfinished {
+        EXIT_PARTIAL_FAILURE
+    } else {
+        code
+    })
+}
+
+/// Runs `fs pending --confirm` or `fs pending --discard` for the operations that a restore holds at
+/// or under `path`.
+pub(crate) async fn decide_held(
+    fs: &Client,
+    out: &mut Output,
+    path: &OsStr,
+    decision: HeldDecision,
+) -> Result<u8, FsError> {
+    let report = fs.decide_held(&fs_path(path)?, decision).await?;
+    print_report(fs, out, &report).await
+}
+
+/// Prints `report`, dismisses its lost files, and returns the exit code for its failures.
+async fn print_report(
+    fs: &Client,
+    out: &mut Output,
+    report: &PendingReport,
+) -> Result<u8, FsError> {
     let lost = report.lost.iter().map(|lost| {
         let reason = lost.last_error.as_deref().unwrap_or_default();
         format!("{}: {reason}", lost.description)
@@ -123,13 +150,11 @@ pub(crate) async fn settle(
             failed.len()
         ))?;
     }
-    Ok(
-        if failed.is_empty() && (undo.is_none() || in_progress == 0) {
-            0
-        } else {
-            EXIT_PARTIAL_FAILURE
-        },
-    )
+    Ok(if failed.is_empty() {
+        0
+    } else {
+        EXIT_PARTIAL_FAILURE
+    })
 }
 
 /// Runs `fs pending`, which lists the pending operations.

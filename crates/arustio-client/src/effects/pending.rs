@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
@@ -33,7 +33,7 @@ const RECOVERY_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_RECOVERIES_PER_SCAN: usize = 16;
 /// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.
-const TAKEOVER_CONCURRENCY: usize = 32;
+pub(super) const TAKEOVER_CONCURRENCY: usize = 32;
 
 /// The state that a recovery service keeps between scans for intents and effects: which operations
 /// it has seen, and when each may be retried.
@@ -139,6 +139,11 @@ impl PendingOpEntry {
         self.item.kind != PendingKind::LostFile
     }
 
+    /// Returns whether this is an effect from a restored backup that waits for an operator (P8).
+    pub(super) fn is_held(&self) -> bool {
+        self.item.kind == PendingKind::Held
+    }
+
     /// Returns the key that the effect applies to, if its record has no path.
     fn subject_key(&self) -> Option<&UfsKey> {
         match self.effect.as_ref()? {
@@ -194,7 +199,9 @@ impl EffectRunner {
         let mut after = None;
         loop {
             let (items, next) = self.pending_page(after).await?;
-            let is_wanted = |work: &PendingOpEntry| work.is_work() && includes_mount(work.mount);
+            let is_wanted = |work: &PendingOpEntry| {
+                work.is_work() && !work.is_held() && includes_mount(work.mount)
+            };
             for work in items.into_iter().filter(is_wanted) {
                 report.seen += 1;
                 if scan_state.is_due(&mut scan, &work) && due.len() < limit {
@@ -230,6 +237,17 @@ impl EffectRunner {
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
         let mut items = self.pending_items().await?;
         items.retain(PendingOpEntry::is_work);
+        let mut report = self.settle(items).await;
+        self.expire_uploads(|_| true, usize::MAX, &mut report)
+            .await?;
+        let lost = self.pending_items().await?.into_iter();
+        report.lost = (lost.filter(|lost| !lost.is_work()).map(|lost| lost.item)).collect();
+        Ok(report)
+    }
+
+    /// Takes over and completes those of `items` that have no live owner. Waits for requests that got
+    /// no response to expire.
+    pub(super) async fn settle(self: &Arc<Self>, items: Vec<PendingOpEntry>) -> PendingReport {
         let mut report = PendingReport {
             seen: items.len(),
             ..PendingReport::default()
@@ -243,11 +261,7 @@ impl EffectRunner {
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
             self.settle_items(blocked, &mut report).await;
         }
-        self.expire_uploads(|_| true, usize::MAX, &mut report)
-            .await?;
-        let lost = self.pending_items().await?.into_iter();
-        report.lost = (lost.filter(|lost| !lost.is_work()).map(|lost| lost.item)).collect();
-        Ok(report)
+        report
     }
 
     /// Takes over the unfinished operations `items` and adds the results to `report`. Returns the
@@ -356,6 +370,9 @@ impl EffectRunner {
         origin: EffectOrigin,
         work: &PendingOpEntry,
     ) -> Result<ClaimResult> {
+        if work.is_held() {
+            return Err(FsError::new(ErrorKind::PermissionDenied, HELD_REASON));
+        }
         if let Err(error) = self.mounts.mounted_for_write(work.mount).await {
             tracing::debug!(what = work.item.description, %error, "skipped a pending operation because its store cannot be opened");
             return Ok(ClaimResult::Rejected);
@@ -450,6 +467,7 @@ impl EffectRunner {
             let (target, what) = describe(&effect.kind);
             let kind = match effect.kind {
                 EffectKind::LostFile { .. } => PendingKind::LostFile,
+                _ if effect.held => PendingKind::Held,
                 _ => PendingKind::Effect,
             };
             let item = PendingItem {

@@ -115,7 +115,7 @@ impl PendingWait {
     }
 }
 
-fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
+pub(super) fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
     FsError::busy(format!(
         "{} is still in progress after {} s; retry when it has finished (see `arustio fs \
          pending`)",

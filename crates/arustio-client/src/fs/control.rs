@@ -5,6 +5,7 @@ use std::fmt;
 
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
+use arustio_types::meta::effect::HeldDecision;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::setting::PathConf;
@@ -252,6 +253,17 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// a large directory whose move is unfinished. Failures of individual operations are in the
     /// report.
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport>;
+
+    /// Confirms or discards the [held](crate::PendingKind::Held) deletes and moves of a restored
+    /// backup whose old or new path is at or under `path` (guarantee P8).
+    ///
+    /// Confirmed operations are executed like those of [`settle_pending`](Self::settle_pending).
+    /// Discarding changes nothing in the store, and syncs the paths so that they show what it has.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if no such operation is held. Failures of individual operations are in the
+    /// report.
+    async fn decide_held(&self, path: &FsPath, decision: HeldDecision) -> Result<PendingReport>;
 
     /// Removes reports of files that a rename could not move ([`LostFile`](crate::PendingKind::LostFile)) from the
     /// pending list. Call it after they have been shown to the user. Items that are no longer

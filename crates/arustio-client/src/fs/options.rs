@@ -551,6 +551,9 @@ pub enum PendingKind {
     /// A change that was applied to the namespace but not yet to the store, such as deleting or
     /// moving objects.
     Effect,
+    /// A delete or move from a restored backup. It is not executed, and blocks changes of its paths,
+    /// until it is passed to [`decide_held`](crate::RecoveryControl::decide_held).
+    Held,
     /// A report that a rename returned success but could not move a file's object, because another
     /// application replaced or deleted the object first. The report blocks no operation, and is
     /// listed until [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files) removes it.
@@ -558,11 +561,12 @@ pub enum PendingKind {
 }
 
 impl PendingKind {
-    /// Returns the kind's name for display: `intent`, `effect` or `lost`.
+    /// Returns the kind's name for display: `intent`, `effect`, `held` or `lost`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Intent => "intent",
             Self::Effect => "effect",
+            Self::Held => "held",
             Self::LostFile => "lost",
         }
     }

@@ -335,6 +335,11 @@ impl LeaderRouter {
         self.retries.load(Ordering::Relaxed)
     }
 
+    /// Returns the cluster identity of the first server that responded, if any has.
+    pub(crate) fn known_identity(&self) -> Option<ClusterIdentity> {
+        self.servers.lock().identity()
+    }
+
     /// Returns the cluster identity of the first server that responded, probing for up to
     /// `timeout`.
     pub(crate) async fn identity(
@@ -346,12 +351,11 @@ impl LeaderRouter {
             RetryPolicy::Always,
             timeout,
         ));
-        let known = || self.servers.lock().identity();
         loop {
-            if known().is_none() {
+            if self.known_identity().is_none() {
                 self.discover(&mut state).await;
             }
-            match known() {
+            match self.known_identity() {
                 Some(identity) => return Ok(identity),
                 None => self.back_off(&mut state).await?,
             }

@@ -216,6 +216,7 @@ impl RemoteMetadata {
                 principal: Some((&self.principal).into()),
                 deadline_millis: u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX),
                 more: queries.iter().skip(1).map(Into::into).collect(),
+                incarnation: (self.router.known_identity()).map(|known| known.incarnation.get()),
             };
             service(channel).query(request(message, time_left)).await
         });

@@ -450,6 +450,7 @@ impl<'a> Lister<'a> {
             mount,
             seen: lock.seen,
             status: Some(dir.clone()),
+            restamp: false,
         };
         Ok(Some((target_dir, lock)))
     }

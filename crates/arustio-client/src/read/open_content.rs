@@ -95,7 +95,13 @@ impl OpenContent {
             }
             tokio::time::sleep(RENAME_POLL_BACKOFF.delay(attempt)).await;
         }
-        false
+        let effects = &read_path.namespace.effects;
+        let copy = effects.find_held_copy(&self.mounted, &self.status, old_source);
+        let Some(copy) = Box::pin(copy).await else {
+            return false;
+        };
+        *self.source.lock() = copy;
+        true
     }
 
     /// Returns the length of the content in bytes.

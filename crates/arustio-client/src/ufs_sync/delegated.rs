@@ -107,6 +107,7 @@ impl UfsSync {
                         mount: request.mount,
                         seen: lock.seen,
                         status: Some(status),
+                        restamp: false,
                     };
                     let loaded = match scope {
                         RefreshScope::Tree(_) => self.load_tree_locked(dir, lock).await?,

@@ -256,6 +256,7 @@ impl UfsSync {
         let mut resolved = own.is_some();
         entries.extend(own);
         let dir = SyncDir {
+            restamp: false,
             path: parent.clone(),
             inode,
             mount,

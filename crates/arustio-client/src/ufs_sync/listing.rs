@@ -68,6 +68,8 @@ pub(crate) struct DirWalk<'a> {
     sync: &'a UfsSync,
     mounted: Arc<OpenedMount>,
     pub(super) scope: WalkScope,
+    /// The [`SyncDir::restamp`] of all directories of the walk.
+    restamp: bool,
     /// When the overall sync started.
     started: Instant,
     /// The Raft log index that was read before the store was queried, and when it was read. The
@@ -223,6 +225,7 @@ impl<'a> DirWalk<'a> {
             sync,
             mounted,
             scope,
+            restamp: open.target.restamp,
             started: open.started,
             seen,
             stage: None,
@@ -551,6 +554,7 @@ impl<'a> DirWalk<'a> {
             mount,
             seen: self.seen.0,
             status: Some(status),
+            restamp: self.restamp,
         };
         let dir = OpenDir::new(target_dir, prefix, self.started);
         Ok(OpenResult::Dir(Box::new(dir)))

@@ -151,8 +151,10 @@ impl OpenDir {
             .map(|marker| (marker, self.target.seen));
         // The range is empty if the page is entirely inside a subdirectory that was already merged.
         let is_empty_range = slice.range.to.as_ref() == Some(&slice.range.from);
+        // The namespace's listing has no stamps, so only a merge can compare them.
+        let needs_stamps = self.target.restamp && slice.entries.iter().any(has_stamp);
         if !is_empty_range
-            && self.differs(sync, &slice).await?
+            && (self.differs(sync, &slice).await? || needs_stamps)
             && !self.merge_slice(sync, slice).await?
         {
             return Ok(None);
@@ -309,6 +311,10 @@ impl OpenDir {
         sync.merge(&parent, range, vec![entry]).await?;
         Ok(())
     }
+}
+
+fn has_stamp(entry: &MergeEntry) -> bool {
+    matches!(&entry.kind, MergeKind::File { version, .. } if !version.stamp.is_unknown())
 }
 
 fn directories(entries: &[MergeEntry]) -> Vec<String> {

@@ -392,7 +392,9 @@ pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
                 && (*listed || !status.maybe_link)
                 && (target.is_none() || status.target == *target)
                 && status.size == *size
-                && status.source.as_ref().map(|source| &source.version) == Some(version)
+                && (status.source.as_ref()).is_some_and(|recorded| {
+                    recorded.version == *version && !version.is_rewrite_of(&recorded.version)
+                })
         }
     }
 }

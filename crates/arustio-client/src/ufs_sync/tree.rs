@@ -34,8 +34,7 @@ pub(crate) enum SyncDepth {
     Entries,
     /// Only enough to determine whether the directory is empty.
     FirstEntry,
-    /// The directory and everything under it. Used when the command would need the whole tree next
-    /// anyway.
+    /// The directory and everything under it, for a command that deletes or moves the whole tree.
     Tree,
 }
 
@@ -78,6 +77,10 @@ impl UfsSync {
             self.mounts.mounted_for_write(target_dir.mount).await?;
             let lock = self.force_acquire_lock(&target_dir).await?;
             if depth == SyncDepth::Tree {
+                let target_dir = SyncDir {
+                    restamp: true,
+                    ..target_dir
+                };
                 return self.load_tree_locked(target_dir, lock).await;
             }
             self.load_dir_locked(target_dir, lock, depth == SyncDepth::FirstEntry)
@@ -133,6 +136,7 @@ impl UfsSync {
     async fn walk_tree(&self, target_dir: SyncDir) -> Result<WalkResult> {
         let mount = target_dir.mount;
         let root = target_dir.path.clone();
+        let restamp = target_dir.restamp;
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_high_latency = round_trip.is_none_or(|time| time >= self.config.distant);
         let root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
@@ -146,7 +150,7 @@ impl UfsSync {
             while running.len() < self.config.parallel
                 && let Some(task) = queue.pop()
             {
-                running.push(self.advance(task, mount, &root));
+                running.push(self.advance(task, mount, &root, restamp));
             }
             match running.next().await.transpose()? {
                 None if deferred.is_empty() => return Ok(total),
@@ -197,11 +201,16 @@ impl UfsSync {
         task: TreeTask<'a>,
         mount: MountId,
         root: &FsPath,
+        restamp: bool,
     ) -> Result<Progress<'a>> {
         let mut walk = match task {
             TreeTask::Walk(walk) => walk,
             TreeTask::Dir(path) => match self.resolve_dir(&path).await {
                 Ok(target_dir) if target_dir.mount == mount => {
+                    let target_dir = SyncDir {
+                        restamp,
+                        ..target_dir
+                    };
                     Box::new(DirWalk::begin(self, target_dir, WalkScope::Tree).await?)
                 }
                 Err(error) if !is_not_found(&error) => return Err(error),

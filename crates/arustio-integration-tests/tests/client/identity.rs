@@ -496,14 +496,14 @@ async fn u2_a_head_clears_maybe_link_for_all_clients() {
 }
 
 #[tokio::test]
-async fn deleting_a_listed_file_sends_one_head() {
+async fn deleting_a_listed_file_sends_one_head_to_sync_and_one_to_compare_its_stamp() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", "bytes");
     fs.names("/data").await;
     let heads = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
     let heads = cluster.fault(heads.on(S3Operation::HeadObject));
     fs.rm("/data/f").await.unwrap();
-    assert_eq!(cluster.s3.faults().hits(heads), 1);
+    assert_eq!(cluster.s3.faults().hits(heads), 2);
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
 use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::effect::HeldDecision;
 use arustio_types::meta::s3_keys::S3KeyChange;
 use arustio_types::meta::upload::{UploadQuery, UploadStep};
 use arustio_types::meta::users::AccessChange;
@@ -133,6 +134,13 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::CopyCompleted { effect: id, .. } => effect("pending.copied", id),
         Command::FinishEffect { effect: id, .. } => effect("pending.finish", id),
         Command::FreeDetached { effect: id, .. } => effect("pending.free", id),
+        Command::DecideHeld {
+            effect: id,
+            decision,
+        } => match decision {
+            HeldDecision::Confirm => effect("pending.confirm", id),
+            HeldDecision::Discard => effect("pending.discard", id),
+        },
         Command::ExpandRename { effect: id } => effect("pending.expand", id),
         Command::UndoEffect { effect: id, .. } => effect("pending.undo", id),
         Command::DropRename { effect: id, .. } => effect("pending.drop", id),

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
+use arustio_meta::error::StoreError;
 use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
@@ -313,6 +314,15 @@ impl MetadataNode {
         caller: &Caller,
         request: wire::QueryRequest,
     ) -> Result<wire::QueryResponse, Failure> {
+        // A client from before a restore cannot change anything. Rejecting its queries too makes an
+        // `open` fail, instead of the `close` that few programs check (guarantee N9).
+        let own = self.store.identity();
+        if (request.incarnation).is_some_and(|known| known != own.incarnation.get()) {
+            return Err(failure(StoreError::WrongCluster {
+                cluster: own.cluster,
+                incarnation: own.incarnation,
+            }));
+        }
         let consistency: Consistency = match request.consistency {
             Some(consistency) => decode_required(Some(consistency), "consistency")?,
             None => Consistency::default(),

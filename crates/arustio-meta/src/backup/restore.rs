@@ -11,7 +11,8 @@
 //! - **Intents and effects** are kept, held by sessions that no longer exist. The first client that
 //!   finds one takes it over and completes it (W3, P4). The previous holder may have been working
 //!   on it ever since the backup, so takeover is blocked until the longest lease of any session has
-//!   elapsed in the new cluster's replicated time (P5).
+//!   elapsed in the new cluster's replicated time (P5). Deletes and moves wait for an operator
+//!   instead (P8).
 //! - **Credentials** are marked as required but missing. A mount that needs one reports an error
 //!   until the credential is set again.
 //! - **Membership** is reset to this single member, whose Raft log starts at the position of the
@@ -35,7 +36,7 @@ use crate::engine::{Batch, Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
 use crate::inspect;
 use crate::namespace::txn::Txn;
-use crate::namespace::{StateHash, VerifyReport};
+use crate::namespace::{StateHash, VerifyReport, held};
 
 /// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
 /// taken are not reused (guarantee N9).
@@ -292,7 +293,7 @@ impl<'e> StateWriter<'e> {
             Family::Effects if is_pending_op => {
                 let mut effect = Effect::decode(value)?;
                 effect.in_doubt_until = effect.in_doubt_until.max(self.takeover_at);
-                effect.encode()
+                held::hold(effect).encode()
             }
             _ => value.to_vec(),
         }))

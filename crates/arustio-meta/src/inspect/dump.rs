@@ -419,6 +419,7 @@ fn effect(effect: &Effect) -> Value {
         "recorded_at": effect.recorded_at.get(),
         "recorded_time": effect.recorded_time,
         "last_error": effect.last_error,
+        "held": effect.held,
     })
 }
 

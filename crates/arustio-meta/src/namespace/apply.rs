@@ -14,7 +14,7 @@ use super::rename::RenameArgs;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    authorize, credential, delete, directory, effect, guard, inode, intent, marker, merge,
+    authorize, credential, delete, directory, effect, guard, held, inode, intent, marker, merge,
     mount_table, nodes, pending_ops, pins, removals, rename, session, settings, tree, uploads,
     users,
 };
@@ -112,6 +112,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::SetMarker { write_id: None, .. }
         | Command::SetAttributes { .. }
         | Command::Claim { .. }
+        | Command::DecideHeld { .. }
         | Command::CopyCompleted { .. }
         | Command::FinishEffect { .. }
         | Command::FreeDetached { .. }
@@ -277,6 +278,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::Unpin { path } => pins::unpin(txn, path),
         Command::Merge(request) => merge::merge(txn, ctx, request),
         Command::Claim { pending_op } => pending_ops::claim(txn, ctx, *pending_op),
+        Command::DecideHeld { effect, decision } => held::decide(txn, ctx, *effect, *decision),
         Command::CopyCompleted { effect, version } => {
             effect::complete_copy(txn, ctx, *effect, version)
         }

@@ -95,7 +95,8 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::NoteInDoubt { pending_op, .. } | Command::Claim { pending_op } => {
             Pending(*pending_op)
         }
-        Command::CopyCompleted { effect, .. }
+        Command::DecideHeld { effect, .. }
+        | Command::CopyCompleted { effect, .. }
         | Command::FinishEffect { effect, .. }
         | Command::FreeDetached { effect, .. }
         | Command::ExpandRename { effect }

@@ -86,6 +86,8 @@ struct MergeState<'m> {
     mount_ctx: MountContext,
     seen: LogIndex,
     range: KeyRange,
+    /// Whether unchanged files get the stamps of the listing.
+    restamp: bool,
     /// Whether an unfinished write or store operation is pending under the listed directory, or on
     /// a tree that contains it.
     has_pending_ops: bool,
@@ -134,6 +136,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
             ..MergeReport::default()
         },
         range,
+        restamp: request.restamp,
         ctx,
         entries_changed: false,
     };
@@ -419,7 +422,7 @@ impl MergeState<'_> {
         Ok(())
     }
 
-    /// Updates the link target and the headers of a file whose object version has not changed.
+    /// Updates the link target, the headers and the stamp of a file whose bytes have not changed.
     fn merge_same_version(
         &mut self,
         txn: &mut Txn<'_>,
@@ -433,18 +436,33 @@ impl MergeState<'_> {
             file.target.clone_from(&listed.target);
             changed = true;
         }
-        if let Some(stored) = &listed.headers
-            && inode::headers_of(&file)?.is_some_and(|known| !known.matches_stored(stored))
-        {
-            // Headers can change while the ETag stays the same, so only the log index shows whether
-            // the response is outdated.
+        let has_new_headers = match &listed.headers {
+            Some(stored) => {
+                inode::headers_of(&file)?.is_some_and(|known| !known.matches_stored(stored))
+            }
+            None => false,
+        };
+        let is_rewrite =
+            (file.version.as_ref()).is_some_and(|recorded| listed.version.is_rewrite_of(recorded));
+        if has_new_headers || is_rewrite {
+            // The ETag is the same, so only the log index shows whether the response is outdated.
             if self.is_trusted(txn, name, entry.changed_at)? {
-                file.headers = PackedHeaders::new(Some(stored));
+                if has_new_headers {
+                    file.headers = PackedHeaders::new(listed.headers.as_deref());
+                }
+                file.version = Some(listed.version.clone());
                 let inode = InodeRecord::File(file);
                 let index = self.ctx.log_index;
                 return dentry::link(txn, self.dir.id, name, entry.child, &inode, index);
             }
             self.skip(name);
+        } else if self.restamp
+            && let Some(recorded) = &mut file.version
+            && recorded.stamp != listed.version.stamp
+            && self.is_trusted(txn, name, entry.changed_at)?
+        {
+            recorded.stamp = listed.version.stamp;
+            changed = true;
         }
         if changed {
             txn.put_inode(entry.child, &InodeRecord::File(file));

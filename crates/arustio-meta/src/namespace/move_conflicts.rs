@@ -32,9 +32,13 @@ struct MovingTree {
 
 impl MovingTree {
     /// Returns the directory moves in progress whose source or destination contains `path`. If there
-    /// are two, the second one is queued behind the first.
+    /// are two, the second one is queued behind the first. Returns none if one of them is held,
+    /// because such a move blocks all of its paths (guarantee P8).
     fn enclosing(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<Vec<Self>> {
         let effects = pending_ops::enclosing_tree_effects(txn, mount_ctx, path)?;
+        if effects.iter().any(|effect| effect.held) {
+            return Ok(Vec::new());
+        }
         let moves = effects
             .into_iter()
             .filter_map(|effect| match effect.kind.clone() {
@@ -128,7 +132,7 @@ fn is_stored_at(entry: &ResolvedPath, path: &FsPath) -> bool {
 
 /// Returns `true` if a directory can be moved to the missing `path` although objects are still
 /// leaving it. That requires that they leave individually or with a move of exactly that directory,
-/// and that this move is not queued itself.
+/// and that this move is neither queued itself nor held.
 pub(crate) fn can_queue(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<bool> {
     let mount = mount_ctx.id();
     let prefix = mount_ctx.dir_key(path);
@@ -139,10 +143,10 @@ pub(crate) fn can_queue(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) 
         return Ok(false);
     }
     // The namespace has no entry under `path`, so every effect there removes an object.
-    let is_leaving = matches!(
-        pending_ops::first_below(txn, mount_ctx, path)?,
-        Some(PendingOp::Effect(_))
-    );
+    let is_leaving = match pending_ops::first_below(txn, mount_ctx, path)? {
+        Some(PendingOp::Effect(id)) => txn.effect(id)?.is_some_and(|effect| !effect.held),
+        Some(PendingOp::Intent(_)) | None => false,
+    };
     let above = pending_ops::enclosing_tree_effects(txn, mount_ctx, path)?;
     let below = pending_ops::tree_effects_below(txn, mount, &prefix, 2)?;
     let frees_path = |effect: &Effect| matches!(&effect.kind, EffectKind::RenameTree(tree) if tree.from == prefix && !tree.queued);

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use arustio_types::meta::command::{Outcome, PendingOn, PendingOp};
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
+use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, FsPath, InodeId, IntentId, MountId, SessionId, UfsKey};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, IntentId, MountId, SessionId, UfsKey};
 
 use super::resolve::MountContext;
 use super::session;
@@ -58,6 +58,7 @@ pub(crate) fn new_effect(
         recorded_at: ctx.log_index,
         recorded_time: ctx.time,
         last_error: None,
+        held: false,
     };
     put_effect(txn, &effect);
     Ok(effect)
@@ -351,7 +352,8 @@ pub(crate) fn await_below(
 }
 
 /// Builds the `Outcome::Pending` for a command that must wait for `pending_op`, an unfinished write
-/// or store operation. It includes how soon the caller may take that operation over.
+/// or store operation. It includes how soon the caller may take that operation over. Returns a
+/// rejection instead if the operation is held, because waiting would not help (guarantee P8).
 pub(crate) fn pending_outcome(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -373,6 +375,11 @@ pub(crate) fn pending_outcome(
             let effect = txn.effect(id)?.ok_or_else(missing)?;
             let target = describe_target(txn, &effect)?;
             let description = format!("a pending {} in the store", effect.kind.name());
+            if effect.held {
+                let message = format!("{target} has {description}, and {HELD_REASON}");
+                let rejection = Rejection::new(ErrorKind::PermissionDenied, message);
+                return Ok(Outcome::Rejected(rejection));
+            }
             if let EffectKind::Rename { progress, .. } = &effect.kind {
                 copied = progress.copied;
             }
@@ -446,7 +453,9 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> 
         PendingOp::Effect(id) => {
             let is_work = |effect: &Effect| !matches!(effect.kind, EffectKind::LostFile { .. });
             let mut effect = txn.effect(id)?.filter(is_work).ok_or(Outcome::Superseded)?;
-            if millis_until_claimable(txn, ctx, effect.executor, effect.in_doubt_until)? > 0 {
+            if effect.held
+                || millis_until_claimable(txn, ctx, effect.executor, effect.in_doubt_until)? > 0
+            {
                 return Err(pending_outcome(txn, ctx, pending_op)?.into());
             }
             effect.executor = ctx.session;

@@ -175,6 +175,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         ],
         Command::Merge(_) => ["HDAHDUA" "merge /a/d x=X"],
         Command::Claim { .. } => ["HDAHDUA" "claim i1", "HDAHDUA" "claim e1"],
+        Command::DecideHeld { .. } => ["HDAHDUA" "confirm e1"],
         Command::RecordUpload { .. } => ["HDAHDUA" "upload i1 U"],
         Command::CommitWrite(_) => ["HDAHDUA" "commit i1 v=N"],
         Command::AbortWrite { .. } => ["HDAHDUA" "abort i1"],

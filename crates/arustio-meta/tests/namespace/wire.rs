@@ -101,6 +101,7 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         Command::CopyCompleted { effect: target, .. }
         | Command::FinishEffect { effect: target, .. }
         | Command::FreeDetached { effect: target, .. }
+        | Command::DecideHeld { effect: target, .. }
         | Command::ExpandRename { effect: target }
         | Command::UndoEffect { effect: target, .. }
         | Command::DropRename { effect: target, .. }
@@ -224,6 +225,7 @@ fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
         mount: status.mount.unwrap(),
         dir: dir.clone(),
         seen: world.position(),
+        restamp: false,
         range: KeyRange::all(),
         entries: ["a".to_owned(), "z".repeat(250)]
             .map(|name| MergeEntry {
@@ -256,6 +258,7 @@ fn a_merge_with_an_oversized_key_range_is_handled() {
         dir_inode: status.inode,
         mount: status.mount.unwrap(),
         seen: LogIndex::new(u64::MAX),
+        restamp: false,
         range: KeyRange {
             from: "d".repeat(60_000),
             to: Some("a".to_owned()),

@@ -30,7 +30,7 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOp, Principal, Proof,
 };
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::effect::RestoreMode;
+use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
@@ -595,6 +595,7 @@ impl World {
             mount: status.and_then(|status| status.mount).unwrap_or_default(),
             dir,
             seen,
+            restamp: false,
             range: KeyRange {
                 from: args.value("from").unwrap_or_default().to_owned(),
                 to: args.value("to").map(str::to_owned),
@@ -818,6 +819,10 @@ fn pending_op_command(args: &ScriptLine<'_>) -> Command {
         },
         "claim" => Command::Claim {
             pending_op: parse_pending_op(args.at(2)),
+        },
+        "confirm" => Command::DecideHeld {
+            effect: effect(args.at(2)),
+            decision: HeldDecision::Confirm,
         },
         "settle" => Command::CopyCompleted {
             effect: effect(args.at(2)),

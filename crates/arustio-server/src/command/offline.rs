@@ -165,7 +165,8 @@ fn restore(data: &Path, file: &Path, key_file: Option<&Path>) -> Result<ExitCode
 fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> String {
     let mut text = format!(
         "restored {}\ninto {}, as member 1 of a new incarnation of the cluster\nstart it with: \
-         arustio-server --data-dir {}\nusers, tokens and grants that were removed after the backup \
+         arustio-server --data-dir {}\nadd --init --advertise HOST if other hosts connect to it\n\
+         users, tokens and grants that were removed after the backup \
          are valid again; remove them again\n",
         format_summary(&restored.summary, file),
         data.display(),
@@ -176,6 +177,12 @@ fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> Strin
             "backups do not include credentials; set them again with: arustio fs update-mount \
              {path} -o KEY=VALUE\n"
         ));
+    }
+    if restored.verified.effects > 0 {
+        text.push_str(
+            "the deletes and moves that were pending are held until you confirm or discard them; \
+             list them with: arustio fs pending\n",
+        );
     }
     if !restored.verified.is_consistent() {
         text.push_str(

@@ -19,7 +19,7 @@ use crate::id::{
     NodeId, RequestId, SessionId,
 };
 use crate::meta::credential::Credential;
-use crate::meta::effect::{Effect, RestoreMode};
+use crate::meta::effect::{Effect, HeldDecision, RestoreMode};
 use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::merge::{Merge, MergeReport};
@@ -300,6 +300,14 @@ pub enum Command {
     Claim {
         /// The intent or effect to take over.
         pending_op: PendingOp,
+    },
+    /// Confirms or discards a [held](Effect::held) effect (guarantee P8). Discarding the move of a
+    /// large directory replaces its next entries by held effects of their own.
+    DecideHeld {
+        /// The held effect. The outcome is `Superseded` if it is no longer held.
+        effect: EffectId,
+        /// What to do with the effect.
+        decision: HeldDecision,
     },
     /// Records that the object of a renamed file has been copied to its new key and verified. From
     /// now on, readers use the copy. The only remaining step of the rename is to delete the old

@@ -29,7 +29,24 @@ pub struct Effect {
     pub recorded_time: u64,
     /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
+    /// Whether this is a delete or move from a restored backup, which no client may execute until an
+    /// operator has confirmed it (guarantee P8).
+    pub held: bool,
 }
+
+/// What an operator decides about a [held](Effect::held) effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HeldDecision {
+    /// Execute the effect.
+    Confirm,
+    /// Drop the effect, and leave its objects where they are.
+    Discard,
+}
+
+/// Why a [held](Effect::held) effect is not executed, and what to do.
+pub const HELD_REASON: &str = "it is held because it comes from a restored backup; execute it with \
+    `arustio fs pending --confirm PATH`, or leave the objects as they are with `arustio fs pending \
+    --discard PATH`";
 
 /// The kind and arguments of an [`Effect`]. Each effect changes only the object versions that were
 /// recorded for it, so it never touches another writer's object (guarantee P3).

@@ -10,7 +10,7 @@
 //! the entry is added, so the conversion to a status cannot fail.
 
 use crate::block::BlockSize;
-use crate::content::{Identity, ObjectVersion, Source, UfsKey};
+use crate::content::{ObjectVersion, Source, UfsKey};
 use crate::id::{FileId, InodeId, LogIndex, MountId};
 use crate::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
 use crate::path::{FsPath, InvalidPath};
@@ -500,8 +500,8 @@ impl StatusBuilder {
         Source {
             key,
             version: ObjectVersion {
-                identity: Identity::new(source.identity),
                 version_id: source.version_id.map(str::to_owned),
+                ..ObjectVersion::new(source.identity)
             },
         }
     }

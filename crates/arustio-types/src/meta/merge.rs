@@ -34,6 +34,9 @@ pub struct Merge {
     pub range: KeyRange,
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
+    /// Whether unchanged files get the [stamps](crate::WriteStamp) in `entries`, because they are
+    /// about to be deleted or moved (guarantee P7).
+    pub restamp: bool,
 }
 
 /// A range of a directory's child keys, in the store's key order. A file's child key is `name` and

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, UfsKey, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WriteId, WriteStamp};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
@@ -200,6 +200,7 @@ impl ManagedUfs {
             let error = match self.attempt(&retry_state, key, &request).await {
                 Ok(mut written) => {
                     written.in_doubt |= retry_state.in_doubt;
+                    written.version.stamp = WriteStamp::described(None, Some(write_id));
                     return Ok(written);
                 }
                 Err(error) => error,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::headers::is_link_mode;
-use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey, WriteId};
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey, WriteId, WriteStamp};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -324,15 +324,18 @@ impl Shared {
         let size = total_size(headers)
             .ok_or_else(|| self.invalid_response(key, "the content length is missing"))?;
         let etag = text("etag").ok_or_else(|| self.invalid_response(key, "the ETag is missing"))?;
+        let modified = text("last-modified").and_then(parse_http_date);
+        let write_id = text(WRITE_ID_HEADER).and_then(|id| id.parse().ok());
         Ok(ObjectEntry {
             key: key.clone(),
             kind: EntryKind::of(key, size),
             size,
-            modified: text("last-modified")
-                .and_then(parse_http_date)
-                .unwrap_or_default(),
-            version: version_from_etag(etag, text("x-amz-version-id")),
-            write_id: text(WRITE_ID_HEADER).and_then(|id| id.parse().ok()),
+            modified: modified.unwrap_or_default(),
+            version: ObjectVersion {
+                stamp: WriteStamp::described(modified, write_id),
+                ..version_from_etag(etag, text("x-amz-version-id"))
+            },
+            write_id,
             link: text(MODE_HEADER).is_some_and(is_link_mode),
             headers: Some(Arc::new(s3_metadata::from_http(headers))),
             recently_modified: false,

@@ -1,8 +1,8 @@
-//! Batch deletion with `DeleteObjects` (P3, U7).
+//! Batch deletion with `DeleteObjects` (P3, P7, U7).
 //!
-//! Each key is sent with its required version. Not every store checks it, so the key range is
-//! listed immediately beforehand to find the current versions. That takes one request per 1,000
-//! objects instead of one `HEAD` each.
+//! Each key is sent with its required version. Not every store checks it, and no store detects a
+//! rewrite of the same bytes, so the key range is listed immediately beforehand. That takes one
+//! request per 1,000 objects instead of one `HEAD` each.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
 use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _};
 use http::Method;
 
 use super::fault::PreconditionFailure;
@@ -21,6 +21,7 @@ use super::s3_digests;
 use super::s3_features::Feature;
 use super::s3_list::{self, PAGE_SIZE};
 use super::s3_requests::S3Request;
+use super::s3_write::{has_stamp, is_required};
 use super::s3_xml::{DeleteObjectsResponse, delete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
@@ -33,6 +34,9 @@ const MAX_OBJECTS_PER_REQUEST: usize = 256;
 /// lists the batch's key range, which can also contain unrelated objects. The limit is the number
 /// of pages needed for the batch's own keys, plus this number.
 const MAX_EXTRA_LIST_PAGES: usize = 2;
+/// Maximum number of concurrent `HEAD` requests of one batch. All 1,000 then take a small part of
+/// the batch's deadline.
+const HEAD_CONCURRENCY: usize = 32;
 
 pub(super) async fn delete_batch(
     shared: &Arc<Shared>,
@@ -45,9 +49,10 @@ pub(super) async fn delete_batch(
     if sent_feature.is_none() || requests.len() < 2 || !requests.iter().all(is_xml_safe) {
         return batch_delete_unsupported(&shared.description, requests);
     }
-    let Some(current_versions) = list_current_versions(shared, requests).await? else {
+    let Some(mut current_versions) = list_current_versions(shared, requests).await? else {
         return batch_delete_unsupported(&shared.description, requests);
     };
+    head_unlisted_stamps(shared, requests, &mut current_versions).await?;
     let conflict = |key: &UfsKey| UfsError::Conflict {
         at: shared.location(key),
     };
@@ -58,7 +63,7 @@ pub(super) async fn delete_batch(
             if request
                 .required
                 .as_ref()
-                .is_some_and(|required| required != found) =>
+                .is_some_and(|required| !is_required(&request.key, found, required)) =>
         {
             Err(conflict(&request.key))
         }
@@ -185,6 +190,36 @@ async fn list_current_versions(
         }
     }
     Ok(None)
+}
+
+/// Replaces a listed version in `current_versions` by the result of a `HEAD`, if the stamp that its
+/// request requires is not from a listing, and so cannot be compared exactly with one. The sync
+/// before the delete or move of a tree leaves such stamps only on files that were written during it.
+async fn head_unlisted_stamps(
+    shared: &Shared,
+    requests: &[DeleteRequest],
+    current_versions: &mut HashMap<UfsKey, ObjectVersion>,
+) -> Result<()> {
+    let mut keys = Vec::new();
+    for DeleteRequest { key, required } in requests {
+        if let Some(required) = required
+            && has_stamp(key, required)
+            && !required.stamp.is_listed()
+            && current_versions.get(key) == Some(required)
+        {
+            keys.push(key.clone());
+        }
+    }
+    let mut heads = futures::stream::iter(keys)
+        .map(|key| async move { shared.head(&key).await.map(|found| (key, found)) })
+        .buffer_unordered(HEAD_CONCURRENCY);
+    while let Some((key, found)) = heads.try_next().await? {
+        match found {
+            Some(found) => current_versions.insert(key, found.version),
+            None => current_versions.remove(&key),
+        };
+    }
+    Ok(())
 }
 
 fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{Timestamp, UfsKey};
+use arustio_types::{ObjectVersion, Timestamp, UfsKey, WriteStamp};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 use http::Method;
@@ -147,11 +147,15 @@ impl Listing {
         let mut page = ListPage::default();
         for item in &response.contents {
             let key = decode_listed_key(&item.key, encoding)?;
+            let modified = parse_listing_time(&item.last_modified)?;
             page.entries.push(ObjectEntry {
                 kind: EntryKind::of(&key, item.size),
                 size: item.size,
-                modified: parse_listing_time(&item.last_modified)?,
-                version: version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None),
+                modified,
+                version: ObjectVersion {
+                    stamp: WriteStamp::listed(modified),
+                    ..version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None)
+                },
                 write_id: None,
                 link: false,
                 headers: None,

@@ -1,9 +1,10 @@
 //! Conditional writes and deletes of single objects (W2, U7).
 //!
 //! The precondition header is sent unless the store has rejected it as unsupported. If the store is
-//! not known to enforce it, it is also checked with a `HEAD` immediately before the request.
+//! not known to enforce it, it is also checked with a `HEAD` immediately before the request. A
+//! delete always needs that check for a rewrite of the same bytes, which has the same ETag (P7).
 
-use arustio_types::UfsKey;
+use arustio_types::{ObjectVersion, UfsKey};
 use http::Method;
 
 use super::fault::PreconditionFailure;
@@ -66,8 +67,8 @@ pub(super) async fn write(
     }
 }
 
-/// Deletes an object. If `options` requires a version and the object has another one, fails with
-/// `Conflict`.
+/// Deletes an object. If `options` requires a version and the object has another one, or is a
+/// rewrite of it, fails with `Conflict`.
 pub(super) async fn delete(
     shared: &Shared,
     key: &UfsKey,
@@ -78,11 +79,11 @@ pub(super) async fn delete(
     loop {
         if let Some(version) = &options.required
             && use_fallback
-            && shared.capabilities().delete_if != Support::Atomic
+            && (shared.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
         {
             match shared.head(key).await? {
                 None => return Ok(Deleted::default()),
-                Some(entry) if entry.version != *version => {
+                Some(entry) if !is_required(key, &entry.version, version) => {
                     return Err(UfsError::Conflict {
                         at: shared.location(key),
                     });
@@ -126,6 +127,17 @@ pub(super) async fn delete(
             error => Err(error),
         };
     }
+}
+
+/// Returns whether a delete of `key` can distinguish `required` from a rewrite of the same bytes.
+/// The stamp of a directory marker is ignored, because a marker has no data and no sync updates it.
+pub(super) fn has_stamp(key: &UfsKey, required: &ObjectVersion) -> bool {
+    !required.stamp.is_unknown() && !key.as_str().ends_with('/')
+}
+
+/// Returns whether the version `found` at `key` is the object that a delete requires (P3, P7).
+pub(super) fn is_required(key: &UfsKey, found: &ObjectVersion, required: &ObjectVersion) -> bool {
+    found == required && !(has_stamp(key, required) && found.is_rewrite_of(required))
 }
 
 /// Returns the precondition header for `mode`, or `None` for an unconditional write.

@@ -54,8 +54,8 @@ pub(super) fn online_restore_error(file: &Path) -> FsError {
          continue to use the old state. Restore the backup as a new incarnation of the cluster. \
          Stop every metadata server; on one machine, with a new or empty data directory, run: \
          arustio-server --data-dir DIR metadata restore {file}; then start that server: \
-         arustio-server --data-dir DIR; then add the other servers, with empty data \
-         directories: arustio admin raft add N HOST:PORT"
+         arustio-server --data-dir DIR --init --advertise HOST (without the last two options if \
+         it serves only its own host); then follow \"Restoring a backup\" in docs/operations.md"
     );
     FsError::new(ErrorKind::Unsupported, message).during("restore the metadata")
 }

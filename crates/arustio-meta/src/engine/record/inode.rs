@@ -10,6 +10,7 @@ use arustio_proto::convert::ConvertError;
 use arustio_types::meta::FileKind;
 use arustio_types::{
     BlockSize, ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Timestamp, UfsKey,
+    WriteStamp,
 };
 
 use super::Record;
@@ -289,6 +290,12 @@ pub struct StoredInode {
     pub(crate) headers_code: u32,
     #[prost(bytes = "vec", tag = "17")]
     pub(crate) headers_rest: Vec<u8>,
+    /// With the next field, the [`WriteStamp`] of the object. Its time minus the mtime, in
+    /// milliseconds.
+    #[prost(sint64, optional, tag = "18")]
+    pub(crate) stamp_offset: Option<i64>,
+    #[prost(fixed32, optional, tag = "19")]
+    pub(crate) stamp_writer: Option<u32>,
 }
 
 /// The fields of a [`StoredInode`] that only a directory has.
@@ -350,7 +357,10 @@ impl Record for InodeRecord {
         };
         let attributes = self.attributes();
         let modified = attributes.modified.millis();
+        let stamp = version.map(|version| version.stamp).unwrap_or_default();
         let common = StoredInode {
+            stamp_offset: (stamp.modified).map(|time| time.millis().wrapping_sub(modified)),
+            stamp_writer: stamp.writer,
             modified,
             changed_offset: attributes.changed.millis().wrapping_sub(modified),
             mode: attributes.mode,
@@ -389,8 +399,14 @@ impl Record for InodeRecord {
             owner: stored.owner,
             group: stored.group,
         };
+        let stamp = WriteStamp {
+            modified: (stored.stamp_offset)
+                .map(|offset| Timestamp::from_millis(stored.modified.wrapping_add(offset))),
+            writer: stored.stamp_writer,
+        };
         let version = stored.identity.map(|identity| ObjectVersion {
             version_id: stored.version_id,
+            stamp,
             ..ObjectVersion::new(&identity)
         });
         let key = stored.key.as_deref().map(UfsKey::new);

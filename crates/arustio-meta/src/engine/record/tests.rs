@@ -152,6 +152,7 @@ fn effect(kind: EffectKind) -> Effect {
         recorded_at: LogIndex::new(12),
         recorded_time: 13,
         last_error: Some("503 Slow Down".to_owned()),
+        held: false,
     }
 }
 

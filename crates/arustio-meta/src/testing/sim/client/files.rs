@@ -526,6 +526,7 @@ impl Client {
             seen,
             range,
             entries,
+            restamp: false,
         });
         let session = self.session().await;
         self.propose_in(session, merge).await.ok()?;

@@ -1,0 +1,166 @@
+//! The deletes and moves that a restore holds until an operator confirms or discards them (P8).
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::effect::{EffectKind, HeldDecision};
+use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
+use arustio_types::{ErrorKind, FsPath, Source, UfsKey, WriteId};
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use super::pending::{PendingOpEntry, TAKEOVER_CONCURRENCY};
+use super::runner::EffectRunner;
+use super::wait::busy_error;
+use crate::error::{FsError, Result};
+use crate::fs::PendingReport;
+use crate::mounts::OpenedMount;
+
+impl EffectRunner {
+    /// Applies `decision` to the held effects that have a path at or under `scope`.
+    pub(crate) async fn decide_held(
+        self: &Arc<Self>,
+        scope: &FsPath,
+        decision: HeldDecision,
+    ) -> Result<PendingReport> {
+        let held = self.held_under(scope).await?;
+        if held.is_empty() {
+            let message = "no operation is held at or under this path; use a path that `arustio fs \
+                           pending` lists as held, or a directory above it";
+            return Err(FsError::on(ErrorKind::NotFound, scope, message));
+        }
+        match decision {
+            HeldDecision::Confirm => self.confirm(held).await,
+            HeldDecision::Discard => self.discard(scope, held).await,
+        }
+    }
+
+    /// Returns the copy that a held move has made of `missing`, the object of `file`, if there is
+    /// one. The lost cluster may have finished the move after the backup was taken.
+    pub(crate) async fn find_held_copy(
+        &self,
+        mounted: &OpenedMount,
+        file: &FileStatus,
+        missing: &Source,
+    ) -> Option<Source> {
+        let key = mounted.file_key(&file.path).ok()?;
+        if key == missing.key {
+            return None;
+        }
+        let object = mounted.ufs.head(&key).await.ok()??;
+        let write_id = object.write_id.filter(|_| object.size == file.size)?;
+        let items = self.pending_items().await.ok()?;
+        let mut held = (items.iter())
+            .filter(|work| work.is_held() && work.mount == mounted.id())
+            .filter_map(|work| work.effect.as_ref());
+        let version = object.version;
+        held.any(|effect| is_copy_by(effect, &missing.key, &key, write_id))
+            .then_some(Source { key, version })
+    }
+
+    async fn confirm(self: &Arc<Self>, held: Vec<PendingOpEntry>) -> Result<PendingReport> {
+        self.propose_all(&held, HeldDecision::Confirm).await?;
+        let confirmed: HashSet<_> = held.iter().map(|work| work.pending_op).collect();
+        let mut items = self.pending_items().await?;
+        items.retain(|work| confirmed.contains(&work.pending_op));
+        // A server's recovery may have completed some of them already.
+        let completed = held.len().saturating_sub(items.len());
+        let mut report = self.settle(items).await;
+        report.seen += completed;
+        report.finished += completed;
+        Ok(report)
+    }
+
+    async fn discard(
+        &self,
+        scope: &FsPath,
+        mut held: Vec<PendingOpEntry>,
+    ) -> Result<PendingReport> {
+        let report = PendingReport {
+            seen: held.len(),
+            finished: held.len(),
+            ..PendingReport::default()
+        };
+        let paths: BTreeSet<FsPath> = held.iter().flat_map(paths_of).collect();
+        // Each round expands the next entries of a large directory's move.
+        while !held.is_empty() {
+            // A queued move can be expanded only after the move that it waits for has ended.
+            if !held.iter().all(is_queued) {
+                held.retain(|work| !is_queued(work));
+            }
+            self.propose_all(&held, HeldDecision::Discard).await?;
+            held = self.held_under(scope).await?;
+        }
+        for path in paths {
+            self.ufs_sync.sync_restored(&path).await;
+            if let QueryResponse::Status(status) = self.metadata.query_stat(&path).await?
+                && status.is_dir()
+            {
+                self.ufs_sync.load_tree(&path).await?;
+            }
+        }
+        Ok(report)
+    }
+
+    async fn propose_all(&self, held: &[PendingOpEntry], decision: HeldDecision) -> Result<()> {
+        let mut commands = Vec::new();
+        for work in held {
+            if let PendingOp::Effect(effect) = work.pending_op {
+                commands.push(Command::DecideHeld { effect, decision });
+            }
+        }
+        futures::stream::iter(commands)
+            .map(|command| async move {
+                match self.sessions.propose(command).await?.0 {
+                    Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
+                    Outcome::Pending(blocker) => Err(busy_error(&blocker, Duration::ZERO)),
+                    _ => Ok(()),
+                }
+            })
+            .buffer_unordered(TAKEOVER_CONCURRENCY)
+            .try_collect()
+            .await
+    }
+
+    async fn held_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
+        let mut items = self.pending_items_with_paths().await?;
+        items.retain(|work| {
+            work.is_held() && paths_of(work).iter().any(|path| path.starts_with(scope))
+        });
+        Ok(items)
+    }
+}
+
+fn is_queued(work: &PendingOpEntry) -> bool {
+    matches!(&work.effect, Some(EffectKind::RenameTree(tree)) if tree.queued)
+}
+
+/// Returns the old and new path of a move, or the path of a delete.
+fn paths_of(work: &PendingOpEntry) -> Vec<FsPath> {
+    match &work.effect {
+        Some(EffectKind::Rename {
+            old_path, new_path, ..
+        }) => vec![old_path.clone(), new_path.clone()],
+        Some(EffectKind::RenameTree(tree)) => vec![tree.old_path.clone(), tree.new_path.clone()],
+        _ => FsPath::new(&work.item.subject).into_iter().collect(),
+    }
+}
+
+/// Returns whether an object at the key `to` that has `write_id` is the copy of `from` by `effect`.
+fn is_copy_by(effect: &EffectKind, from: &UfsKey, to: &UfsKey, write_id: WriteId) -> bool {
+    match effect {
+        EffectKind::Rename {
+            from: source,
+            write_id: own,
+            ..
+        } => source == from && *own == write_id,
+        // The write IDs of a tree's copies count up from a random one.
+        EffectKind::RenameTree(tree) => {
+            effect.covers(from)
+                && effect.covers(to)
+                && u64::try_from(write_id.get().wrapping_sub(tree.write_id.get())).is_ok()
+        }
+        _ => false,
+    }
+}
