@@ -250,16 +250,17 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 /// # Contract
 ///
 /// Every read returns bytes of the version that [`status`](Self::status) describes, or fails with
-/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale). Calls may run concurrently. It is safe to
-/// drop a future or the reader at any point. `into_async_read` adapts it to the traits of
-/// `tokio::io`.
+/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale). The reader follows a rename of the file
+/// or of a directory above it. Calls may run concurrently. It is safe to drop a future or the
+/// reader at any point. `into_async_read` adapts it to the traits of `tokio::io`.
 #[async_trait]
 pub trait FileReader: Send + Sync + fmt::Debug {
     /// Returns the status of the version that this reader reads.
     ///
     /// That version is fixed by the first call of this method, or by the first successful read.
     /// Until then, a read that finds that the opened version no longer exists switches to the
-    /// current one.
+    /// current one. From then on, the reader continues with its version if a versioned bucket has
+    /// retained it.
     fn status(&self) -> Arc<FileStatus>;
 
     /// Returns the status without fixing the version, so the first read may still change it.

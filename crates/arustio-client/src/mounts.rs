@@ -137,8 +137,11 @@ impl OpenedMount {
     /// Obtains the presigned URL for `source` ahead of a read, if the read needs one.
     pub(crate) async fn prepare_read(&self, source: &Source) {
         if let Some(signer) = &self.read_signer {
+            // Only a read of a noncurrent version sends the version ID.
+            let mut source = source.clone();
+            source.version.version_id = None;
             // The read itself reports any error.
-            let _ = signer.sign(source.clone(), None).await;
+            let _ = signer.sign(source, None).await;
         }
     }
 }

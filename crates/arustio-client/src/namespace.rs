@@ -230,13 +230,25 @@ impl NamespaceOps {
     pub(crate) async fn stat_with_headers(
         &self,
         path: &FsPath,
-        mut sync_policy: SyncPolicy,
+        sync_policy: SyncPolicy,
         guards: &[Guard],
     ) -> Result<FileStatus> {
-        for _ in 0..MAX_HEAD_CHECKS {
+        let (status, _) = self.lookup_headers(path, sync_policy, guards).await?;
+        Ok(status)
+    }
+
+    /// Implements [`stat_with_headers`](Self::stat_with_headers), and also returns whether it had
+    /// to request the headers from the store.
+    pub(crate) async fn lookup_headers(
+        &self,
+        path: &FsPath,
+        mut sync_policy: SyncPolicy,
+        guards: &[Guard],
+    ) -> Result<(FileStatus, bool)> {
+        for checks in 0..MAX_HEAD_CHECKS {
             let status = self.lookup(path, sync_policy, guards, true).await?;
             if status.is_dir() || status.headers.is_some() {
-                return Ok(status);
+                return Ok((status, checks > 0));
             }
             let resolved = self.ufs_sync.resolve_headers(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
@@ -250,6 +262,10 @@ impl NamespaceOps {
     /// Returns the current status and path of a directory, revalidated as `sync.interval` requires.
     pub(crate) async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
         let status = self.metadata.locate(directory).await?;
+        if !status.is_dir() {
+            let message = format!("no directory with inode {directory} exists");
+            return Err(FsError::new(ErrorKind::NotFound, message));
+        }
         let guard = [Guard {
             path: status.path.clone(),
             id: status.id,

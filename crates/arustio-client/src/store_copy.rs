@@ -426,6 +426,7 @@ impl StoreCopy {
         let options = UfsReadOptions {
             range: Some(part.range.clone()),
             required: Some(version.clone()),
+            ..UfsReadOptions::default()
         };
         let read = self.mounted.ufs.read(key, options).await?;
         let chunks: Vec<_> = read.body.try_collect().await?;

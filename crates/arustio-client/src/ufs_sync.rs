@@ -183,6 +183,16 @@ impl UfsSync {
         self.freshness.listed_within(mount, prefix, max_age)
     }
 
+    /// Returns whether a sync of the file `status` has started within `max_age`.
+    pub(crate) fn synced_within(&self, status: &FileStatus, max_age: Duration) -> bool {
+        let age = status.freshness.and_then(|freshness| freshness.age);
+        let object = status.mount.zip(status.source.as_ref());
+        age.is_some_and(|age| age < max_age)
+            || object.is_some_and(|(mount, source)| {
+                (self.freshness).synced_within(mount, source.key.as_str(), max_age)
+            })
+    }
+
     /// Counts a lookup of `path` that has to distinguish symbolic links from files.
     pub(crate) fn count_link_lookup(&self, path: &FsPath) {
         self.link_checks.count_lookup(path);

@@ -159,6 +159,18 @@ impl Backdoor {
         Some(self.store.object(bucket, key).ok()?.attributes.clone())
     }
 
+    /// Makes `bucket` retain every object that is written from now on as a version. Creates the
+    /// bucket if necessary.
+    pub fn enable_versioning(&self, bucket: &str) {
+        self.store.create_bucket(bucket);
+        let enabled = self.store.write(bucket, |bucket| {
+            bucket.versions.is_enabled = true;
+            Ok(())
+        });
+        // This fails only if the bucket is deleted concurrently.
+        drop(enabled);
+    }
+
     /// Deletes an object. Returns whether it existed.
     pub fn delete(&self, bucket: &str, key: &str) -> bool {
         let deleted = self

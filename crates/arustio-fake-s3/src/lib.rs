@@ -13,7 +13,7 @@
 //! it can emulate. It has none of MinIO's restrictions on keys: `a//b`, `../x`, a non-empty `dir/`,
 //! and keys with line breaks are all valid.
 //!
-//! The server is not durable, has no versioning, and is not safe to expose to a network. It starts
+//! The server is not durable, has only basic versioning, and is not safe to expose to a network. It starts
 //! with one key pair, which is allowed to do everything except what [`FaultAction::Deny`] rejects.
 //!
 //! Invariants:
@@ -48,6 +48,7 @@ mod store;
 mod sts;
 mod throttle;
 mod upload;
+mod versions;
 
 pub use self::backdoor::{Backdoor, ObjectInfo, UploadSummary};
 pub use self::copy_rate::CopyRate;

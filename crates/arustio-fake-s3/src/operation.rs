@@ -69,6 +69,8 @@ operations! {
     ListObjects,
     /// Lists objects (version 2 of the API).
     ListObjectsV2,
+    /// Lists the versions of objects.
+    ListObjectVersions,
     /// Starts a multipart upload.
     CreateMultipartUpload,
     /// Uploads one part of a multipart upload.

@@ -57,6 +57,7 @@ operations! {
     copy_object(CopyObjectInput) -> CopyObjectOutput = copy::copy;
     list_objects(ListObjectsInput) -> ListObjectsOutput = list::objects_v1;
     list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::objects_v2;
+    list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput = list::versions;
     create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput
         = multipart::create;
     upload_part(UploadPartInput) -> UploadPartOutput = multipart::part;
@@ -76,7 +77,7 @@ fn exchange<T>(request: &S3Request<T>) -> S3Result<Arc<Exchange>> {
         .ok_or_else(|| s3_error!(InternalError, "the request bypassed the frontend"))
 }
 
-/// Rejects any version ID other than `null`, because this server has no versioning.
+/// Rejects any version ID other than `null`, because versions can only be read.
 fn check_version(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some("null") => Ok(()),

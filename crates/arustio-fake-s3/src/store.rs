@@ -16,6 +16,7 @@ use super::copy_rate::CopyRate;
 use super::object::Object;
 use super::profile::Profile;
 use super::upload::Uploads;
+use super::versions::Versions;
 
 /// The objects and multipart uploads of one bucket.
 #[derive(Debug)]
@@ -24,6 +25,7 @@ pub(crate) struct Bucket {
     /// The objects, sorted by key in byte order, as S3 lists them.
     pub(crate) objects: BTreeMap<String, Arc<Object>>,
     pub(crate) uploads: Uploads,
+    pub(crate) versions: Versions,
 }
 
 impl Bucket {
@@ -32,6 +34,7 @@ impl Bucket {
             created: now(),
             objects: BTreeMap::new(),
             uploads: Uploads::default(),
+            versions: Versions::default(),
         }
     }
 
@@ -43,6 +46,7 @@ impl Bucket {
         conditions: &Conditions,
     ) -> S3Result<()> {
         conditions.check_write(self.objects.get(&key).map(AsRef::as_ref))?;
+        self.versions.record(&key, &object);
         self.objects.insert(key, object);
         Ok(())
     }
@@ -145,6 +149,29 @@ impl Store {
                 .get_mut(bucket)
                 .ok_or_else(|| s3_error!(NoSuchBucket))?,
         )
+    }
+
+    /// Returns the version `id` of `key`, or the current object if `id` is `None`, together with
+    /// its version ID if it has one.
+    pub(crate) fn version(
+        &self,
+        bucket: &str,
+        key: &str,
+        id: Option<&str>,
+    ) -> S3Result<(Arc<Object>, Option<String>)> {
+        self.read(bucket, |bucket| {
+            let newest = bucket.versions.of(key).next();
+            let Some(id) = id.filter(|id| *id != "null") else {
+                let object = bucket
+                    .objects
+                    .get(key)
+                    .ok_or_else(|| s3_error!(NoSuchKey))?;
+                return Ok((Arc::clone(object), newest.map(|version| version.id.clone())));
+            };
+            let found = bucket.versions.of(key).find(|version| version.id == id);
+            let found = found.ok_or_else(|| s3_error!(NoSuchVersion))?;
+            Ok((Arc::clone(&found.object), Some(found.id.clone())))
+        })
     }
 
     /// Returns the current object at `key`, or fails with `NoSuchKey` or `NoSuchBucket`.

@@ -11,7 +11,7 @@ use s3s::route::S3Route;
 use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 
 use super::access::{AcceptedKeys, AccessCheck, required_exchange};
-use super::clock_and_ids::{new_upload_id, now};
+use super::clock_and_ids::{new_id, now};
 use super::faults::Faults;
 use super::operation::S3Operation;
 
@@ -36,8 +36,8 @@ impl S3Route for Sts {
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let exchange = required_exchange(&request.extensions)?;
         AccessCheck::apply(&self.faults, &exchange, S3Operation::AssumeRole, None, None).await?;
-        let key_id = format!("{TEMPORARY_KEY_PREFIX}{}", new_upload_id());
-        let secret = new_upload_id();
+        let key_id = format!("{TEMPORARY_KEY_PREFIX}{}", new_id());
+        let secret = new_id();
         self.keys.add(&key_id, &secret);
         let mut expiration = Vec::new();
         Timestamp::from(now() + self.lifetime)

@@ -7,7 +7,7 @@ use md5::{Digest, Md5};
 use s3s::{S3Result, s3_error};
 
 use super::blob::{Blob, Md5Digest};
-use super::clock_and_ids::{new_upload_id, now};
+use super::clock_and_ids::{new_id, now};
 use super::object::{Object, ObjectAttributes};
 
 /// The highest part number that S3 accepts.
@@ -114,7 +114,7 @@ impl Uploads {
 
     /// Starts an upload for `key` and returns its unique ID.
     pub(crate) fn create(&mut self, key: String, attributes: ObjectAttributes) -> String {
-        let id = new_upload_id();
+        let id = new_id();
         self.0.insert((key, id.clone()), Upload::new(attributes));
         id
     }

@@ -1,7 +1,6 @@
 //! Reads stored versions: from the read cache if they are there, otherwise through a [`Reader`].
 //!
-//! A rename or an append replaces the object that a reader was opened for. The read then continues with
-//! the current version if it has the same file id.
+//! The client follows renames and appends, which replace the object that a reader was opened for.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -304,19 +303,15 @@ impl Contents {
                 cached.is_some_and(|c| c.id == FileKey::of(old) && c.size >= old.size);
             return if is_preserved { Ok(()) } else { Err(error) };
         };
-        let current = self.namespace.stat(&entry, true).await?;
+        let current = self.namespace.stat(&entry, false).await?;
         drop(name);
-        let Some(current) = current.filter(|current| FileKey::of(current) == FileKey::of(old))
-        else {
-            return Err(error);
-        };
-        if current.path == old.path && current.source == old.source {
-            // Another client has replaced the object, and has not committed the new version yet.
-            return retry.backoff().await.then_some(()).ok_or(error);
+        // If the entry still has this file, a pending operation has kept the client from refreshing
+        // it.
+        let is_pending = current.is_some_and(|current| FileKey::of(&current) == FileKey::of(old));
+        if is_pending && retry.backoff().await {
+            return Ok(());
         }
-        let reader = self.open(&Arc::new(current)).await?;
-        inode.io().reader = Some(reader);
-        Ok(())
+        Err(error)
     }
 }
 

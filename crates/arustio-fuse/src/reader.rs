@@ -86,7 +86,7 @@ impl Reader {
         tasks: Tasks,
     ) -> Self {
         Self {
-            version: source.status(),
+            version: source.provisional_status(),
             source,
             memory,
             cache,
@@ -123,6 +123,7 @@ impl Reader {
 
     /// Reads `range`, which must not be empty and must end within the file.
     pub(crate) async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, FsError> {
+        self.keep_version();
         let (parts, contiguous) = self.schedule(&range);
         let reads = parts
             .into_iter()
@@ -140,7 +141,13 @@ impl Reader {
         &self,
         range: Range<u64>,
     ) -> futures::stream::BoxStream<'static, Result<Bytes, FsError>> {
+        self.keep_version();
         self.source.stream(range)
+    }
+
+    /// Lets the source continue with a replaced version (R8). Only `fetch_head` has to fail instead.
+    fn keep_version(&self) {
+        self.source.status();
     }
 
     /// Frees the read-ahead buffers of sequential read streams that have had no read since

@@ -35,6 +35,7 @@ mod permissions;
 mod process;
 mod read_many;
 mod reads;
+mod relocation;
 mod requests;
 mod restore;
 mod rewrites;

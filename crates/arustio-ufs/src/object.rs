@@ -60,6 +60,8 @@ mod s3_settings;
 #[cfg(feature = "s3")]
 mod s3_upload;
 #[cfg(feature = "s3")]
+mod s3_versions;
+#[cfg(feature = "s3")]
 mod s3_write;
 #[cfg(feature = "s3")]
 mod s3_xml;

@@ -20,10 +20,12 @@ use crate::error::Result;
 #[async_trait]
 pub trait ReadPresigner: Send + Sync + fmt::Debug {
     /// Returns a URL that reads `source`, whose key is relative to the mount, from `now` until
-    /// `valid_for` has passed.
+    /// `valid_for` has passed. If `source` has a version ID, the URL reads that version even if it
+    /// is noncurrent.
     ///
     /// # Errors
-    /// Fails if there are no credentials that can sign, or if the key cannot be used in a URL.
+    /// Fails if there are no credentials that can sign, or if the key cannot be used in a URL. A
+    /// store whose version IDs can be guessed fails with `Stale` for a source that has one.
     async fn presign(
         &self,
         source: &Source,

@@ -272,6 +272,10 @@ pub struct UfsReadOptions {
     pub range: Option<Range<u64>>,
     /// If set, the read fails with [`UfsError::Stale`] unless the object has this version.
     pub required: Option<ObjectVersion>,
+    /// Reads the `required` version even if it has been replaced or deleted, provided that the
+    /// bucket is versioned and the credentials may read earlier versions. Otherwise the read fails
+    /// with [`UfsError::Stale`]. Its success does not show that the version is current.
+    pub noncurrent: bool,
 }
 
 /// Clamps the `requested` range to an object of `size` bytes, where `None` means the whole object.

@@ -34,9 +34,7 @@ impl From<&Query> for wire::Query {
                 after: after.clone(),
                 limit: wire_limit(*limit),
             }),
-            Query::Locate { directory } => Kind::Locate(wire::QueryLocate {
-                directory: directory.get(),
-            }),
+            Query::Locate { inode } => Kind::Locate(wire::QueryLocate { inode: inode.get() }),
             Query::Uploads(query) => Kind::Uploads(query.into()),
             Query::Pins => Kind::Pins(wire::QueryPins {}),
             Query::Mounts => Kind::Mounts(wire::QueryMounts {}),
@@ -84,7 +82,7 @@ impl TryFrom<wire::Query> for Query {
                 guards: list(page.guards, MAX_GUARDS, "list.guards")?,
             },
             Kind::Locate(locate) => Self::Locate {
-                directory: InodeId::new(locate.directory),
+                inode: InodeId::new(locate.inode),
             },
             Kind::Uploads(query) => Self::Uploads(query.try_into()?),
             Kind::Pins(_) => Self::Pins,

@@ -43,7 +43,7 @@ pub fn query() -> impl Strategy<Value = Query> {
                 guards,
             }
         }),
-        inode().prop_map(|directory| Query::Locate { directory }),
+        inode().prop_map(|inode| Query::Locate { inode }),
         Just(Query::Mounts),
         super::uploads::query().prop_map(Query::Uploads),
         mount_id().prop_map(|mount| Query::OpenMount { mount }),

@@ -152,10 +152,21 @@ impl BlockCache {
     /// Hints that `node` should retain `extents`, and returns how many bytes of each it has cached.
     /// The result is empty if the node is unavailable.
     pub(crate) async fn retain_on(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
+        self.count_on(node, extents, Some(EvictionHint::Wanted))
+            .await
+    }
+
+    /// Returns how many bytes of each extent `node` has cached, and applies `hint` to them. The
+    /// result is empty if the node is unavailable.
+    pub(super) async fn count_on(
+        &self,
+        node: &NodeInfo,
+        extents: &[BlockExtent],
+        hint: Option<EvictionHint>,
+    ) -> Vec<u64> {
         if !self.admit_request(node.id) {
             return Vec::new();
         }
-        let hint = Some(EvictionHint::Wanted);
         let timeout = self.config.node_timeout;
         let counts = self.nodes.cached_bytes(node, extents, hint, timeout).await;
         self.record_health(node, counts).unwrap_or_default()

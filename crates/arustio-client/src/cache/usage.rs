@@ -1,6 +1,9 @@
 //! Counts how many bytes of each file the block nodes have cached.
 
+use std::collections::HashMap;
+
 use arustio_types::meta::FileStatus;
+use arustio_types::{BlockKey, placement};
 use futures::future::join_all;
 
 use super::BlockCache;
@@ -21,6 +24,40 @@ impl BlockCache {
             rest = remaining;
         }
         counted
+    }
+
+    /// Returns whether every block of `file` is completely cached on its owner, with one request to
+    /// each owner. A node that is failing counts as a cache miss.
+    pub(crate) async fn is_fully_cached(&self, file: &FileStatus) -> bool {
+        let Some(whole) = extent(file) else {
+            return false;
+        };
+        if !self.config.cache || !self.may_read(whole.content.mount()).await {
+            return false;
+        }
+        let Ok(view) = self.view().await else {
+            return false;
+        };
+        let mut by_owner = HashMap::new();
+        for index in 0..whole.blocks {
+            let key = BlockKey {
+                content: whole.content,
+                size: whole.size,
+                index,
+            };
+            let Some(owner) = placement::ranked(&view, &key).into_iter().next() else {
+                return false;
+            };
+            let (_, blocks) = by_owner.entry(owner.id).or_insert((owner, Vec::new()));
+            blocks.push(BlockExtent {
+                first: index,
+                blocks: 1,
+                ..whole
+            });
+        }
+        let counts = (by_owner.values()).map(|(owner, blocks)| self.count_on(owner, blocks, None));
+        let counts = join_all(counts).await.into_iter().flatten();
+        counts.fold(0, u64::saturating_add) == file.size
     }
 
     async fn count_batch(&self, files: &[FileStatus]) -> Vec<Option<u64>> {

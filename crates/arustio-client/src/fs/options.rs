@@ -31,9 +31,15 @@ pub struct OpenOptions {
     /// [`StatOptions::resolve_headers`] does. With `version`, the call fails with `Stale` if that
     /// status has no headers and the file has changed since. Default: `false`.
     pub resolve_headers: bool,
+    /// Makes the first read confirm that the store still has the opened version, unless the file
+    /// is fully cached (guarantee R9). Later reads then cannot fail because of a replacement that
+    /// preceded the open. A read from the store is its own confirmation, and any other costs one
+    /// `HEAD`. An empty read only confirms the version. Default: `false`.
+    pub revalidate: bool,
 }
 
 setters!(OpenOptions {
+    revalidate: bool,
     resolve_headers: bool,
     stale_ok: bool,
     version: impl Into<Option<Arc<FileStatus>>>,

@@ -56,14 +56,14 @@ impl dyn MetadataClient {
         self.checked_query(query, Consistency::Linearizable).await
     }
 
-    /// Queries the namespace for the current status of a directory.
-    pub(crate) async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
+    /// Queries the namespace for the current status of a directory or a renamed file.
+    pub(crate) async fn locate(&self, inode: InodeId) -> Result<FileStatus> {
         match self
-            .checked_query(Query::Locate { directory }, Consistency::Linearizable)
+            .checked_query(Query::Locate { inode }, Consistency::Linearizable)
             .await?
         {
             QueryResponse::Status(status) => Ok(status),
-            other => Err(unexpected("locating a directory", &other)),
+            other => Err(unexpected("locating an inode", &other)),
         }
     }
 

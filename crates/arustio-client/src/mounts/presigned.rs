@@ -21,16 +21,19 @@ use crate::metadata::MetadataClient;
 /// session token.
 const MAX_CACHED_URLS: NonZeroUsize = NonZeroUsize::new(4_096).unwrap();
 
+/// The key, identity and version ID that a URL covers.
+type SignedObject = (UfsKey, Identity, Option<String>);
 /// A URL and the time at which it was requested. The lock is held during that request.
 type Slot = tokio::sync::Mutex<Option<(Instant, PresignedRead)>>;
 
 /// Returns a signer that requests URLs for `mount` from the metadata service and caches them.
 pub(super) fn cached_signer(metadata: &Arc<dyn MetadataClient>, mount: MountId) -> ReadSigner {
     let metadata = Arc::clone(metadata);
-    let slots: LruCache<(UfsKey, Identity), Arc<Slot>> = LruCache::sparse(MAX_CACHED_URLS);
+    let slots: LruCache<SignedObject, Arc<Slot>> = LruCache::sparse(MAX_CACHED_URLS);
     let slots = Mutex::new(slots);
     ReadSigner::new(move |source: Source, rejected| {
-        let object = (source.key.clone(), source.version.identity.clone());
+        let version = source.version.clone();
+        let object = (source.key.clone(), version.identity, version.version_id);
         let slot = Arc::clone(slots.lock().get_or_insert(object, Arc::default));
         let metadata = Arc::clone(&metadata);
         async move {

@@ -104,9 +104,8 @@ impl ArustioStore {
         let path = self.path_of(key)?;
         let mut lookups = 0;
         loop {
-            let status = self
-                .stat_file(&path, lookup.clone().refresh(lookups > 0))
-                .await;
+            // A read that has failed with `Stale` has refreshed the entry.
+            let status = self.stat_file(&path, lookup.clone()).await;
             lookups += 1;
             let status = status.map_err(|error| read_error(key, error))?;
             match read(status).await? {

@@ -243,7 +243,7 @@ impl ReadPath {
     }
 
     async fn read_single(self: &Arc<Self>, status: FileStatus) -> Result<Bytes> {
-        let reader = self.open_status(status, false).await?;
+        let reader = self.open_status(status).await?;
         read_to_end(&reader).await.map(Bytes::from)
     }
 }

@@ -13,16 +13,16 @@ use std::time::Duration;
 use arustio_types::block::slices;
 use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::{BlockKey, Classify, ErrorKind};
-use arustio_ufs::{UfsError, UfsReadOptions};
+use arustio_ufs::UfsError;
 use bytes::{Buf as _, Bytes};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep_until};
 
-use super::open_content::{Counters, OpenContent};
+use super::open_content::{Counters, OpenContent, StoredObject};
 use crate::block::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
 use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
@@ -300,27 +300,20 @@ impl Fetcher {
     /// renamed. Fails with `Stale` if that version no longer exists.
     pub(super) async fn open_store_range(&self, range: Range<u64>) -> Result<StoreRangeReader> {
         let content = &self.content;
-        let read = loop {
-            let source = content.source();
-            let options = UfsReadOptions {
-                range: Some(range.clone()),
-                required: Some(source.version.clone()),
-            };
+        let (object, read) = loop {
+            let object = content.object();
+            let options = object.read_options(Some(range.clone()));
             Counters::add(&self.counters.ufs_requests, 1);
-            let error = match content.mounted.ufs.read(&source.key, options).await {
-                Ok(read) if read.entry.version == source.version => break read,
-                Ok(_) => content.stale_error(),
-                Err(error) => self.map_store_error(error),
-            };
-            // Boxed because the future is large and rarely needed.
-            let follow = || Box::pin(content.follow_rename(&self.read_path, &source));
-            if error.kind() != ErrorKind::Stale || !follow().await {
-                return Err(error);
+            match content.mounted.ufs.read(&object.source.key, options).await {
+                Ok(read)
+                    if read.range == range && content.accept_response(&object, &read.entry) =>
+                {
+                    break (object, read);
+                }
+                Ok(_) => self.recover(&object, content.stale_error()).await?,
+                Err(error) => self.recover(&object, self.map_store_error(error)).await?,
             }
         };
-        if read.entry.size != content.length() || read.range != range {
-            return Err(content.stale_error());
-        }
         if read.entry.link && !content.status.is_link() {
             self.record_symlink().await;
         }
@@ -329,7 +322,47 @@ impl Fetcher {
             is_load: false,
             position: range.start,
             range,
+            object,
             body: read.body,
+        })
+    }
+
+    /// Checks with one request that the store has the pinned version, following the object if it
+    /// was renamed. Fails with `Stale` if that version no longer exists.
+    pub(super) async fn check_version(&self) -> Result<()> {
+        let content = &self.content;
+        let ufs = &content.mounted.ufs;
+        loop {
+            let object = content.object();
+            let key = &object.source.key;
+            Counters::add(&self.counters.ufs_requests, 1);
+            // Neither a presigned URL nor a noncurrent version can be used with `head`.
+            let found = if content.mounted.is_reader() || object.noncurrent {
+                let options = object.read_options((content.length() > 0).then_some(0..1));
+                ufs.read(key, options).await.map(|read| Some(read.entry))
+            } else {
+                ufs.head(key).await
+            };
+            match found {
+                Ok(Some(entry)) if content.accept_response(&object, &entry) => return Ok(()),
+                Ok(_) => self.recover(&object, content.stale_error()).await?,
+                Err(error) => self.recover(&object, self.map_store_error(error)).await?,
+            }
+        }
+    }
+
+    /// Handles a request for `object` that failed with `error`. Succeeds if the content is now in
+    /// another object, so that the caller can retry.
+    fn recover<'a>(
+        &'a self,
+        object: &'a StoredObject,
+        error: FsError,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            if error.kind() != ErrorKind::Stale {
+                return Err(error);
+            }
+            self.content.relocate(&self.read_path, object).await
         })
     }
 
@@ -417,7 +450,10 @@ impl Fetcher {
 
     fn wrong_length_error(&self, range: &Range<u64>, received_end: u64) -> FsError {
         let mount = &self.content.mounted;
-        let location = mount.ufs.describe().location(&self.content.source().key);
+        let location = mount
+            .ufs
+            .describe()
+            .location(&self.content.object().source.key);
         FsError::on(
             ErrorKind::Unavailable,
             &self.content.status.path,
@@ -440,6 +476,7 @@ pub(super) struct StoreRangeReader {
     pub(super) is_load: bool,
     position: u64,
     range: Range<u64>,
+    object: StoredObject,
     body: BoxStream<'static, Result<Bytes, UfsError>>,
 }
 
@@ -452,14 +489,14 @@ impl StoreRangeReader {
     /// Returns the next piece, or `None` at the end of the range. Fails if the body is shorter or
     /// longer than the range.
     pub(super) async fn next(&mut self, fetcher: &Fetcher) -> Result<Option<Piece>> {
-        let Some(bytes) = self.body.next().await else {
-            return if self.position == self.range.end {
-                Ok(None)
-            } else {
-                Err(fetcher.wrong_length_error(&self.range, self.position))
-            };
+        let bytes = loop {
+            match self.body.next().await {
+                Some(Ok(bytes)) => break bytes,
+                None if self.is_done() => return Ok(None),
+                None => return Err(fetcher.wrong_length_error(&self.range, self.position)),
+                Some(Err(error)) => Box::pin(self.resume(fetcher, error)).await?,
+            }
         };
-        let bytes = bytes.map_err(|error| fetcher.map_store_error(error))?;
         let offset = self.position;
         if bytes.len() as u64 > self.range.end - offset {
             return Err(fetcher.wrong_length_error(&self.range, offset + bytes.len() as u64));
@@ -474,6 +511,22 @@ impl StoreRangeReader {
         }
         self.position += bytes.len() as u64;
         Ok(Some(Piece { offset, bytes }))
+    }
+
+    /// Continues a response that ended with `error`, if that is because a rename moved its object.
+    async fn resume(&mut self, fetcher: &Fetcher, error: UfsError) -> Result<()> {
+        let error = fetcher.map_store_error(error);
+        fetcher.recover(&self.object, error).await?;
+        if self.is_done() {
+            self.body = futures::stream::empty().boxed();
+            return Ok(());
+        }
+        let rest = fetcher.open_store_range(self.position..self.range.end);
+        let rest = rest.await?;
+        self.cacheable &= rest.cacheable;
+        self.object = rest.object;
+        self.body = rest.body;
+        Ok(())
     }
 }
 

@@ -1,12 +1,19 @@
-//! The file version that a read handle is pinned to, and the handle's counters.
+//! The file version that a read handle is pinned to, its location in the store, and the handle's
+//! counters.
+//!
+//! A request that does not find the object calls [`OpenContent::relocate`], which is the only place
+//! where readers follow renames and refresh outdated entries (R8).
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
+use arustio_ufs::{ObjectEntry, UfsReadOptions};
 use parking_lot::Mutex;
+use tokio::sync::Mutex as AsyncMutex;
 
 use crate::cache::fill_demand::FillDemand;
 use crate::error::{FsError, Result};
@@ -30,11 +37,35 @@ pub(crate) struct OpenContent {
     pub(super) status: Arc<FileStatus>,
     pub(super) mounted: Arc<OpenedMount>,
     pub(super) content_id: ContentId,
-    /// The object that holds the content. It changes when a rename moves the object.
-    source: Mutex<Source>,
+    object: Mutex<StoredObject>,
+    /// Serializes `relocate`, so that concurrent requests share one refresh. Locked before `object`.
+    relocating: AsyncMutex<()>,
+    /// Whether the store has reported this version as current since the file was opened.
+    is_confirmed: AtomicBool,
     pub(super) block_size: BlockSize,
     /// Tracks whether other readers are waiting for data that this handle fetches.
     pub(super) fill_demand: Arc<FillDemand>,
+}
+
+/// The object from which a content is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct StoredObject {
+    pub(super) source: Source,
+    /// The object's size in bytes. It exceeds the content's length after an append.
+    size: u64,
+    /// Whether the object was replaced or deleted, and is read by its version ID.
+    pub(super) noncurrent: bool,
+}
+
+impl StoredObject {
+    /// Returns the options that read `range` of exactly this object.
+    pub(super) fn read_options(&self, range: Option<Range<u64>>) -> UfsReadOptions {
+        UfsReadOptions {
+            range,
+            required: Some(self.source.version.clone()),
+            noncurrent: self.noncurrent,
+        }
+    }
 }
 
 impl OpenContent {
@@ -56,52 +87,137 @@ impl OpenContent {
         Ok(Self {
             mounted: read_path.mounts.mounted(mount).await?,
             content_id,
-            source: Mutex::new(source),
+            object: Mutex::new(StoredObject {
+                source,
+                size: status.size,
+                noncurrent: false,
+            }),
+            relocating: AsyncMutex::default(),
+            is_confirmed: AtomicBool::new(false),
             block_size: status.block_size,
             fill_demand: Arc::new(FillDemand::new(read_path.config.fill_wait)),
             status: Arc::new(status),
         })
     }
 
-    /// Returns the last known location of the content in the store.
-    pub(crate) fn source(&self) -> Source {
-        self.source.lock().clone()
+    /// Returns a copy that reads the object as a noncurrent version, or `None` if this already does.
+    pub(super) fn to_noncurrent(&self) -> Option<Self> {
+        let mut object = Some(self.object()).filter(|object| !object.noncurrent)?;
+        object.noncurrent = true;
+        Some(Self {
+            status: Arc::clone(&self.status),
+            mounted: Arc::clone(&self.mounted),
+            content_id: self.content_id,
+            object: Mutex::new(object),
+            relocating: AsyncMutex::default(),
+            is_confirmed: AtomicBool::new(false),
+            block_size: self.block_size,
+            fill_demand: Arc::clone(&self.fill_demand),
+        })
     }
 
-    /// Checks whether a rename moved this file's data, after the store reported that the object
-    /// `old_source` does not exist. If the path still has the same content but in a different
-    /// object, switches to that object and returns `true`.
-    pub(crate) async fn follow_rename(&self, read_path: &ReadPath, old_source: &Source) -> bool {
-        let path = &self.status.path;
-        for attempt in 0..MAX_RENAME_POLLS {
-            let current = match read_path.metadata.query_stat(path).await {
-                Ok(QueryResponse::Status(current))
-                    if current.content_id() == Some(self.content_id) =>
-                {
-                    current.source
-                }
-                _ => return false,
-            };
-            if let Some(current) = current.filter(|current| current != old_source) {
-                *self.source.lock() = current;
-                return true;
-            }
-            let is_moving = self
-                .mounted
-                .file_key(path)
-                .is_ok_and(|key| key != old_source.key);
-            if !is_moving || !self.mounted.ufs.capabilities().atomic_rename {
-                break;
-            }
-            tokio::time::sleep(RENAME_POLL_BACKOFF.delay(attempt)).await;
-        }
-        let effects = &read_path.namespace.effects;
-        let copy = effects.find_held_copy(&self.mounted, &self.status, old_source);
-        let Some(copy) = Box::pin(copy).await else {
+    /// Returns the last known location of the content in the store.
+    pub(super) fn object(&self) -> StoredObject {
+        self.object.lock().clone()
+    }
+
+    /// Returns whether `entry`, the store's response to a request for `requested`, describes that
+    /// object. If so, records its version ID, which a listing does not report.
+    pub(super) fn accept_response(&self, requested: &StoredObject, entry: &ObjectEntry) -> bool {
+        if entry.version != requested.source.version || entry.size != requested.size {
             return false;
-        };
-        *self.source.lock() = copy;
+        }
+        if !requested.noncurrent {
+            self.confirm();
+        }
+        let mut object = self.object.lock();
+        if entry.version.version_id.is_some() && *object == *requested {
+            object.source.version = entry.version.clone();
+        }
         true
+    }
+
+    /// Records that the store has reported this version as current.
+    pub(super) fn confirm(&self) {
+        self.is_confirmed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the store has reported this version as current since the file was opened.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.is_confirmed.load(Ordering::Relaxed)
+    }
+
+    /// Finds the content again after the store reported that the object `missing` does not exist. A
+    /// rename moves the content to another object, and so does an append.
+    ///
+    /// Fails with `Stale` if no file has the content any more. The namespace then no longer refers
+    /// to `missing`, unless a pending operation on the file prevents a sync.
+    pub(super) async fn relocate(
+        &self,
+        read_path: &ReadPath,
+        missing: &StoredObject,
+    ) -> Result<()> {
+        let _guard = self.relocating.lock().await;
+        if self.object() != *missing {
+            return Ok(());
+        }
+        let mut is_refreshed = false;
+        let mut polls = 0;
+        while let Some(file) = self.find_file(read_path).await? {
+            let Some(mut source) = file.source.clone() else {
+                break;
+            };
+            if source == missing.source {
+                let effects = &read_path.namespace.effects;
+                let copy = effects.find_held_copy(&self.mounted, &file, &missing.source);
+                source = copy.await.unwrap_or(source);
+            }
+            if source != missing.source {
+                *self.object.lock() = StoredObject {
+                    source,
+                    size: file.size,
+                    noncurrent: false,
+                };
+                return Ok(());
+            }
+            let is_moving = (self.mounted.file_key(&file.path)).is_ok_and(|key| key != source.key);
+            if is_moving && self.mounted.ufs.capabilities().atomic_rename {
+                if polls == MAX_RENAME_POLLS {
+                    let message = "a rename of the file has not completed; retry later, or see \
+                                   why with: arustio fs pending";
+                    return Err(FsError::on(ErrorKind::Unavailable, &file.path, message));
+                }
+                tokio::time::sleep(RENAME_POLL_BACKOFF.delay(polls)).await;
+                polls += 1;
+            } else if std::mem::replace(&mut is_refreshed, true) {
+                break;
+            } else if let Err(error) = read_path.ufs_sync.refresh(&file, true).await
+                && !is_path_outdated(&error)
+            {
+                return Err(error);
+            }
+        }
+        Err(self.stale_error())
+    }
+
+    /// Returns the current status of the file that starts with this content, if there is one.
+    async fn find_file(&self, read_path: &ReadPath) -> Result<Option<FileStatus>> {
+        let opened = &self.status;
+        let has_content = |file: &FileStatus| {
+            let is_extension = file.id == opened.id && file.size >= opened.size;
+            file.mount == opened.mount
+                && (is_extension || file.content_id() == Some(self.content_id))
+        };
+        // The path comes first, because only a file that has left it can be located by its inode.
+        match read_path.metadata.query_stat(&opened.path).await {
+            Ok(QueryResponse::Status(file)) if has_content(&file) => return Ok(Some(file)),
+            Err(error) if !is_path_outdated(&error) => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+        match read_path.metadata.locate(opened.inode).await {
+            Err(error) if is_path_outdated(&error) => Ok(None),
+            located => Ok(Some(located?).filter(has_content)),
+        }
     }
 
     /// Returns the length of the content in bytes.
@@ -117,6 +233,18 @@ impl OpenContent {
             "the file was replaced or deleted since it was opened; open it again",
         )
     }
+}
+
+/// Returns whether `error` only means that a path no longer leads to the file.
+fn is_path_outdated(error: &FsError) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound
+            | ErrorKind::NotADirectory
+            | ErrorKind::InvalidPath
+            | ErrorKind::Moved
+            | ErrorKind::Stale
+    )
 }
 
 /// The read statistics of one file handle.

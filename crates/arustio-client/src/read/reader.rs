@@ -12,6 +12,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit};
+use tokio::time::Instant;
 use tracing::{Instrument as _, Span};
 
 use super::fetch::{Fetcher, Piece};
@@ -29,6 +30,8 @@ const GAP_FETCH_CONCURRENCY: usize = 4;
 /// The maximum number of bytes that a handle prefetches and buffers for sequential `read_at` calls,
 /// unless `read.min_fetch` is larger.
 const MAX_PREFETCH_BYTES: u64 = 4 << 20;
+/// How often a handle switches to a newer version, if each is replaced before it can be read.
+const MAX_VERSION_SWITCHES: u32 = 8;
 
 impl ReadPath {
     /// Opens a file for reading.
@@ -42,6 +45,8 @@ impl ReadPath {
         } else {
             SyncPolicy::IfExpired
         };
+        let started = Instant::now();
+        let mut has_requested_headers = false;
         let has_explicit_version = options.version.is_some();
         let status = match options.version {
             Some(version) if options.resolve_headers && version.headers.is_none() => {
@@ -58,9 +63,10 @@ impl ReadPath {
             }
             Some(version) => FileStatus::clone(&version),
             None if options.resolve_headers => {
-                self.namespace
-                    .stat_with_headers(path, freshness, &[])
-                    .await?
+                let lookup = self.namespace.lookup_headers(path, freshness, &[]);
+                let (status, is_from_store) = lookup.await?;
+                has_requested_headers = is_from_store;
+                status
             }
             None => self.namespace.stat(path, freshness).await?,
         };
@@ -69,30 +75,40 @@ impl ReadPath {
             // for the metadata service if the mount is cached.
             self.mounts.check_still_mounted(mount).await?;
         }
-        // A caller that specifies a version must never get another one.
-        self.open_status(status, has_explicit_version).await
+        let was_just_checked = || {
+            !has_explicit_version
+                && (has_requested_headers
+                    || self.ufs_sync.synced_within(&status, started.elapsed()))
+        };
+        let is_confirmed = options.revalidate && was_just_checked();
+        let content = OpenContent::new(self, status).await?;
+        if is_confirmed {
+            content.confirm();
+        }
+        let mut pinned = Pinned::new(content);
+        pinned.revalidates = options.revalidate;
+        if has_explicit_version {
+            // A caller that specifies a version must never get another one.
+            pinned.switches_left = 0;
+        }
+        Ok(self.reader(pinned))
     }
 
-    /// Opens the version of a file that `status` describes. Unless `version_locked` is set, the
-    /// first read switches to the current version if this one no longer exists.
-    pub(super) async fn open_status(
-        self: &Arc<Self>,
-        status: FileStatus,
-        version_locked: bool,
-    ) -> Result<Reader> {
-        let content = Arc::new(OpenContent::new(self, status).await?);
-        Ok(Reader(Arc::new(Handle {
+    /// Opens the version of a file that `status` describes. The first read switches to the current
+    /// version if this one no longer exists.
+    pub(super) async fn open_status(self: &Arc<Self>, status: FileStatus) -> Result<Reader> {
+        Ok(self.reader(Pinned::new(OpenContent::new(self, status).await?)))
+    }
+
+    fn reader(self: &Arc<Self>, pinned: Pinned) -> Reader {
+        Reader(Arc::new(Handle {
             read_path: Arc::clone(self),
-            pinned: Mutex::new(Pinned {
-                content,
-                revealed: false,
-                version_locked,
-            }),
+            pinned: Mutex::new(pinned),
             reopening: AsyncMutex::default(),
             counters: Arc::default(),
             pattern: Mutex::default(),
             prefetched: Mutex::default(),
-        })))
+        }))
     }
 }
 
@@ -124,9 +140,24 @@ struct Pinned {
     /// Whether the caller has received the status or any bytes. From then on, the content cannot
     /// change.
     revealed: bool,
-    /// Whether the handle may no longer look up a newer version of the file, because it already did
-    /// so once or was opened at an explicit version.
-    version_locked: bool,
+    /// Whether the version has to be confirmed before it is revealed (guarantee R9).
+    revalidates: bool,
+    /// How many more times the handle may switch to a newer version before it is revealed.
+    switches_left: u32,
+    /// Whether the store has reported that it has no noncurrent version with the content.
+    is_lost: bool,
+}
+
+impl Pinned {
+    fn new(content: OpenContent) -> Self {
+        Self {
+            content: Arc::new(content),
+            revealed: false,
+            revalidates: false,
+            switches_left: MAX_VERSION_SWITCHES,
+            is_lost: false,
+        }
+    }
 }
 
 /// Prefetched data of one version, which the next read is likely to need.
@@ -147,21 +178,38 @@ impl Handle {
         }
     }
 
-    /// Returns whether bytes read from `content` may be returned to the caller, and if so fixes the
-    /// handle to that version permanently. Returns `false` if a concurrent read has since reopened
-    /// the handle at a newer version.
-    pub(crate) fn commit_version(&self, content: &Arc<OpenContent>) -> bool {
+    /// Returns whether `length` bytes that `fetcher` has read may be returned to the caller, and if
+    /// so fixes the handle to that version permanently. Returns `false` if a concurrent read has
+    /// since reopened the handle. Fails with `Stale` if the version fails its revalidation.
+    pub(crate) async fn commit_version(&self, fetcher: &Fetcher, length: usize) -> Result<bool> {
+        let content = &fetcher.content;
+        let needs_check = {
+            let pinned = self.pinned.lock();
+            pinned.revalidates && !pinned.revealed && !content.is_confirmed()
+        };
+        // A read of the whole file leaves nothing that could be missing later.
+        if needs_check && (length as u64) < content.length() {
+            let fetcher = fetcher.clone();
+            let check = async move {
+                let cache = &fetcher.read_path.cache;
+                if cache.is_fully_cached(&fetcher.content.status).await {
+                    return Ok(());
+                }
+                fetcher.check_version().await
+            };
+            self.read_path.tasks.call(Box::pin(check)).await?;
+        }
         let mut pinned = self.pinned.lock();
         let is_current = Arc::ptr_eq(&pinned.content, content);
         pinned.revealed |= is_current;
-        is_current
+        Ok(is_current)
     }
 
-    /// Handles a failed read of `content`. Returns `true` if the handle is now pinned to another
-    /// version and the read should be retried.
+    /// Handles a failed read of `content`. Returns `true` if the read should be retried with a new
+    /// [`fetcher`](Self::fetcher).
     ///
-    /// A handle is reopened only after a `Stale` error, at most once, and only if it has revealed
-    /// nothing of its version.
+    /// After a `Stale` error, a handle that has revealed nothing switches to the current version.
+    /// Any other continues with its own version, if a versioned bucket has retained that.
     pub(crate) async fn reopen(
         self: &Arc<Self>,
         error: &FsError,
@@ -170,45 +218,79 @@ impl Handle {
         if error.kind() != ErrorKind::Stale {
             return Ok(false);
         }
-        let switch = Arc::clone(self).switch_version(Arc::clone(content));
-        self.read_path.tasks.call(Box::pin(switch)).await
-    }
-
-    async fn switch_version(self: Arc<Self>, stale: Arc<OpenContent>) -> Result<bool> {
-        let _guard = self.reopening.lock().await;
-        {
-            let pinned = self.pinned.lock();
-            if !Arc::ptr_eq(&pinned.content, &stale) {
+        let handle = Arc::clone(self);
+        let stale = Arc::clone(content);
+        let reopen = async move {
+            let _guard = handle.reopening.lock().await;
+            if !Arc::ptr_eq(&handle.pinned.lock().content, &stale) {
                 return Ok(true);
             }
-            if pinned.version_locked {
+            Ok(handle.switch_to_current(&stale).await? || handle.switch_to_noncurrent().await?)
+        };
+        self.read_path.tasks.call(Box::pin(reopen)).await
+    }
+
+    /// Pins the version that has replaced `stale`, unless the handle may not change its version.
+    async fn switch_to_current(&self, stale: &OpenContent) -> Result<bool> {
+        {
+            let pinned = self.pinned.lock();
+            if pinned.revealed || pinned.switches_left == 0 {
                 return Ok(false);
             }
         }
-        // Even if this handle cannot switch, the lookup lets the caller open the current version.
         let current = self.open_current(&stale.status).await;
         let mut pinned = self.pinned.lock();
         if pinned.revealed {
-            pinned.version_locked = true;
             return Ok(false);
         }
-        pinned.content = Arc::new(current?);
-        pinned.version_locked = true;
+        let current = current?;
+        // One retry is enough if the namespace has the same version, for example in a new mount.
+        let is_same = current.content_id == stale.content_id;
+        pinned.switches_left = if is_same { 0 } else { pinned.switches_left - 1 };
+        pinned.content = Arc::new(current);
         Ok(true)
     }
 
-    /// Opens the version that the store now has at the path of `stale`.
+    /// Opens the version at the path of `stale`. The failed read has refreshed that entry.
     async fn open_current(&self, stale: &FileStatus) -> Result<OpenContent> {
         let namespace = &self.read_path.namespace;
         let path = &stale.path;
+        let policy = SyncPolicy::IfExpired;
         let status = if stale.headers.is_some() {
-            namespace
-                .stat_with_headers(path, SyncPolicy::Always, &[])
-                .await?
+            namespace.stat_with_headers(path, policy, &[]).await?
         } else {
-            namespace.stat(path, SyncPolicy::Always).await?
+            namespace.stat(path, policy).await?
         };
         OpenContent::new(&self.read_path, status).await
+    }
+
+    /// Makes a handle that has revealed its version read it as a noncurrent one. Returns `false` if
+    /// the store does not have that.
+    async fn switch_to_noncurrent(&self) -> Result<bool> {
+        let noncurrent = {
+            let pinned = self.pinned.lock();
+            let may_exist = pinned.revealed && !pinned.is_lost;
+            pinned.content.to_noncurrent().filter(|_| may_exist)
+        };
+        let Some(noncurrent) = noncurrent else {
+            return Ok(false);
+        };
+        let fetcher = Fetcher {
+            content: Arc::new(noncurrent),
+            ..self.fetcher()
+        };
+        fetcher.check_mount().await?;
+        match fetcher.check_version().await {
+            Ok(()) => {
+                self.pinned.lock().content = fetcher.content;
+                Ok(true)
+            }
+            Err(error) if error.kind() == ErrorKind::Stale => {
+                self.pinned.lock().is_lost = true;
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
     async fn read_at(self: &Arc<Self>, offset: u64, length: usize) -> Result<Bytes> {
@@ -222,9 +304,14 @@ impl Handle {
             } else {
                 Span::none()
             };
-            match self.read_pinned(&fetcher, range).instrument(span).await {
-                Ok(bytes) if self.commit_version(&fetcher.content) => return Ok(bytes),
-                Ok(_) => {}
+            let read = async {
+                let bytes = self.read_pinned(&fetcher, range).await?;
+                let is_current = self.commit_version(&fetcher, bytes.len()).await?;
+                Ok(is_current.then_some(bytes))
+            };
+            match read.instrument(span).await {
+                Ok(Some(bytes)) => return Ok(bytes),
+                Ok(None) => {}
                 Err(error) => {
                     if !self.reopen(&error, &fetcher.content).await? {
                         return Err(error);

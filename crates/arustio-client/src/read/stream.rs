@@ -35,7 +35,8 @@ struct Segment {
 struct PrefetchStream {
     handle: Arc<Handle>,
     stream_state: StreamState,
-    requested: Range<u64>,
+    /// The part of the requested range that has not been returned yet.
+    rest: Range<u64>,
     fetcher: Fetcher,
     queued: VecDeque<Range<u64>>,
     active: VecDeque<Segment>,
@@ -57,7 +58,7 @@ pub(crate) fn stream(
         fetcher,
         handle,
         stream_state,
-        requested,
+        rest: requested,
         ended: false,
     };
     futures::stream::unfold(state, |mut state| async {
@@ -96,14 +97,27 @@ impl PrefetchStream {
 
     async fn try_next(&mut self) -> Result<Option<Bytes>> {
         loop {
-            let next = self.next_of_version().await;
-            let content = &self.fetcher.content;
-            match next {
-                // The end of the stream reveals the version too.
-                Ok(bytes) if self.handle.commit_version(content) => return Ok(bytes),
-                Err(error) if !self.handle.reopen(&error, content).await? => return Err(error),
-                Ok(_) | Err(_) => self.restart(),
+            let error = match self.next_of_version().await {
+                Ok(bytes) => {
+                    let length = bytes.as_ref().map_or(0, Bytes::len);
+                    // The end of the stream reveals the version too.
+                    match self.handle.commit_version(&self.fetcher, length).await {
+                        Ok(true) => {
+                            self.rest.start += length as u64;
+                            return Ok(bytes);
+                        }
+                        Ok(false) => None,
+                        Err(error) => Some(error),
+                    }
+                }
+                Err(error) => Some(error),
+            };
+            if let Some(error) = error
+                && !self.handle.reopen(&error, &self.fetcher.content).await?
+            {
+                return Err(error);
             }
+            self.restart();
         }
     }
 
@@ -123,12 +137,12 @@ impl PrefetchStream {
         }
     }
 
-    /// Restarts the stream after the handle was reopened at another version. No bytes have been
-    /// returned at this point.
+    /// Requests the rest of the range again after the handle was reopened. Its version can have
+    /// changed only if no bytes have been returned.
     fn restart(&mut self) {
         self.active.clear();
         self.fetcher = stream_fetcher(&self.handle, &self.stream_state);
-        self.queued = split_into_segments(&self.fetcher, &self.requested);
+        self.queued = split_into_segments(&self.fetcher, &self.rest);
     }
 
     fn fill_window(&mut self) -> Result<()> {

@@ -76,8 +76,8 @@ pub(crate) async fn link_target(
         return Ok(None);
     }
     let options = UfsReadOptions {
-        range: None,
         required: Some(object.version.clone()),
+        ..UfsReadOptions::default()
     };
     let chunks: Vec<Bytes> = match ufs.read(&object.key, options).await {
         Ok(read) => read.body.try_collect().await?,

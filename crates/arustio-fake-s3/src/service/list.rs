@@ -11,6 +11,33 @@ use crate::listing::{
 /// Maximum number of entries on one page of an S3 listing.
 const MAX_PAGE_SIZE: i32 = 1000;
 
+/// Lists all versions under a prefix on one page, without encoding their keys.
+pub(super) async fn versions(
+    store: &Store,
+    request: S3Request<ListObjectVersionsInput>,
+) -> S3Result<ListObjectVersionsOutput> {
+    let prefix = request.input.prefix.unwrap_or_default();
+    store.read(&request.input.bucket, |bucket| {
+        let mut versions = Vec::new();
+        for key in bucket
+            .versions
+            .keys()
+            .filter(|key| key.starts_with(&prefix))
+        {
+            versions.extend(bucket.versions.of(key).map(|version| ObjectVersion {
+                key: Some(key.clone()),
+                version_id: Some(version.id.clone()),
+                e_tag: Some(ETag::Strong(version.object.etag.clone())),
+                ..Default::default()
+            }));
+        }
+        Ok(ListObjectVersionsOutput {
+            versions: Some(versions),
+            ..Default::default()
+        })
+    })
+}
+
 pub(super) async fn objects_v2(
     store: &Store,
     request: S3Request<ListObjectsV2Input>,

@@ -17,8 +17,8 @@ pub(super) async fn get(
     request: S3Request<GetObjectInput>,
 ) -> S3Result<GetObjectOutput> {
     let input = request.input;
-    check_version(input.version_id.as_deref())?;
-    let object = store.object(&input.bucket, &input.key)?;
+    let (object, version_id) =
+        store.version(&input.bucket, &input.key, input.version_id.as_deref())?;
     let conditions = Conditions {
         if_match: input.if_match,
         if_none_match: input.if_none_match,
@@ -34,6 +34,7 @@ pub(super) async fn get(
         content_range,
         e_tag: Some(ETag::Strong(object.etag.clone())),
         last_modified: Some(object.modified.into()),
+        version_id,
         content_type: attributes.content_type,
         content_encoding: attributes.content_encoding,
         content_disposition: attributes.content_disposition,
@@ -52,8 +53,8 @@ pub(super) async fn head(
     request: S3Request<HeadObjectInput>,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
     let input = request.input;
-    check_version(input.version_id.as_deref())?;
-    let object = store.object(&input.bucket, &input.key)?;
+    let (object, version_id) =
+        store.version(&input.bucket, &input.key, input.version_id.as_deref())?;
     let conditions = Conditions {
         if_match: input.if_match,
         if_none_match: input.if_none_match,
@@ -67,6 +68,7 @@ pub(super) async fn head(
         content_range,
         e_tag: Some(ETag::Strong(object.etag.clone())),
         last_modified: Some(object.modified.into()),
+        version_id,
         content_type: attributes.content_type,
         content_encoding: attributes.content_encoding,
         content_disposition: attributes.content_disposition,

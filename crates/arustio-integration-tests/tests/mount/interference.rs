@@ -12,10 +12,10 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::fixture::{
-    Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, open, open_log,
+    BUCKET, Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, open, open_log,
     random_bytes, read, write,
 };
-use crate::isolation::{isolated, isolated_as_root};
+use crate::isolation::{isolated, isolated_as_root, verify_mapped};
 use crate::syscalls::close;
 
 fn mode(mount: &Mount, name: &str) -> u32 {
@@ -36,6 +36,34 @@ fn m11_rename_moves_the_directory_that_has_the_name_now() {
         fs::remove_file(here.path("trash/keep")).unwrap();
         cluster.wait_until_idle();
         assert_eq!(cluster.text("archive/keep"), "old\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn r8_a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let content = random_bytes(1, 8 * MIB);
+        let check = |name: &str, change: &str| {
+            cluster.put_and_sync(name, content.clone());
+            let file = File::open(here.path(name)).unwrap();
+            other.shell(change);
+            cluster.wait_until_idle();
+            verify_mapped(&file, &content).unwrap();
+        };
+        check("renamed", "mv renamed previous");
+        check("a/f", "mv a b; mv b/f b/g");
+        cluster.s3.backdoor().enable_versioning(BUCKET);
+        check("replaced", "echo new > tmp; mv tmp replaced");
+        check("deleted", "rm deleted");
+
+        // An open never gets an earlier version from the store (M1).
+        cluster.put_and_sync("outdated", content.clone());
+        cluster.put("outdated", "new");
+        assert_eq!(read(here.path("outdated")), "new");
     });
 }
 

@@ -201,6 +201,53 @@ async fn a11_a_reader_sees_external_changes_as_a_writer_would() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn r8_a_reader_follows_a_rename_and_keeps_its_version() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    cluster.bucket().enable_versioning(BUCKET);
+    cluster.put("a/f", "0123456789");
+    let fs = uncached_reader(&cluster).await;
+    let file = fs.open("/data/a/f").await.unwrap();
+    assert_eq!(file.read_at(8, 1).await.unwrap(), "8");
+    admin.rename("/data/a", "/data/b").await.unwrap();
+    assert_eq!(file.read_at(5, 1).await.unwrap(), "5");
+    cluster.put("b/f", "replaced");
+    assert_eq!(file.read_at(2, 1).await.unwrap(), "2");
+    assert_eq!(fs.read_to_string("/data/b/f").await.unwrap(), "replaced");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a11_an_earlier_version_is_signed_only_with_its_id_and_etag_in_the_same_mount() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    cluster.bucket().enable_versioning(BUCKET);
+    cluster.put("dir/f", "old");
+    let (mount, old) = object_of(&admin, "/data/dir/f").await;
+    admin.remove_dir_all("/data/dir").await.unwrap();
+    let token = user(&cluster, "reader", "/data", Access::Read).await;
+    let raw = raw_client(&cluster.config_as(&token));
+    let url = raw.sign_read(mount, old.clone()).await.unwrap().url;
+    assert_eq!(http_status("GET", &url, &old.version).await, 200);
+
+    let id = old.version.version_id.as_deref();
+    let etag = old.version.identity.as_str();
+    for (etag, id) in [
+        (etag, None),
+        (etag, Some("null")),
+        ("*", id),
+        ("a\",\"b", id),
+    ] {
+        let mut stated = old.clone();
+        stated.version = ObjectVersion::new(etag);
+        stated.version.version_id = id.map(str::to_owned);
+        raw.sign_read(mount, stated).await.unwrap_err();
+    }
+    let store = tempfile::tempdir().unwrap();
+    let nested = MountRequest::new(p("/data/dir"), format!("file://{}", store.path().display()));
+    admin.mount(nested).await.unwrap();
+    let hidden = raw.sign_read(mount, old).await;
+    assert_eq!(hidden.unwrap_err().kind(), ErrorKind::Stale);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_recursive_listing_by_a_reader_takes_few_store_requests() {
     let (cluster, _admin) = TestCluster::mounted().await;
     for number in 0..40 {

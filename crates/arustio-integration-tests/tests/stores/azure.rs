@@ -169,6 +169,7 @@ async fn a_signed_url_reads_one_blob_and_cannot_write() {
     let options = UfsReadOptions {
         range: Some(1..3),
         required: Some(version),
+        ..UfsReadOptions::default()
     };
     assert_eq!(open(&reader).read_bytes(&key, options).await.unwrap(), "at");
 

@@ -216,7 +216,7 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
         Query::List { path, .. } => ("list", path.to_string()),
         Query::Conf { path } => ("get_conf", path.to_string()),
         Query::Usage { path, .. } => ("usage", path.to_string()),
-        Query::Locate { directory } => ("locate", format!("inode {directory}")),
+        Query::Locate { inode } => ("locate", format!("inode {inode}")),
         Query::Detached { root, .. } => ("pending.list", format!("inode {root}")),
         Query::OpenMount { mount } => ("mount.open", format!("mount {mount}")),
         Query::Uploads(UploadQuery::One { path, .. }) => ("upload.list", path.to_string()),

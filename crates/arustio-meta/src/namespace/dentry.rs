@@ -32,9 +32,9 @@ pub(crate) fn dir_record(txn: &Txn<'_>, id: InodeId) -> Read<DirRecord> {
     }
 }
 
-/// Stores an inode and links it under `name` in `parent`, replacing any existing entry. If the
-/// inode is a directory, also sets its parent pointer. The caller must update the parent's mtime
-/// with [`entries_changed`].
+/// Stores an inode and links it under `name` in `parent`, replacing any existing entry. Also
+/// sets the parent pointer of a directory, and of a file whose object has moved or has to move. The
+/// caller must update the parent's mtime with [`entries_changed`].
 pub(crate) fn link(
     txn: &mut Txn<'_>,
     parent: InodeId,
@@ -46,20 +46,23 @@ pub(crate) fn link(
     // The existing entry may refer to the same inode, so read its usage before overwriting the
     // record.
     let before = usage_of_entry(txn, parent, name)?;
+    let pointer = || {
+        let name = name.to_owned();
+        Some(Parent { dir: parent, name })
+    };
     match inode {
-        InodeRecord::File(_) => txn.put_inode(child, inode),
+        InodeRecord::File(file) if file.key.is_none() && file.parent.is_none() => {
+            txn.put_inode(child, inode);
+        }
+        InodeRecord::File(file) => {
+            let mut file = file.clone();
+            file.parent = pointer();
+            txn.put_inode(child, &InodeRecord::File(file));
+        }
         InodeRecord::Dir(dir) => {
-            let parent = Some(Parent {
-                dir: parent,
-                name: name.to_owned(),
-            });
-            txn.put_inode(
-                child,
-                &InodeRecord::Dir(DirRecord {
-                    parent,
-                    ..dir.clone()
-                }),
-            );
+            let mut dir = dir.clone();
+            dir.parent = pointer();
+            txn.put_inode(child, &InodeRecord::Dir(dir));
         }
     }
     let usage = ChildTotals::of(inode);

@@ -94,6 +94,7 @@ pub(crate) fn persisted_file(
         id: None,
         maybe_link: false,
         headers: PackedHeaders::default(),
+        parent: None,
     }
 }
 

@@ -484,6 +484,8 @@ fn publish(
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: request.target.clone(),
         headers: committed_headers(request, intent),
+        // Readers that opened the file before a rename also follow its appends.
+        parent: old.and_then(|old| old.file()?.parent.clone()),
         ..inode::persisted_file(attributes.clone(), request.length, request.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;

@@ -2,6 +2,9 @@
 //!
 //! A server signs a read only for an object that belongs to a file (A11). The key usually gives the
 //! file's path, but not while a rename is pending: the object then still has the old key.
+//!
+//! A noncurrent version belongs to no file any more. Its version ID and ETag, which the signature
+//! covers, are the caller's proof that it had the file open (R8).
 
 use arustio_types::meta::effect::EffectKind;
 use arustio_types::{EffectId, FsPath, MountId, Source, UfsKey};
@@ -12,13 +15,15 @@ use super::resolve::{self, MountContext, Resolution};
 use super::txn::{Read, Txn};
 
 /// Returns the path of the file in `mount` that is stored in `source`, or `None` if there is none.
-/// An object that a nested mount or a directory hides has no file.
+/// An object that a nested mount or a directory hides has no file. A source with a version ID
+/// gets the path of its key, if that path is in `mount`.
 pub(crate) fn find(txn: &Txn<'_>, mount: MountId, source: &Source) -> Read<Option<FsPath>> {
     let Some(entry) = txn.mount(mount)? else {
         return Ok(None);
     };
     if let Some(path) = MountContext::new(entry).path_of(&source.key)
-        && is_stored_in(txn, &path, mount, source)?
+        && (is_stored_in(txn, &path, mount, source)?
+            || (has_secret_version_id(source) && is_in_mount(txn, &path, mount)?))
     {
         return Ok(Some(path));
     }
@@ -52,4 +57,17 @@ fn is_stored_in(txn: &Txn<'_>, path: &FsPath, mount: MountId, source: &Source) -
         return Ok(false);
     };
     Ok(mount_ctx.id() == mount && source_of(file, path, mount_ctx).as_ref() == Some(source))
+}
+
+/// Returns whether `source` has a version ID other than `null`, which S3 gives to every object that
+/// was written without versioning.
+fn has_secret_version_id(source: &Source) -> bool {
+    let id = source.version.version_id.as_deref();
+    id.is_some_and(|id| !["", "null"].contains(&id.trim()))
+}
+
+fn is_in_mount(txn: &Txn<'_>, path: &FsPath, mount: MountId) -> Read<bool> {
+    let resolution = resolve::find(txn, path)?;
+    let mount_ctx = resolution.deepest().mount_ctx.as_ref();
+    Ok(mount_ctx.is_some_and(|mount_ctx| mount_ctx.id() == mount))
 }

@@ -1,6 +1,7 @@
-//! Parent pointers: resolving a directory inode to its current path (ADR 0041).
+//! Parent pointers: resolving an inode to its current path (ADR 0041, ADR 0086).
 //!
 //! Each directory record names its parent and its entry there, so a rename updates one record.
+//! A file gets such a pointer only when its object starts to move, so that its readers can follow.
 //! Deleting a tree removes only the entry of its root and leaves all pointers in place. A walk
 //! therefore checks each pointer against the entry that it names.
 
@@ -13,19 +14,19 @@ use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 use super::txn::{Read, Txn};
 use crate::engine::record::{InodeRecord, Parent};
 
-/// Returns the current path of a directory by following its parent pointers, or the error to
-/// respond with.
+/// Returns the current path of an inode by following its parent pointers, or the error to respond
+/// with.
 ///
 /// Each step adds at least two bytes to the path, so `MAX_PATH` bounds the walk even if the
 /// pointers form a cycle.
-pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, Rejection>> {
+pub(crate) fn path_of(txn: &Txn<'_>, inode: InodeId) -> Read<Result<FsPath, Rejection>> {
     let root = txn.root()?;
-    let mut current = directory;
+    let mut current = inode;
     let mut names = Vec::new();
     let mut path_bytes = 0;
     while current != root && path_bytes <= MAX_PATH {
         let Some(parent) = linked_parent(txn, current)? else {
-            return Ok(Err(no_such_directory(directory)));
+            return Ok(Err(no_such_directory(inode)));
         };
         path_bytes += 1 + parent.name.len();
         names.push(parent.name);
@@ -34,7 +35,7 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
     names.reverse();
     Ok(FsPath::new(&format!("/{}", names.join("/"))).map_err(|_| {
         let message = format!(
-            "the path of directory {directory} is longer than {MAX_PATH} bytes; move one of its \
+            "the path of inode {inode} is longer than {MAX_PATH} bytes; move one of its \
              ancestors to a shorter path"
         );
         Rejection::new(ErrorKind::InvalidPath, message)
@@ -76,17 +77,16 @@ pub(crate) fn mount_of(
     Ok(mount)
 }
 
-/// Returns a directory's parent pointer, which consists of its parent and its name there. Returns
-/// `None` if the pointer is missing or the parent no longer has this directory under that name.
-fn linked_parent(txn: &Txn<'_>, directory: InodeId) -> Read<Option<Parent>> {
-    let Some(InodeRecord::Dir(record)) = txn.inode(directory)? else {
-        return Ok(None);
-    };
-    let Some(parent) = record.parent else {
+/// Returns an inode's parent pointer, which consists of its parent and its name there. Returns
+/// `None` if the pointer is missing or the parent no longer has this inode under that name.
+fn linked_parent(txn: &Txn<'_>, inode: InodeId) -> Read<Option<Parent>> {
+    let parent = txn.inode(inode)?.and_then(|record| match record {
+        InodeRecord::Dir(dir) => dir.parent,
+        InodeRecord::File(file) => file.parent,
+    });
+    let Some(parent) = parent else {
         return Ok(None);
     };
     let entry = txn.dentry(parent.dir, &parent.name)?;
-    Ok(entry
-        .filter(|entry| entry.child == directory)
-        .map(|_| parent))
+    Ok(entry.filter(|entry| entry.child == inode).map(|_| parent))
 }

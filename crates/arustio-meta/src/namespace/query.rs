@@ -71,7 +71,7 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
                 ..usage::count_part(txn, caller, found, after.as_ref())?
             }))
         }),
-        Query::Locate { directory } => locate(view, *directory),
+        Query::Locate { inode } => locate(view, *inode),
         Query::Mounts => {
             let mut mounts = mount_table::list(txn)?;
             mounts.retain(|mount| caller.can_see(mount.id));
@@ -191,10 +191,10 @@ fn conf(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
     Ok(denied_if(hidden, conf))
 }
 
-fn locate(view: &QueryView<'_>, directory: InodeId) -> Read<QueryResponse> {
+fn locate(view: &QueryView<'_>, inode: InodeId) -> Read<QueryResponse> {
     let QueryView { txn, caller, .. } = view;
-    let hidden = || QueryResponse::Rejected(parents::no_such_directory(directory)).denied();
-    match parents::path_of(txn, directory)? {
+    let hidden = || QueryResponse::Rejected(parents::no_such_directory(inode)).denied();
+    match parents::path_of(txn, inode)? {
         Ok(path) => match caller.find(txn, &path)?.resolution {
             Resolution::Exists(resolved) => status_response(view, resolved, false),
             Resolution::MissingPath(_) | Resolution::Blocked(_) => Ok(hidden()),
@@ -202,7 +202,7 @@ fn locate(view: &QueryView<'_>, directory: InodeId) -> Read<QueryResponse> {
         Err(rejection) if rejection.kind == ErrorKind::NotFound || caller.is_admin() => {
             Ok(QueryResponse::Rejected(rejection))
         }
-        Err(too_long) => match parents::mount_of(txn, directory, &mut BTreeMap::new())? {
+        Err(too_long) => match parents::mount_of(txn, inode, &mut BTreeMap::new())? {
             Some(mount) if caller.can_see(mount) => Ok(QueryResponse::Rejected(too_long)),
             _ => Ok(hidden()),
         },

@@ -461,6 +461,7 @@ fn pin_source(
             let source = inode::source_of(file, &resolved.path, mount_ctx);
             file.content = inode::content_of(file, &resolved.path, mount_ctx, ctx.incarnation);
             file.key = source.as_ref().map(|source| source.key.clone());
+            file.parent = resolved.parent_pointer();
             (source, mount_ctx.file_key(&new_path))
         }
         InodeRecord::Dir(dir) => {

@@ -13,7 +13,7 @@ use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
 
 use super::txn::{Read, Step, Txn};
-use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord};
+use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord, Parent};
 use crate::error::StateMachineError;
 
 /// The mount that contains a path, with what is needed to map between paths and object keys.
@@ -168,6 +168,14 @@ pub(crate) struct ResolvedPath {
 impl ResolvedPath {
     pub(crate) fn file_id(&self) -> FileId {
         self.inode.file_id(self.id)
+    }
+
+    /// Returns the pointer to this entry in its parent, or `None` for the root.
+    pub(crate) fn parent_pointer(&self) -> Option<Parent> {
+        Some(Parent {
+            dir: self.parent?,
+            name: self.path.name()?.to_owned(),
+        })
     }
 
     pub(crate) fn dir(&self) -> Option<&DirRecord> {

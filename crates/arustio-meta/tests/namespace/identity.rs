@@ -76,8 +76,8 @@ fn drain(world: &mut World, mut after_step: impl FnMut(&mut World)) {
     panic!("the effects never complete");
 }
 
-fn locate(world: &World, directory: InodeId) -> Result<String, ErrorKind> {
-    match world.namespace.query(Query::Locate { directory }).unwrap() {
+fn locate(world: &World, inode: InodeId) -> Result<String, ErrorKind> {
+    match world.namespace.query(Query::Locate { inode }).unwrap() {
         QueryResponse::Status(status) => Ok(status.path.to_string()),
         QueryResponse::Rejected(rejection) => Err(rejection.kind),
         other => panic!("{other:?}"),

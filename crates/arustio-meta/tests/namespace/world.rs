@@ -662,7 +662,7 @@ impl World {
             "all-nodes" => Query::Nodes,
             "pins" => Query::Pins,
             "locate" => Query::Locate {
-                directory: args.at(1).parse().unwrap(),
+                inode: args.at(1).parse().unwrap(),
             },
             "open-mount" => Query::OpenMount {
                 mount: args.at(1).parse().unwrap(),

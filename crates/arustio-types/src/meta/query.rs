@@ -62,11 +62,11 @@ pub enum Query {
         /// ID.
         guards: Vec<Guard>,
     },
-    /// Requests the current status and path of a directory. Fails with `NotFound` if it was
-    /// deleted.
+    /// Requests the current status and path of a directory, or of a file whose object a rename has
+    /// moved or is moving. Fails with `NotFound` for any other file, and if the entry was deleted.
     Locate {
-        /// The directory's inode.
-        directory: InodeId,
+        /// The inode of the directory or file.
+        inode: InodeId,
     },
     /// Requests the mount table.
     Mounts,

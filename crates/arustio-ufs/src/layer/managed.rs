@@ -318,12 +318,14 @@ impl UnderFileSystem for ManagedUfs {
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let mut retry_state = self.retry.begin_read();
+        let noncurrent = options.noncurrent;
         let read = self.open_body(&mut retry_state, key, options).await?;
         let body = ResumableBody {
             body: read.body,
             ufs: self.clone(),
             key: key.clone(),
             version: read.entry.version.clone(),
+            noncurrent,
             position: read.range.start,
             end: read.range.end,
             retry_state,
@@ -585,6 +587,7 @@ struct ResumableBody {
     ufs: ManagedUfs,
     key: UfsKey,
     version: ObjectVersion,
+    noncurrent: bool,
     position: u64,
     end: u64,
     retry_state: RetryState,
@@ -604,6 +607,7 @@ impl ResumableBody {
             let rest = UfsReadOptions {
                 range: Some(self.position..self.end),
                 required: Some(self.version.clone()),
+                noncurrent: self.noncurrent,
             };
             let reopened = self.ufs.open_body(&mut self.retry_state, &self.key, rest);
             self.body = reopened.await?.body;

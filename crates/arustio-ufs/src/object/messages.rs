@@ -75,6 +75,14 @@ pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectV
     }
 }
 
+/// Returns the version ID that a read sends. Only a read of a noncurrent version sends one, because
+/// every other read has to fail if its version was replaced.
+#[cfg(any(feature = "s3", feature = "azure"))]
+pub(super) fn requested_version_id(options: &crate::ufs::UfsReadOptions) -> Option<&str> {
+    let version = options.required.as_ref().filter(|_| options.noncurrent)?;
+    version.version_id.as_deref()
+}
+
 /// Returns the ETag of `version` in the quoted form used in HTTP headers.
 pub(super) fn quoted_etag(version: &ObjectVersion) -> String {
     match version.identity.as_str() {

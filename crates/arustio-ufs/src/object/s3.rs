@@ -26,7 +26,7 @@ use super::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
 use super::http::{Connector, client_with};
 use super::messages::{
     READ_DEADLINE, enforce_body_length, is_requested_range, no_retries, parse_http_date,
-    quoted_etag, range_header, total_size, version_from_etag, with_timeout,
+    quoted_etag, range_header, requested_version_id, total_size, version_from_etag, with_timeout,
 };
 use super::proxy::find_proxy;
 use super::s3_credentials::CredentialChain;
@@ -39,7 +39,7 @@ use super::s3_requests::{BucketClient, S3Request};
 use super::s3_resume::ResumedS3Upload;
 use super::s3_settings::{S3Settings, client_setup};
 use super::s3_upload::S3Upload;
-use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_write};
+use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_versions, s3_write};
 use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
@@ -110,7 +110,7 @@ pub(super) struct Shared {
     pub(super) description: UfsDescription,
     route: Arc<BucketRoute>,
     /// The source of presigned URLs, and the mount's key prefix, if reads need them.
-    read_signer: Option<(ReadSigner, String)>,
+    pub(super) read_signer: Option<(ReadSigner, String)>,
 }
 
 impl S3Ufs {
@@ -439,10 +439,11 @@ impl Shared {
             let response = with_timeout(READ_DEADLINE, self.client.send(request)).await;
             return response.map_err(to_error);
         };
-        let source = Source {
+        let mut source = Source {
             key: UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default()),
             version: version.clone(),
         };
+        source.version.version_id = requested_version_id(options).map(str::to_owned);
         let mut rejected = None;
         loop {
             let is_retry = rejected.is_some();
@@ -479,9 +480,11 @@ impl Shared {
         context.range = options.range.as_ref().map(|range| (range.start, range.end));
         let etag = etag.map(|etag| ("if-match", etag));
         let range = range.map(|range| ("range", range));
+        let query = requested_version_id(options).map(|id| ("versionId", id));
         let request = S3Request {
             method: Method::GET,
             key: Some(key),
+            query: query.as_slice(),
             headers: etag.into_iter().chain(range).collect(),
             ..S3Request::default()
         };
@@ -532,7 +535,12 @@ impl UnderFileSystem for S3Ufs {
                 size: 0,
             });
         }
-        let (mut read, _) = match shared.read(key, &options).await {
+        let read = if options.noncurrent {
+            s3_versions::read_noncurrent(shared, key, options.clone()).await
+        } else {
+            shared.read(key, &options).await.map(|(read, _)| read)
+        };
+        let mut read = match read {
             // The object was deleted, so the required version no longer exists.
             Err(UfsError::NotFound { at }) if options.required.is_some() => {
                 return Err(UfsError::Stale { at });

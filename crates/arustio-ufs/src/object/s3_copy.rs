@@ -148,6 +148,7 @@ async fn fetch_source<'a>(
     let options = UfsReadOptions {
         range: Some(0..MAX_REWRITE_BYTES),
         required: Some(required.clone()),
+        ..UfsReadOptions::default()
     };
     let (read, headers) = match shared.read(key, &options).await {
         Ok(read) => read,

@@ -37,6 +37,7 @@ fn operation_of<T>(request: &Request<T>) -> Operation {
     let is_multipart = has_param("uploads") || has_param("uploadId");
     match *request.method() {
         Method::GET if has_param("list-type") || is_multipart => Operation::List,
+        Method::GET if has_param("versions") => Operation::List,
         Method::GET if has_param("tagging") => Operation::Head,
         Method::GET => Operation::Read,
         Method::HEAD => Operation::Head,

@@ -19,7 +19,7 @@ use serde::Deserialize;
 
 use super::fault::{ErrorResponse, Fault, PreconditionFailure, sanitize_message};
 use super::http::{client_with, read_body};
-use super::messages::{QUERY_ENCODE_SET, parse_http_date, quoted_etag, with_timeout};
+use super::messages::{QUERY_ENCODE_SET, parse_http_date, with_timeout};
 use super::s3::S3Ufs;
 use super::s3_dialect::S3_DIALECT;
 use super::s3_policy::{PolicyScope, escape, session_policy};
@@ -139,8 +139,8 @@ impl S3Issuer {
         };
         let credential = shared.client.credentials().await.map_err(to_error)?;
         let url = shared.client.url(Some(&key), &[]).map_err(to_error)?;
-        let etag = quoted_etag(&source.version);
-        let signed = presigned_get(&self.settings, &credential, &url, &etag, now, valid_for);
+        let version = &source.version;
+        let signed = presigned_get(&self.settings, &credential, &url, version, now, valid_for);
         // A `GET` without a key would list the bucket.
         match signed.filter(|_| !source.key.as_str().is_empty()) {
             Some(url) => Ok(PresignedRead { url, valid_for }),

@@ -16,6 +16,8 @@ pub(super) fn required_permission<T>(request: &Request<T>) -> &'static str {
         Method::GET if has_param("uploads") => "s3:ListBucketMultipartUploads",
         Method::GET if has_param("uploadId") => "s3:ListMultipartUploadParts",
         Method::GET if has_param("tagging") => "s3:GetObjectTagging",
+        Method::GET if has_param("versions") => "s3:ListBucketVersions",
+        Method::GET if has_param("versionId") => "s3:GetObjectVersion",
         Method::GET | Method::HEAD => "s3:GetObject",
         Method::DELETE if has_param("uploadId") => "s3:AbortMultipartUpload",
         Method::DELETE => "s3:DeleteObject",

@@ -20,7 +20,7 @@ pub(super) struct PolicyScope<'a> {
 pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
     let bucket = format!("arn:{}:s3:::{}", scope.partition, escape(scope.bucket));
     let keys = format!("{}*", escape(scope.prefix));
-    let mut object_actions = vec!["s3:GetObject", "s3:GetObjectTagging"];
+    let mut object_actions = vec!["s3:GetObject", "s3:GetObjectTagging", "s3:GetObjectVersion"];
     let mut kms_actions = vec!["kms:Decrypt"];
     if !scope.readonly {
         object_actions.extend([

@@ -6,29 +6,36 @@
 
 use std::time::Duration;
 
-use arustio_types::Timestamp;
+use arustio_types::{ObjectVersion, Timestamp};
 use chrono::DateTime;
 use object_store::aws::AwsCredential;
 use percent_encoding::utf8_percent_encode;
 use ring::{digest, hmac};
 
-use super::messages::QUERY_ENCODE_SET;
+use super::messages::{QUERY_ENCODE_SET, quoted_etag};
 use super::s3_settings::S3Settings;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SIGNED_HEADERS: &str = "host;if-match";
 
-/// Returns `object_url` with the query parameters that authorize a `GET` with `If-Match: etag`, or
-/// `None` if the URL, the ETag or the time cannot be used in a request.
+/// Returns `object_url` with the query parameters that authorize a `GET` with the ETag of `version`
+/// in `If-Match`, and with its version ID if it has one. Returns `None` if the URL, the version or
+/// the time cannot be used in a request.
 pub(super) fn presigned_get(
     settings: &S3Settings,
     credential: &AwsCredential,
     object_url: &str,
-    etag: &str,
+    version: &ObjectVersion,
     now: Timestamp,
     valid_for: Duration,
 ) -> Option<String> {
+    let etag = quoted_etag(version);
     if !etag.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return None;
+    }
+    // The namespace cannot confirm the ETag of a noncurrent version. A wildcard or a list would let
+    // the caller read a version without knowing its ETag.
+    if version.version_id.is_some() && etag.contains(['*', ',']) {
         return None;
     }
     let url = reqwest::Url::parse(object_url).ok()?;
@@ -48,6 +55,7 @@ pub(super) fn presigned_get(
         ("X-Amz-Expires", Some(valid_for.as_secs().to_string())),
         ("X-Amz-Security-Token", credential.token.clone()),
         ("X-Amz-SignedHeaders", Some(SIGNED_HEADERS.to_owned())),
+        ("versionId", version.version_id.clone()),
         (
             "x-amz-request-payer",
             settings.request_payer.then(|| "requester".to_owned()),

@@ -63,6 +63,25 @@ pub(super) struct CommonPrefix {
     pub(super) prefix: String,
 }
 
+/// One page of the response to `ListObjectVersions`, without its delete markers.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ListVersionsResponse {
+    #[serde(default)]
+    pub(super) version: Vec<VersionItem>,
+    #[serde(default)]
+    pub(super) encoding_type: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct VersionItem {
+    pub(super) key: String,
+    pub(super) version_id: String,
+    #[serde(rename = "ETag", default)]
+    pub(super) e_tag: String,
+}
+
 /// One page of the response to `ListMultipartUploads`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

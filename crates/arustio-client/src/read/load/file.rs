@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::{BlockKey, ErrorKind};
-use arustio_ufs::UfsReadOptions;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -285,7 +284,7 @@ impl Loader<'_> {
     /// Verifies the file's version against the store and its cached blocks against their checksums.
     /// Reloads missing or corrupt blocks once.
     pub(super) async fn verify(&self) -> Result<()> {
-        self.check_version().await?;
+        self.fetcher.check_version().await?;
         for batch in self.block_batches() {
             let invalid = self.find_invalid(&batch).await?;
             if !invalid.is_empty() {
@@ -309,29 +308,6 @@ impl Loader<'_> {
             still_invalid.len()
         );
         Err(FsError::new(ErrorKind::NoSpace, message))
-    }
-
-    async fn check_version(&self) -> Result<()> {
-        let content = &self.fetcher.content;
-        Counters::add(&self.fetcher.counters.ufs_requests, 1);
-        let source = content.source();
-        let ufs = &content.mounted.ufs;
-        let found = if content.mounted.is_reader() {
-            // A presigned URL allows only `GET`.
-            let options = UfsReadOptions {
-                range: (content.length() > 0).then_some(0..1),
-                required: Some(source.version.clone()),
-            };
-            let read = ufs.read(&source.key, options).await;
-            read.map(|read| Some(read.entry))
-        } else {
-            ufs.head(&source.key).await
-        };
-        let found = found.map_err(|error| self.fetcher.map_store_error(error))?;
-        match found {
-            Some(entry) if entry.version == source.version => Ok(()),
-            _ => Err(content.stale_error()),
-        }
     }
 
     /// Returns those of `blocks` that cannot be read back completely from every node that should

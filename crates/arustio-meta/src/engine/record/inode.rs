@@ -106,6 +106,9 @@ pub struct FileRecord {
     pub maybe_link: bool,
     /// The HTTP headers and user metadata of this version, if they are known.
     pub headers: PackedHeaders,
+    /// The entry that names this file. To keep records small, it is stored only once a rename has
+    /// started to move the file's object. Like a directory's pointer, it can be outdated.
+    pub parent: Option<Parent>,
 }
 
 /// How much of a directory's listing has been loaded from the store into the namespace. Listings
@@ -158,12 +161,12 @@ pub struct DirRecord {
     pub parent: Option<Parent>,
 }
 
-/// A pointer from a directory to its entry in its parent.
+/// A pointer from a directory or a file to its entry in its parent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
     /// The parent directory.
     pub dir: InodeId,
-    /// The directory's name in its parent.
+    /// The name of the entry.
     pub name: String,
 }
 
@@ -296,6 +299,11 @@ pub struct StoredInode {
     pub(crate) stamp_offset: Option<i64>,
     #[prost(fixed32, optional, tag = "19")]
     pub(crate) stamp_writer: Option<u32>,
+    /// With the next field, a file's [`Parent`].
+    #[prost(uint64, optional, tag = "20")]
+    pub(crate) file_parent: Option<u64>,
+    #[prost(string, tag = "21")]
+    pub(crate) file_name: String,
 }
 
 /// The fields of a [`StoredInode`] that only a directory has.
@@ -381,6 +389,8 @@ impl Record for InodeRecord {
                 maybe_link: file.maybe_link,
                 headers_code: file.headers.code,
                 headers_rest: file.headers.rest.clone(),
+                file_parent: file.parent.as_ref().map(|parent| parent.dir.get()),
+                file_name: (file.parent.clone()).map_or_else(String::new, |parent| parent.name),
                 ..common
             },
             Self::Dir(dir) => StoredInode {
@@ -425,6 +435,10 @@ impl Record for InodeRecord {
                     code: stored.headers_code,
                     rest: stored.headers_rest,
                 },
+                parent: stored.file_parent.map(|parent| Parent {
+                    dir: InodeId::new(parent),
+                    name: stored.file_name,
+                }),
             }));
         };
         let name = dir.name;

@@ -46,6 +46,7 @@ fn file() -> InodeRecord {
         id: None,
         maybe_link: false,
         headers: Default::default(),
+        parent: None,
     })
 }
 
@@ -63,6 +64,7 @@ fn moved_file() -> InodeRecord {
         id: None,
         maybe_link: false,
         headers: Default::default(),
+        parent: None,
     })
 }
 

@@ -63,7 +63,12 @@ impl Container {
             let length = range.end - range.start;
             let range = Some(range);
             let required = Some(version);
-            let read = self.read(&key, UfsReadOptions { range, required }).await?;
+            let options = UfsReadOptions {
+                range,
+                required,
+                ..UfsReadOptions::default()
+            };
+            let read = self.read(&key, options).await?;
             let body = StreamedBody::new(length, read.body);
             let request = BlobRequest::put_streamed(target, length, body);
             self.stage(request, timer.remaining()).await

@@ -27,8 +27,8 @@ use crate::object::fault::{BucketRoute, Fault, PreconditionFailure, RequestConte
 use crate::object::http::client;
 use crate::object::messages::{
     PATH_ENCODE_SET, QUERY_ENCODE_SET, READ_DEADLINE, enforce_body_length, invalid_key,
-    is_requested_range, parse_http_date, quoted_etag, range_header, total_size, version_from_etag,
-    with_timeout,
+    is_requested_range, parse_http_date, quoted_etag, range_header, requested_version_id,
+    total_size, version_from_etag, with_timeout,
 };
 use crate::object::proxy::find_proxy;
 use crate::object::transfer::StreamedBody;
@@ -43,6 +43,8 @@ use crate::ufs::{
 pub(super) const API_VERSION: &str = "2023-11-03";
 /// Maximum number of blocks in a blob.
 pub(super) const MAX_BLOCKS: u32 = 50_000;
+/// The response header with the version ID of a blob, if the account has versioning enabled.
+const VERSION_ID_HEADER: &str = "x-ms-version-id";
 /// The mount option that records whether the account has a hierarchical namespace.
 pub(super) const HIERARCHY_OPTION: &str = MountSpec::HIERARCHY_OPTION;
 
@@ -448,7 +450,7 @@ impl Container {
             modified: text("last-modified")
                 .and_then(parse_http_date)
                 .unwrap_or_default(),
-            version: version_from_etag(etag, None),
+            version: version_from_etag(etag, text(VERSION_ID_HEADER)),
             write_id: text(WRITE_ID_HEADER).and_then(|id| id.parse().ok()),
             link: text(LINK_HEADER) == Some("true"),
             headers: Some(Arc::new(metadata::from_http(headers))),
@@ -465,6 +467,10 @@ impl Container {
         let (parts, body) = match self.send_read(key, &options).await {
             Ok(response) => response.into_parts(),
             Err(UfsError::NotFound { at }) if options.required.is_some() => {
+                return Err(UfsError::Stale { at });
+            }
+            // A SAS token need not allow reading versions.
+            Err(error) if options.noncurrent && error.kind() == ErrorKind::PermissionDenied => {
                 return Err(UfsError::Stale { at });
             }
             Err(UfsError::InvalidRange { at, size, .. }) => {
@@ -501,8 +507,12 @@ impl Container {
     /// Sends the `GET` of a read, with a SAS from the server if this client has no credentials.
     /// Only the store's clock determines when a SAS expires, so a rejected one is renewed once.
     async fn send_read(&self, key: &UfsKey, options: &UfsReadOptions) -> Result<HttpResponse> {
-        let get = |signature| {
+        let get = |signature: Option<String>| {
             let mut request = BlobRequest::new(Method::GET, key);
+            // A SAS from the server reads only the current version.
+            if let Some(id) = requested_version_id(options).filter(|_| signature.is_none()) {
+                request.query.push(("versionid", id.to_owned()));
+            }
             request.signature = signature;
             if let Some(version) = &options.required {
                 request = request.header("if-match", quoted_etag(version));
@@ -518,7 +528,7 @@ impl Container {
         };
         let source = Source {
             key: UfsKey::new(key.as_str().strip_prefix(&self.prefix).unwrap_or_default()),
-            version: version.clone(),
+            version: version_from_etag(version.identity.as_str(), None),
         };
         let mut rejected = None;
         loop {
@@ -579,9 +589,11 @@ impl Container {
                 in_doubt: true,
             });
         };
+        let version_id = response.headers().get(VERSION_ID_HEADER);
+        let version_id = version_id.and_then(|id| id.to_str().ok());
         Ok(Written {
             headers: Some(Arc::clone(&attributes.headers)),
-            ..Written::acknowledged(version_from_etag(etag, None))
+            ..Written::acknowledged(version_from_etag(etag, version_id))
         })
     }
 

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::sync::Mutex;
 
 use super::container::{API_VERSION, BlobRequest, Container};
-use crate::error::Result;
+use crate::error::{Result, UfsError};
 use crate::object::fault::Fault;
 use crate::object::http::read_body;
 use crate::object::messages::{QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, with_timeout};
@@ -107,6 +107,10 @@ impl ReadPresigner for SasSigner {
         let settings = &self.container.settings;
         let key = UfsKey::new(&format!("{}{}", container.prefix, source.key));
         let error = |fault| container.error(&key, fault);
+        if source.version.version_id.is_some() {
+            let at = container.location(&key);
+            return Err(UfsError::Stale { at });
+        }
         // A line break would shift the fields of the string to sign.
         if source.key.as_str().is_empty() || key.as_str().contains('\n') {
             return Err(error(invalid_key("it cannot be used in a SAS")));

@@ -13,7 +13,9 @@ use tokio::net::TcpListener;
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
 use crate::secrets::Secrets;
 use crate::testing::UfsExt as _;
-use crate::ufs::{UfsCopyOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode};
+use crate::ufs::{
+    UfsCopyOptions, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
+};
 use crate::upload::{CompleteOptions, UfsUploadOptions};
 
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -64,6 +66,28 @@ fn request(url: &str, options: &[(&str, &str)], variables: &[(&str, &str)]) -> O
 
 fn open(request: &OpenRequest) -> Arc<dyn UnderFileSystem> {
     UfsRegistry::with_all(1).open(request).unwrap().ufs
+}
+
+#[tokio::test]
+async fn r8_only_a_noncurrent_read_selects_its_version() {
+    let (url, _) = serve(|request, index| {
+        if index == 0 || request.contains("versionid=v1") {
+            return ("200 OK\r\netag: \"1\"\r\nx-ms-version-id: v1", "old");
+        }
+        ("412 Failed\r\nx-ms-error-code: ConditionNotMet", "")
+    })
+    .await;
+    let ufs = open(&request(&url, &[("sas_token", "sig=a")], &[]));
+    let key = UfsKey::new("k");
+    let first = ufs.read(&key, UfsReadOptions::default()).await.unwrap();
+    let options = |noncurrent| UfsReadOptions {
+        range: None,
+        required: Some(first.entry.version.clone()),
+        noncurrent,
+    };
+    let error = ufs.read_bytes(&key, options(false)).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Stale);
+    assert_eq!(ufs.read_bytes(&key, options(true)).await.unwrap(), "old");
 }
 
 #[tokio::test]

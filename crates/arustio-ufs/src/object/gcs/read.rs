@@ -35,6 +35,10 @@ impl ReadPresigner for Bucket {
         let key = UfsKey::new(&format!("{}{}", self.prefix, source.key));
         // A `GET` without a key would list the bucket.
         self.check_name(&key, source.key.as_str())?;
+        if source.version.version_id.is_some() {
+            let at = self.context(&key, false, PreconditionFailure::Stale).at;
+            return Err(UfsError::Stale { at });
+        }
         let generation = generation(&source.version);
         let signed = self
             .credentials
@@ -92,8 +96,11 @@ async fn send(
     headers.extend(range.map(|range| ("range", range_header(range))));
     headers.extend(required.map(|version| (IF_GENERATION_HEADER, generation(version))));
     let get = |path: String, is_presigned: bool| {
+        // A signed URL reads only the live generation.
+        let noncurrent = required.filter(|_| options.noncurrent && !is_presigned);
         let call = Call {
             headers: headers.clone(),
+            query: Vec::from_iter(noncurrent.map(|version| ("generation", generation(version)))),
             is_presigned,
             ..Call::new(Method::GET, path)
         };
@@ -108,7 +115,7 @@ async fn send(
     let relative = key.as_str().strip_prefix(&bucket.prefix);
     let source = Source {
         key: UfsKey::new(relative.unwrap_or_default()),
-        version: version.clone(),
+        version: ObjectVersion::new(version.identity.as_str()),
     };
     let mut rejected = None;
     loop {

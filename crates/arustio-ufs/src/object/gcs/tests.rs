@@ -184,7 +184,7 @@ async fn a_reader_renews_an_expired_url() {
     }));
     let options = UfsReadOptions {
         required: Some(ObjectVersion::new("7")),
-        range: None,
+        ..UfsReadOptions::default()
     };
     let store = GcsProvider.open(&request).unwrap();
     let mut read = store.read(&UfsKey::new("data/a"), options).await.unwrap();
@@ -193,6 +193,22 @@ async fn a_reader_renews_an_expired_url() {
     assert!(sent.starts_with("GET /bucket/data/a?new=true "), "{sent}");
     assert!(sent.contains("x-goog-if-generation-match: 7"), "{sent}");
     assert!(!sent.contains("authorization"), "{sent}");
+}
+
+#[tokio::test]
+async fn r8_only_a_noncurrent_read_selects_its_generation() {
+    let (endpoint, requests) = server(&[(200, "abc"), (200, "abc")]).await;
+    let store = GcsProvider.open(&anonymous(&endpoint)).unwrap();
+    for (index, noncurrent) in [false, true].into_iter().enumerate() {
+        let options = UfsReadOptions {
+            range: None,
+            required: Some(ObjectVersion::new("7")),
+            noncurrent,
+        };
+        store.read(&UfsKey::new("a"), options).await.unwrap();
+        let selects = requests.lock()[index].contains("?generation=7 ");
+        assert_eq!(selects, noncurrent);
+    }
 }
 
 #[tokio::test]

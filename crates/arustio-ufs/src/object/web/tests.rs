@@ -65,7 +65,11 @@ async fn read_version(
     range: Option<Range<u64>>,
     required: Option<ObjectVersion>,
 ) -> Result<Vec<u8>> {
-    let options = UfsReadOptions { range, required };
+    let options = UfsReadOptions {
+        range,
+        required,
+        ..UfsReadOptions::default()
+    };
     let body = ufs.read(&UfsKey::new(key), options).await?.body;
     Ok(body.try_collect::<Vec<_>>().await?.concat())
 }
