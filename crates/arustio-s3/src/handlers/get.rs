@@ -3,6 +3,9 @@
 //! A response describes and contains one version of the file. Its first window is read before the
 //! headers are sent, so that most errors get a proper status, and `x-arustio-cache` reports what
 //! happened instead of predicting it. A later error aborts the connection.
+//!
+//! A client that reads an object with several requests starts with a `HEAD`, at offset 0 or with a
+//! suffix range. Those requests revalidate the version, so that the later ones find it (S9).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,6 +27,7 @@ use crate::context::Context;
 use crate::error::{from_fs, is_missing};
 use crate::handlers::bucket;
 use crate::range_reader::RangeReader;
+use crate::screen::header;
 use crate::{names, object};
 
 /// `hit` if the first window of a response was read without a request to the store, else `miss`.
@@ -67,22 +71,55 @@ pub(crate) async fn find(
     Err(no_such_key())
 }
 
+/// Returns the status of the object `key` like [`find`], after revalidating a file's version.
+async fn find_revalidated(context: &Context, bucket: &str, key: &str) -> S3Result<Arc<FileStatus>> {
+    let path = names::object_path(bucket, key).ok();
+    let Some(path) = path.filter(|_| !key.ends_with('/')) else {
+        return find(context, bucket, key, false).await.map(Arc::new);
+    };
+    let revalidate = async {
+        let options = OpenOptions::new().resolve_headers(true).revalidate(true);
+        let reader = context.client().open_with(&path, options).await?;
+        reader.read_at(0, 0).await.map(|_| reader.status())
+    };
+    match revalidate.await {
+        Err(error) if error.kind() == ErrorKind::IsADirectory => Err(no_such_key()),
+        Err(error) if is_missing(&error) => {
+            bucket::require(&context.account, bucket).await?;
+            Err(no_such_key())
+        }
+        result => result.map_err(from_fs),
+    }
+}
+
 /// Starts to read the range of an object that `select` chooses. If the version is replaced before
-/// its first window has been read, starts again with the new one.
+/// its first window has been read, starts again with the new one, unless the client may already
+/// have bytes of the old one.
 pub(crate) async fn open<T>(
     context: &Context,
     bucket: &str,
     key: &str,
     select: impl Fn(&FileStatus) -> S3Result<(Range<u64>, T)>,
 ) -> S3Result<OpenObject<T>> {
-    for attempt in 0..MAX_VERSIONS_TRIED {
-        let status = Arc::new(find(context, bucket, key, attempt > 0).await?);
+    for _ in 0..MAX_VERSIONS_TRIED {
+        // A read that has failed with `Stale` has refreshed the entry.
+        let status = Arc::new(find(context, bucket, key, false).await?);
         let (range, selection) = select(&status)?;
+        let may_switch = is_first_read(context, &range) || names_version(context);
         let data = if status.is_dir() {
             None
         } else {
             match read(context, &status, range).await {
-                Err(error) if error.kind() == ErrorKind::Stale => continue,
+                Err(error) if error.kind() == ErrorKind::Stale && may_switch => continue,
+                // Clients retry a 5xx status, and would then get a range of the new version.
+                Err(error) if error.kind() == ErrorKind::Stale => {
+                    find(context, bucket, key, false).await?;
+                    return Err(s3_error!(
+                        PreconditionFailed,
+                        "the object was replaced, so this range may not match the ones that were \
+                         read before; read the object again"
+                    ));
+                }
                 result => Some(result.map_err(from_fs)?),
             }
         };
@@ -105,10 +142,24 @@ pub(crate) async fn read(
     range: Range<u64>,
 ) -> arustio_client::Result<(Arc<dyn FileReader>, RangeReader)> {
     let options = OpenOptions::new().version(Arc::clone(status));
+    let options = options.revalidate(is_first_read(context, &range));
     let reader = Arc::from(context.client().open_with(&status.path, options).await?);
     let budget = context.exchange.resources.read_budget.clone();
     let data = RangeReader::start(Arc::clone(&reader), range, budget).await?;
     Ok((reader, data))
+}
+
+/// Returns whether a request for `range` is one with which clients start to read an object: it
+/// starts at offset 0, or it is a suffix range, which needs no knowledge of the size.
+fn is_first_read(context: &Context, range: &Range<u64>) -> bool {
+    let requested = header(&context.headers, "range");
+    range.start == 0 || requested.is_some_and(|range| range.starts_with("bytes=-"))
+}
+
+/// Returns whether the request has a condition with which the client detects a replacement itself.
+fn names_version(context: &Context) -> bool {
+    let names = ["if-match", "if-range", "x-amz-copy-source-if-match"];
+    names.iter().any(|name| context.headers.contains_key(*name))
 }
 
 pub(crate) async fn get_object(
@@ -140,7 +191,7 @@ pub(crate) async fn head_object(
     input: HeadObjectInput,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
     object::check_version_id(input.version_id.as_deref())?;
-    let status = find(context, &input.bucket, &input.key, false).await?;
+    let status = find_revalidated(context, &input.bucket, &input.key).await?;
     let (_, headers) = describe(context, &status, input.range, input.part_number)?;
     let output = HeadObjectOutput {
         metadata: object::metadata(&status),

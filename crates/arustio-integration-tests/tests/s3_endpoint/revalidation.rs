@@ -1,0 +1,156 @@
+//! S9: reading an object that another program has replaced in the store.
+
+use arustio_client::CacheControl as _;
+use arustio_fake_s3::S3Operation;
+use arustio_testkit::test_cluster::{BUCKET, eventually};
+use arustio_types::access::Access;
+
+use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::http::{Key, Response};
+
+const SIZE: usize = 4 << 20;
+
+/// Requests of one user, for objects in the endpoint's bucket.
+struct User<'a> {
+    s3: &'a Fixture,
+    key: Key,
+}
+
+impl<'a> User<'a> {
+    /// Returns an administrator, and a user who has only a read grant.
+    async fn both(s3: &'a Fixture) -> [(&'static str, Self); 2] {
+        let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
+        [("admin", s3.key.clone()), ("reader", reader)].map(|(name, key)| (name, Self { s3, key }))
+    }
+
+    async fn head(&self, name: &str) -> Response {
+        let request = self.s3.request("HEAD", &format!("/bucket/{name}"));
+        request.key(&self.key).send().await
+    }
+
+    async fn get(&self, name: &str, range: &str) -> Response {
+        let mut request = self.s3.request("GET", &format!("/bucket/{name}"));
+        if !range.is_empty() {
+            request = request.header("range", &format!("bytes={range}"));
+        }
+        request.key(&self.key).send().await
+    }
+
+    /// Reads `range` until at least `bytes` of the object are cached.
+    async fn cache(&self, name: &str, range: &str, bytes: usize) {
+        let fs = &self.s3.fs;
+        eventually(async || {
+            self.get(name, range).await.success();
+            let file = fs.metadata(format!("/bucket/{name}")).await.unwrap();
+            let cached = fs.cached_bytes(&[file]).await.unwrap()[0];
+            (cached >= Some(bytes as u64))
+                .then_some(())
+                .ok_or("not cached yet")
+        })
+        .await;
+    }
+
+    /// Writes the object directly in the store.
+    fn put(&self, name: &str, byte: u8, size: usize) {
+        self.s3
+            .cluster
+            .put(&format!("bucket/{name}"), vec![byte; size]);
+    }
+}
+
+#[tokio::test]
+async fn s9_the_first_request_of_a_client_finds_a_replacement() {
+    for is_versioned in [false, true] {
+        let s3 = Fixture::start().await;
+        if is_versioned {
+            s3.cluster.bucket().enable_versioning(BUCKET);
+        }
+        for (user_name, user) in User::both(&s3).await {
+            for (index, range) in ["head", "", "0-99", "-100"].into_iter().enumerate() {
+                let name = format!("{user_name}-{index}");
+                user.put(&name, b'a', SIZE);
+                let cached = if range == "-100" { range } else { "0-99" };
+                user.cache(&name, cached, 100).await;
+                user.put(&name, b'b', SIZE + 1);
+                if range == "head" {
+                    let response = user.head(&name).await;
+                    assert_eq!(response.header("content-length"), Some("4194305"), "{name}");
+                } else {
+                    let body = user.get(&name, range).await.success().body;
+                    assert!(body.iter().all(|byte| *byte == b'b'), "{name}");
+                }
+                assert_eq!(user.get(&name, "4194304-").await.body, "b", "{name}");
+            }
+            let name = format!("{user_name}-deleted");
+            user.put(&name, b'a', SIZE);
+            assert_eq!(user.head(&name).await.status, 200);
+            s3.cluster
+                .bucket()
+                .delete(BUCKET, &format!("bucket/{name}"));
+            assert_eq!(user.head(&name).await.status, 404);
+        }
+    }
+}
+
+#[tokio::test]
+async fn s9_a_later_range_fails_instead_of_switching_to_another_version() {
+    let s3 = Fixture::start().await;
+    for (name, user) in User::both(&s3).await {
+        user.put(name, b'a', SIZE);
+        assert_eq!(user.get(name, "0-0").await.body, "a");
+        user.put(name, b'b', SIZE);
+        let response = user.get(name, "4194303-").await;
+        response.assert_error(412, "PreconditionFailed");
+        assert_eq!(user.get(name, "4194303-").await.body, "b");
+    }
+}
+
+#[tokio::test]
+async fn s9_only_an_object_that_is_not_fully_cached_costs_a_request() {
+    let s3 = Fixture::start().await;
+    let stats = s3.cluster.s3.stats();
+    let requests = || stats.snapshot_and_reset().total().requests;
+    for (name, user) in User::both(&s3).await {
+        user.put(name, b'a', SIZE);
+        s3.fs.metadata(format!("/bucket/{name}")).await.unwrap();
+        user.head(name).await.success();
+        stats.reset();
+        user.head(name).await.success();
+        assert_eq!(requests(), 1, "{name}: HEAD of an uncached object");
+        user.get(name, "0-99").await.success();
+        let cold = stats.snapshot_and_reset();
+        assert_eq!(cold.total().requests, 1, "{name}: cold GET");
+        assert_eq!(cold.requests(S3Operation::GetObject), 1);
+
+        user.cache(name, "0-99", 100).await;
+        stats.reset();
+        user.get(name, "1-99").await.success();
+        assert_eq!(requests(), 0, "{name}: cached later range");
+        user.get(name, "0-99").await.success();
+        assert_eq!(requests(), 1, "{name}: cached first range");
+
+        user.cache(name, "", SIZE).await;
+        stats.reset();
+        user.head(name).await.success();
+        for range in ["", "0-99", "-100"] {
+            user.get(name, range).await.success();
+        }
+        assert_eq!(requests(), 0, "{name}: fully cached object");
+    }
+}
+
+#[tokio::test]
+async fn s9_a_head_that_fetches_the_headers_sends_no_second_request() {
+    let s3 = Fixture::start().await;
+    let users = User::both(&s3).await;
+    for (name, user) in &users {
+        user.put(name, b'a', SIZE);
+    }
+    s3.get("/bucket").await.success();
+    for (name, user) in &users {
+        s3.cluster.s3.stats().reset();
+        user.head(name).await.success();
+        let stats = s3.cluster.s3.stats().snapshot();
+        assert_eq!(stats.total().requests, 1, "{name}");
+    }
+}
