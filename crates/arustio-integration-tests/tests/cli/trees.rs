@@ -222,7 +222,7 @@ async fn copy_fails_if_the_source_changes_during_the_upload() {
     let slow = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart);
     let rule = env.s3.faults().add(slow.times(1));
     let child = env.spawn(&["fs", "copy-from-local", &local, "/data/f"]);
-    arustio_testkit::test_cluster::eventually(async || match env.s3.faults().hits(rule) {
+    eventually(async || match env.s3.faults().hits(rule) {
         0 => Err("no part was sent".to_owned()),
         _ => Ok(()),
     })

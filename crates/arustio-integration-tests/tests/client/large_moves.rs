@@ -136,7 +136,7 @@ async fn u12_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
 async fn u12_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
     const SIZE: u64 = 3 * PART_BYTES;
     for profile in [Profile::Aws, Profile::R2, Profile::NoPreconditions] {
-        for new_size in [SIZE + 10, 100] {
+        for new_size in [SIZE + 1000, 1000] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
             put_large(&cluster, "a", SIZE);
             let busy = cluster.fault(on_parts(FaultAction::SlowDown).skip(1));
