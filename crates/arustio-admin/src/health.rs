@@ -8,7 +8,7 @@ use arustio_proto::admin::v1 as wire;
 use arustio_types::ErrorKind;
 
 use crate::nodes::{BlockNodes, nodes_from_wire};
-use crate::summary::{ClusterSummary, summary_from_wire};
+use crate::summary::{ClusterSummary, PublishFailure, summary_from_wire};
 use crate::{Admin, MetadataGroup, group_from_wire};
 
 /// The share of recent store requests that must have failed to degrade the cluster, in percent.
@@ -51,7 +51,7 @@ pub struct HealthReason {
     pub status: HealthStatus,
     /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
     /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
-    /// `store_errors` or `operations_failing`.
+    /// `store_errors`, `operations_failing`, `move_stalled` or `publish_failed`.
     pub code: &'static str,
     /// What is wrong. It may contain paths and control characters.
     pub message: String,
@@ -266,7 +266,31 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
         let fix = "fix the errors that `arustio fs pending` shows";
         reasons.push(degraded("operations_failing", message, fix));
     }
+    if summary.stalled_moves > 0 {
+        let message = match summary.stalled_moves {
+            1 => "1 move has made no progress in its store for 2 minutes".to_owned(),
+            count => format!("{count} moves have made no progress in their stores for 2 minutes"),
+        };
+        let fix = "check the store; if the client has exited, run with access to the store: \
+                   arustio fs pending --settle";
+        reasons.push(degraded("move_stalled", message, fix));
+    }
+    reasons.extend(summary.failed_publishes.iter().map(publish_reason));
     reasons
+}
+
+fn publish_reason(failure: &PublishFailure) -> HealthReason {
+    let others = match failure.count {
+        0 | 1 => String::new(),
+        count => format!(", one of {count} files"),
+    };
+    let message = format!(
+        "a FUSE mount of {} on {} could not publish {}{others}; its data is in {}",
+        failure.user, failure.host, failure.path, failure.staging_file
+    );
+    let fix = "see the mount's log for the cause, copy the data if it is needed, and delete the \
+               staging file";
+    degraded("publish_failed", message, fix)
 }
 
 /// Returns a reason for each mount whose store fails, so that a busy store cannot hide a dead one.

@@ -53,7 +53,8 @@ pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
 pub use summary::{
-    ClientList, ClusterSummary, MountTraffic, ReportedClient, TrafficHistory, TrafficSample,
+    ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient, TrafficHistory,
+    TrafficSample,
 };
 pub use users::{IssuedToken, NewUser, TokenSummary, UserSummary};
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};

@@ -39,10 +39,32 @@ pub struct ClusterSummary {
     pub pending: u64,
     /// The number of those pending operations whose last attempt failed.
     pub failing_pending: u64,
+    /// The number of pending moves that have made no progress for two minutes.
+    pub stalled_moves: u64,
+    /// Up to 10 FUSE mounts that have failed to publish files.
+    pub failed_publishes: Vec<PublishFailure>,
     /// Whether there are more pending operations than `pending` counts.
     pub has_more_pending: bool,
     /// Whether the leader rejects new files because its disk is nearly full.
     pub is_disk_full: bool,
+}
+
+/// The files that one FUSE mount has failed to publish, and whose data is only on its local disk.
+///
+/// The server verifies only `user`. Escape the other texts before displaying them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
+pub struct PublishFailure {
+    /// The user as whom the FUSE mount is authenticated.
+    pub user: String,
+    /// The name of its host.
+    pub host: String,
+    /// The number of files.
+    pub count: u64,
+    /// The namespace path of one of the files, truncated to 512 bytes.
+    pub path: String,
+    /// The file on `host` that holds its data, truncated to 512 bytes.
+    pub staging_file: String,
 }
 
 /// The traffic that clients have reported for one mount.
@@ -224,6 +246,16 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         recent_ufs_errors: mount.recent_ufs_errors,
         top_error_user: mount.top_error_user,
     };
+    let failure = |failure: wire::ClientFailedPublishes| {
+        let files = failure.files.unwrap_or_default();
+        PublishFailure {
+            user: failure.user,
+            host: failure.host,
+            count: files.count,
+            path: files.path,
+            staging_file: files.staging_file,
+        }
+    };
     ClusterSummary {
         client_usage: usage_from_wire(response.used),
         period: response.since.map(Into::into).unwrap_or_default(),
@@ -235,6 +267,8 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         top_error_user: response.top_error_user,
         pending: response.pending,
         failing_pending: response.failing_pending,
+        stalled_moves: response.stalled_moves,
+        failed_publishes: response.failed_publishes.into_iter().map(failure).collect(),
         has_more_pending: response.pending_more,
         is_disk_full: response.disk_full,
     }

@@ -7,6 +7,7 @@ pub(crate) mod builder;
 mod copy;
 mod explain;
 mod files;
+mod fuse_support;
 mod markers;
 mod multipart;
 mod s3_keys;

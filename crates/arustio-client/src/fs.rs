@@ -11,6 +11,7 @@
 mod control;
 mod copy;
 mod explanation;
+pub(crate) mod fuse_support;
 pub(crate) mod identity;
 mod location;
 mod multipart;

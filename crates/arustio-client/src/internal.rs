@@ -5,6 +5,8 @@
 #[cfg(target_os = "linux")]
 pub mod mount_table;
 
+pub use crate::effects::progress::EffectProgress;
+pub use crate::fs::fuse_support::{FailedPublishes, FuseSupport};
 pub use crate::setters;
 pub use crate::ufs_sync::tree::is_not_found;
 

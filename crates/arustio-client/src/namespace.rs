@@ -495,6 +495,7 @@ impl NamespaceOps {
                         self.effects.hand_over_to_server(effects, session).await?
                     }
                     ObjectsMove::ByClient => {
+                        self.effects.moves.add(to, &effects);
                         self.effects.execute_in_background(effects, session);
                         return Ok(RenameSummary::default());
                     }

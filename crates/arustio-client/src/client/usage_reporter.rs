@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::BlockCache;
 use crate::config::client_kind::ClientKind;
+use crate::fs::fuse_support::FailedPublishes;
 use crate::metadata::{MetadataClient, UsageReport};
 use crate::telemetry::usage_counters::UsageCounters;
 
@@ -52,6 +53,11 @@ impl UsageReporter {
             metadata,
             outbox: Mutex::new(Outbox::new(kind, Instant::now())),
         }
+    }
+
+    /// Sets the failed publishes that the following reports include.
+    pub(crate) fn set_failed_publishes(&self, failed: Option<FailedPublishes>) {
+        self.outbox.lock().failed_publishes = failed;
     }
 
     /// Reports every [`REPORT_INTERVAL`] until the client is dropped.
@@ -104,6 +110,7 @@ struct Outbox {
     acknowledged_at: Option<Instant>,
     /// The end of the last period that was reported or had no traffic.
     period_start: Instant,
+    failed_publishes: Option<FailedPublishes>,
 }
 
 impl Outbox {
@@ -114,6 +121,7 @@ impl Outbox {
             last: None,
             acknowledged_at: None,
             period_start: now,
+            failed_publishes: None,
         }
     }
 
@@ -150,6 +158,7 @@ impl Outbox {
             period,
             total: usage.values().fold(ClientUsage::default(), add),
             unreachable_nodes: unreachable.to_vec(),
+            failed_publishes: self.failed_publishes.clone(),
             is_final,
         });
         self.last.clone()
@@ -160,10 +169,11 @@ impl Outbox {
         // The idle clients of a server would only clutter the list of clients.
         let shows_when_idle = !is_final && self.kind != ClientKind::Server;
         let Some((last, acknowledged_at)) = self.last.as_ref().zip(self.acknowledged_at) else {
-            return shows_when_idle || !unreachable.is_empty();
+            return shows_when_idle || !unreachable.is_empty() || self.failed_publishes.is_some();
         };
         last.is_final != is_final
             || last.unreachable_nodes != unreachable
+            || last.failed_publishes != self.failed_publishes
             || shows_when_idle && now.duration_since(acknowledged_at) >= IDLE_REPORT_INTERVAL
     }
 

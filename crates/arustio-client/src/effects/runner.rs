@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::in_flight::{InFlightEffects, RunningGuard};
+use super::moves::Moves;
 use crate::cache::BlockCache;
 use crate::config::ClientConfig;
 use crate::error::Result;
@@ -87,6 +88,8 @@ pub(crate) struct EffectRunner {
     pub(super) ufs_sync: Arc<UfsSync>,
     pub(super) cache: Arc<BlockCache>,
     pub(super) running: InFlightEffects,
+    /// The renames that this client has acknowledged before their objects had moved.
+    pub(crate) moves: Moves,
     /// The writes that have requested an intent, but may not have received its ID yet. They are
     /// identified by their content IDs, because all completions of one upload share a write ID.
     starting_writes: Mutex<HashSet<ContentId>>,
@@ -180,6 +183,7 @@ impl EffectRunner {
             ufs_sync: services.ufs_sync,
             cache: services.cache,
             running: InFlightEffects::default(),
+            moves: Moves::default(),
             starting_writes: Mutex::default(),
             undo_log: UndoLog::default(),
             tasks,

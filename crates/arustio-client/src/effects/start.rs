@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::abandoned::sweep_orphans;
+use super::move_wait::drop_finished_moves;
 use super::pending::recover_abandoned_work;
 use super::runner::{EffectRunner, RunnerServices, WaitPolicy};
 use crate::runtime::entropy::Entropy;
@@ -22,6 +23,7 @@ impl EffectRunner {
         let tasks = &runner.tasks;
         tasks.background(sweep_orphans(Arc::downgrade(&runner), failed_commands));
         tasks.background(recover_abandoned_work(Arc::downgrade(&runner)));
+        tasks.background(drop_finished_moves(Arc::downgrade(&runner)));
         runner
     }
 }

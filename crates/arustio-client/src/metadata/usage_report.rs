@@ -8,6 +8,7 @@ use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId};
 
 use crate::config::client_kind::ClientKind;
+use crate::fs::fuse_support::FailedPublishes;
 
 /// A client's usage since its previous report, and its current state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct UsageReport {
     pub total: ClientUsage,
     /// The block nodes that the client cannot reach.
     pub unreachable_nodes: Vec<NodeId>,
+    /// The files that the client's FUSE mount has failed to publish, if any.
+    pub failed_publishes: Option<FailedPublishes>,
     /// Whether the client is closing.
     pub is_final: bool,
 }
@@ -34,6 +37,11 @@ impl UsageReport {
         let mount = |(mount, usage): &(MountId, ClientUsage)| wire::MountUsage {
             mount: mount.get(),
             usage: Some(usage.into()),
+        };
+        let failed = |failed: FailedPublishes| wire::FailedPublishes {
+            count: failed.count,
+            path: failed.path,
+            staging_file: failed.staging_file,
         };
         let system = rustix::system::uname();
         wire::TellUsedRequest {
@@ -49,6 +57,7 @@ impl UsageReport {
             period: Some(self.period.into()),
             total: Some((&self.total).into()),
             unreachable_nodes: self.unreachable_nodes.iter().map(|id| id.get()).collect(),
+            failed_publishes: self.failed_publishes.clone().map(failed),
             closed: self.is_final,
         }
     }

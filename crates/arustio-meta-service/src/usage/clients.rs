@@ -10,13 +10,17 @@ use arustio_proto::meta::v1 as wire;
 use arustio_types::client_usage::ClientUsage;
 use tokio::time::Instant;
 
-/// The maximum number of clients in the table. Each takes at most about 1.5 KiB.
+/// The maximum number of clients in the table. Each takes at most about 2.5 KiB.
 pub(super) const MAX_CLIENTS: usize = 16_384;
 /// The maximum number of clients in a response, which keeps it below gRPC's limit of 4 MiB.
 pub(super) const MAX_LISTED_CLIENTS: usize = 1_000;
 /// The maximum length of a host name or version that is stored, in bytes. It is Linux's limit for
 /// host names.
 const MAX_TEXT_BYTES: usize = 64;
+/// The maximum length of a path that is stored, in bytes.
+const MAX_PATH_BYTES: usize = 512;
+/// The maximum number of clients whose failed publishes are in a summary.
+const MAX_LISTED_FAILURES: usize = 10;
 /// The maximum number of unreachable nodes that are stored for a client.
 const MAX_UNREACHABLE_NODES: usize = 16;
 /// How long a report describes a client's state. An idle client reports every 30 s.
@@ -47,6 +51,7 @@ struct Client {
     read_bytes_per_second: u64,
     ufs_requests_per_second: u64,
     unreachable_nodes: Vec<u64>,
+    failed_publishes: Option<wire::FailedPublishes>,
 }
 
 impl ClientTable {
@@ -72,18 +77,24 @@ impl ClientTable {
             u64::try_from(rate).unwrap_or(u64::MAX)
         };
         let unreachable_nodes = report.unreachable_nodes.iter().copied();
+        let bounded = |failed: wire::FailedPublishes| wire::FailedPublishes {
+            count: failed.count,
+            path: truncated(&failed.path, MAX_PATH_BYTES),
+            staging_file: truncated(&failed.staging_file, MAX_PATH_BYTES),
+        };
         let client = Client {
             sequence: report.sequence,
             reported_at: now,
             is_closed: report.closed,
-            host: truncated(&description.host),
+            host: truncated(&description.host, MAX_TEXT_BYTES),
             pid: description.pid,
             kind: ClientKind::from_name(&description.kind),
-            version: truncated(&description.version),
+            version: truncated(&description.version, MAX_TEXT_BYTES),
             total: report.total.map(Into::into).unwrap_or_default(),
             read_bytes_per_second: per_second(delta.read_bytes()),
             ufs_requests_per_second: per_second(delta.ufs_total().requests),
             unreachable_nodes: unreachable_nodes.take(MAX_UNREACHABLE_NODES).collect(),
+            failed_publishes: report.failed_publishes.map(bounded),
         };
         self.0.insert(key, Box::new(client));
         true
@@ -130,6 +141,23 @@ impl ClientTable {
         clients
             .filter(|client| client.is_cut_off(live_nodes, now))
             .count() as u64
+    }
+
+    /// Returns the failed publishes of some clients, with a fair share for each user. A closed client
+    /// counts until it expires, because a job often unmounts right after such a failure.
+    pub(crate) fn failed_publishes(&self) -> Vec<admin::ClientFailedPublishes> {
+        let clients = self.0.iter();
+        let failing = clients.filter(|(_, client)| client.failed_publishes.is_some());
+        let failing: BTreeMap<_, _> = failing.collect();
+        let is_listed = select_fairly(failing.keys().copied(), MAX_LISTED_FAILURES);
+        let listed = failing.into_iter().zip(is_listed);
+        let listed = listed.filter_map(|(entry, is_listed)| is_listed.then_some(entry));
+        let listed = listed.map(|((user, _), client)| admin::ClientFailedPublishes {
+            user: user.clone(),
+            host: client.host.clone(),
+            files: client.failed_publishes.clone(),
+        });
+        listed.collect()
     }
 
     /// Returns the clients that matter most to an operator, in descending order. If there are too
@@ -249,8 +277,8 @@ fn select_fairly<'a>(keys: impl Iterator<Item = &'a ClientKey>, limit: usize) ->
     is_selected
 }
 
-fn truncated(text: &str) -> String {
-    let fits = |(start, c): &(usize, char)| start + c.len_utf8() <= MAX_TEXT_BYTES;
+fn truncated(text: &str, max_bytes: usize) -> String {
+    let fits = |(start, c): &(usize, char)| start + c.len_utf8() <= max_bytes;
     text.char_indices()
         .take_while(fits)
         .map(|(_, c)| c)

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use arustio_client::internal::EffectProgress;
 use arustio_proto::admin::v1 as admin;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::access::{Access, Permissions};
@@ -46,6 +47,7 @@ pub(crate) struct Ledger {
     /// The start of the last sample.
     sample_start: Instant,
     pub(crate) clients: ClientTable,
+    pub(crate) effects: EffectProgress,
 }
 
 /// The store traffic of one mount during one sample.
@@ -95,6 +97,7 @@ impl Ledger {
             store_samples: [BTreeMap::new()].into(),
             sample_start: now,
             clients: ClientTable::default(),
+            effects: EffectProgress::default(),
         }
     }
 
@@ -116,6 +119,7 @@ impl Ledger {
         // A user without a grant reads no blocks, and must not be able to degrade the cluster.
         if *permissions == Permissions::NONE {
             report.unreachable_nodes.clear();
+            report.failed_publishes = None;
         }
         let mounts = std::mem::take(&mut report.mounts)
             .into_iter()

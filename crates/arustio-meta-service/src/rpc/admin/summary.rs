@@ -1,10 +1,12 @@
 //! The cluster's traffic for operators: the summary, the clients and the history.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::failure::Failure;
+use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
@@ -18,6 +20,9 @@ use crate::usage::Ledger;
 
 /// The maximum number of mounts in a summary, which keeps it below gRPC's limit of 4 MiB.
 const MAX_LISTED_MOUNTS: usize = 800;
+/// How long a move must make no progress to degrade the cluster. It exceeds the deadline of a copy
+/// request plus the wait for its expiry (P5), and equals the default limit of a FUSE mount (M18).
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl AdminHandler {
     pub(super) async fn summary(&self) -> Result<wire::GetSummaryResponse, Failure> {
@@ -53,6 +58,13 @@ impl AdminHandler {
     }
 }
 
+fn is_move(effect: &Effect) -> bool {
+    matches!(
+        effect.kind,
+        EffectKind::Rename { .. } | EffectKind::RenameTree(_)
+    )
+}
+
 /// Returns the summary. Fails unless `metadata` is the leader, to which clients report.
 pub(super) async fn summary_of(
     metadata: &MetadataNode,
@@ -81,6 +93,10 @@ pub(super) async fn summary_of(
     mounts.truncate(MAX_LISTED_MOUNTS);
     with_ledger(metadata, |ledger| {
         let now = Instant::now();
+        ledger.effects.observe(&effects, now);
+        let moves = effects.iter().filter(|it| is_move(it) && !it.held);
+        let stalled = moves.filter(|it| ledger.effects.is_stalled(it.id, STALL_TIMEOUT, now));
+        let stalled_moves = stalled.count() as u64;
         let recent = ledger.recent(now);
         let mount = |entry: &MountEntry| {
             let recent_store = ledger.recent_store_usage(entry.id, now);
@@ -100,6 +116,8 @@ pub(super) async fn summary_of(
             pending: (intents.len() + effects.len()) as u64,
             pending_more: next.is_some(),
             failing_pending,
+            stalled_moves,
+            failed_publishes: ledger.clients.failed_publishes(),
             disk_full: store.is_disk_full(),
             mounts: traffic,
             recent: Some((&recent).into()),

@@ -174,14 +174,23 @@ fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
     let mut failures = report(1, 1, 1, 0);
     failures.mounts[0].usage = Some((&usage).into());
     failures.unreachable_nodes = vec![4];
+    failures.failed_publishes = Some(wire::FailedPublishes {
+        count: 1,
+        path: "x".repeat(100_000),
+        staging_file: String::new(),
+    });
     let live = BTreeSet::from([4]);
     ledger.record("eve", &Permissions::NONE, failures.clone(), now);
     assert_eq!(ledger.clients.count_cut_off(&live, now), 0);
     assert!(ledger.recent(now).is_zero());
+    assert_eq!(ledger.clients.failed_publishes(), []);
 
     let reader = Permissions::Mounts([(MountId::new(1), Access::Read)].into());
     ledger.record("ann", &reader, failures, now);
     ledger.record("bob", &reader, report(2, 1, 1, 10), now);
+    let failed = ledger.clients.failed_publishes().remove(0);
+    assert_eq!(failed.user, "ann");
+    assert_eq!(failed.files.unwrap().path.len(), 512);
     for user in [
         ledger.clients.top_cut_off_user(&live, now),
         ledger.top_error_user(now),

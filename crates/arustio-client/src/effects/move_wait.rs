@@ -1,0 +1,194 @@
+//! Waits until the renames that this client has acknowledged have reached the store (M18).
+//!
+//! A move is finished when the metadata service no longer lists its effects. The result of the local
+//! executor proves less, because another client or a server may have taken the move over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::effect::Effect;
+use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::{EffectId, ErrorKind, FsPath};
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::origin::EffectOrigin;
+use super::progress::EffectProgress;
+use super::runner::EffectRunner;
+use super::schedule::ClaimResult;
+use super::wait::POLL_BACKOFF;
+use crate::error::{FsError, Result};
+use crate::metadata::unexpected;
+
+/// How often the finished moves are dropped from memory if no caller waits for them.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of failed effects that a waiting caller retries concurrently.
+const RETRY_CONCURRENCY: usize = 32;
+/// A move has stalled after `pending_wait` times this factor without progress. The factor allows for
+/// one request that runs into its deadline, and for the wait until that request has expired (P5).
+const STALL_FACTOR: u32 = 2;
+
+/// The attempts of one waiting caller to finish effects that have failed.
+#[derive(Default)]
+struct Retries {
+    running: FuturesUnordered<BoxFuture<'static, (EffectId, Result<ClaimResult>)>>,
+    failing_since: BTreeMap<EffectId, Instant>,
+}
+
+impl Retries {
+    /// Waits for the running attempts, and returns whether one has finished its effect. Fails if the
+    /// store rejects an effect, or if attempts have kept failing for `timeout`, even though each may
+    /// have copied some data. Cancel safe.
+    async fn join(&mut self, timeout: Duration) -> Result<bool> {
+        let mut has_finished = false;
+        while let Some((effect, result)) = self.running.next().await {
+            match result {
+                Ok(result) => has_finished |= result == ClaimResult::Completed,
+                Err(error) => {
+                    let since = self
+                        .failing_since
+                        .entry(effect)
+                        .or_insert_with(Instant::now);
+                    let is_temporary = error.is_outage() || error.is_busy();
+                    if !is_temporary || since.elapsed() >= timeout {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+        Ok(has_finished)
+    }
+}
+
+impl EffectRunner {
+    /// Waits until the store reflects the renames into or below `directory` that this client has
+    /// acknowledged so far. Retries those that have failed.
+    ///
+    /// Fails if the store rejects one, if one has lost a file, or with `Timeout` if one has stalled.
+    pub(crate) async fn wait_for_moves(self: &Arc<Self>, directory: &FsPath) -> Result<()> {
+        let awaited = self.moves.affecting(directory);
+        let stall_timeout = self.stall_timeout();
+        let mut progress = EffectProgress::default();
+        let mut retries = Retries::default();
+        let mut remaining = self.moves.remaining_effects(&awaited)?;
+        let mut polls = 0;
+        while !remaining.is_empty() {
+            self.wait_for_change(&remaining, &mut retries, polls)
+                .await?;
+            polls = polls.saturating_add(1);
+            let mut pending = self.update_moves().await?;
+            remaining = self.moves.remaining_effects(&awaited)?;
+            let now = Instant::now();
+            progress.observe(&pending, now);
+            pending.retain(|effect| remaining.contains(&effect.id));
+            let is_stalled = |effect: &&Effect| progress.is_stalled(effect.id, stall_timeout, now);
+            if let Some(effect) = pending.iter().find(is_stalled) {
+                return Err(stalled(effect, stall_timeout));
+            }
+            if retries.running.is_empty() {
+                self.retry_released(&pending, &retries);
+            }
+        }
+        Ok(())
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        self.waits.pending_wait.saturating_mul(STALL_FACTOR)
+    }
+
+    /// Waits until the state of the `remaining` effects is worth listing again, which is at least
+    /// once a second. Fails if the store rejects one of the `retries`.
+    async fn wait_for_change(
+        &self,
+        remaining: &BTreeSet<EffectId>,
+        retries: &mut Retries,
+        polls: u32,
+    ) -> Result<()> {
+        let change = async {
+            let mut has_changed = retries.join(self.stall_timeout()).await? || polls == 0;
+            for effect in remaining {
+                let effect = PendingOp::Effect(*effect);
+                has_changed |= self.running.wait(effect, POLL_BACKOFF.max).await;
+            }
+            if !has_changed {
+                sleep(POLL_BACKOFF.delay(polls)).await;
+            }
+            Ok(())
+        };
+        timeout(POLL_BACKOFF.max, change).await.unwrap_or(Ok(()))
+    }
+
+    /// Adds attempts to `retries` that take over some of the `effects` that have no executor.
+    fn retry_released(self: &Arc<Self>, effects: &[Effect], retries: &Retries) {
+        let released = effects.iter().filter(|effect| effect.executor.get() == 0);
+        for id in released.map(|effect| effect.id).take(RETRY_CONCURRENCY) {
+            let runner = Arc::clone(self);
+            let effect = PendingOp::Effect(id);
+            // Unlike an awaited one, this takeover stops a directory move at its first error.
+            let work = async move { runner.take_over(EffectOrigin::Background, effect).await };
+            let work = self.tasks.run_to_completion(work);
+            retries
+                .running
+                .push(work.map(move |result| (id, result)).boxed());
+        }
+    }
+
+    /// Lists the pending effects of all clients, drops this client's finished moves, and returns the
+    /// listing.
+    async fn update_moves(&self) -> Result<Vec<Effect>> {
+        let known = self.moves.all_effects();
+        let mut pending = Vec::new();
+        // Intents are listed before effects, so this skips them.
+        let mut after = Some(PendingOp::Effect(EffectId::new(0)));
+        while after.is_some() {
+            let query = Query::Pending {
+                after,
+                limit: MAX_PAGE,
+            };
+            let response = self
+                .metadata
+                .checked_query(query, Consistency::Linearizable)
+                .await?;
+            let QueryResponse::Pending { effects, next, .. } = response else {
+                return Err(unexpected("listing pending operations", &response));
+            };
+            pending.extend(effects);
+            after = next;
+        }
+        self.moves.update(&known, &pending);
+        Ok(pending)
+    }
+}
+
+fn stalled(effect: &Effect, timeout: Duration) -> FsError {
+    let cause = match &effect.last_error {
+        Some(error) => format!(" (last error: {error})"),
+        None => String::new(),
+    };
+    let message = format!(
+        "a rename has made no progress in the store for {} s{cause}; it stays pending, so check \
+         the store and `arustio fs pending`",
+        timeout.as_secs()
+    );
+    FsError::new(ErrorKind::Timeout, message)
+}
+
+/// Periodically drops the finished moves, which bounds their memory. Ends when `runner` is dropped.
+pub(super) async fn drop_finished_moves(runner: Weak<EffectRunner>) {
+    loop {
+        sleep(CLEANUP_INTERVAL).await;
+        let Some(runner) = runner.upgrade() else {
+            return;
+        };
+        if runner.moves.all_effects().is_empty() {
+            runner.moves.update(&BTreeSet::new(), &[]);
+        } else if let Err(error) = runner.update_moves().await {
+            tracing::debug!(%error, "failed to check which moves have finished");
+        }
+    }
+}
