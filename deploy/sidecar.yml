@@ -10,7 +10,7 @@ services:
     entrypoint: ["arustio"]
     # Mount on a subdirectory of the shared volume, so that readers see the new mount after a
     # restart.
-    command: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir", "/mnt/data", "/data"]
+    command: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir,unmount_on_stop", "/mnt/data", "/data"]
     # The quick start server advertises 127.0.0.1. To use another server, set ARUSTIO_SERVER and
     # ARUSTIO_TOKEN_FILE, and remove the arustio-run volume.
     network_mode: service:arustio

@@ -19,7 +19,7 @@ spec:
       image: arustio/arustio:local
       restartPolicy: Always
       command: ["arustio"]
-      args: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir", "/mnt/data", "/data"]
+      args: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir,unmount_on_stop", "/mnt/data", "/data"]
       env:
         - name: ARUSTIO_SERVER
           value: arustio:7411

@@ -5,6 +5,7 @@
 //! 3. The mount pod reports whether it serves the descriptor.
 //!
 //! After the unmount, the mount pod connects once more and reports whether all writes were uploaded.
+//! Until then, it connects periodically to report [`STILL_MOVING`] while its renames make progress.
 //!
 //! A report is one line: a gRPC status code, a space and a message. The driver is privileged and
 //! does not trust the mount pod, so it only shows that message to the user.
@@ -24,6 +25,8 @@ use tonic::{Code, Status};
 use crate::status::failure;
 
 const MAX_REPORT_BYTES: u64 = 8 * 1024;
+/// The code of the report that an unmounted volume is still moving objects in the store.
+pub(crate) const STILL_MOVING: Code = Code::Aborted;
 
 /// One end of the exchange.
 #[derive(Debug)]

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
-use crate::handoff::Handoff;
+use crate::handoff::{Handoff, STILL_MOVING};
 use crate::launcher::Launcher;
 use crate::status::{cannot, failure};
 use crate::volume_dir::{VolumeDir, VolumeRecord};
@@ -32,7 +32,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one attempt waits for a crashed mount pod. It is short because it delays unpublishing.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long unpublishing waits for pending uploads. The mount pod continues them afterward.
+/// How long unpublishing waits for pending uploads, or for the next report that moves are still in
+/// progress. The mount pod continues them afterward.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POD_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -284,25 +285,29 @@ impl Publisher {
 /// Waits while the process of an unmounted volume uploads what is pending. Fails unless the
 /// process reports on `listener` that nothing was lost.
 async fn wait_for_exit(dir: &VolumeDir, listener: &UnixListener) -> Result<(), Status> {
-    let wait = async {
-        let mut report = None;
-        loop {
-            let is_last_round = !dir.is_served();
-            if let Ok(Ok((stream, _))) = timeout(FLUSH_POLL_INTERVAL, listener.accept()).await {
+    let mut deadline = Instant::now() + FLUSH_TIMEOUT;
+    let mut report = None;
+    while Instant::now() < deadline {
+        let is_last_round = !dir.is_served();
+        if let Ok(Ok((stream, _))) = timeout(FLUSH_POLL_INTERVAL, listener.accept()).await {
+            match timeout_at(deadline, Handoff::new(stream).receive_report()).await {
+                Ok(Err(progress)) if progress.code() == STILL_MOVING => {
+                    deadline = Instant::now() + FLUSH_TIMEOUT;
+                    continue;
+                }
                 // A later report is the access check of a restarted mount pod.
-                report.get_or_insert(Handoff::new(stream).receive_report().await);
-            }
-            if is_last_round {
-                return report.unwrap_or_else(|| Err(Status::data_loss(UNCONFIRMED_MESSAGE)));
+                Ok(received) => report = report.or(Some(received)),
+                Err(_) => break,
             }
         }
-    };
-    timeout(FLUSH_TIMEOUT, wait).await.unwrap_or_else(|_| {
-        Err(Status::data_loss(
-            "it is still uploading after it was unmounted, and loses those writes unless the store \
-             accepts them within two minutes",
-        ))
-    })
+        if is_last_round {
+            return report.unwrap_or_else(|| Err(Status::data_loss(UNCONFIRMED_MESSAGE)));
+        }
+    }
+    Err(Status::data_loss(
+        "it is still uploading after it was unmounted, and loses those writes unless the store \
+         accepts them within two minutes",
+    ))
 }
 
 /// Mounts the volume for a process that has connected. The mount is aborted unless the process

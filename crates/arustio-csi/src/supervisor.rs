@@ -18,14 +18,14 @@ use anyhow::{Context as _, bail};
 use arustio_client::{
     Builder, ByteSize, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
 use crate::args::MountArgs;
-use crate::handoff::Handoff;
+use crate::handoff::{Handoff, STILL_MOVING};
 use crate::socket;
 use crate::status::{failure, from_connect, if_exists, invalid};
 use crate::volume_dir::{VolumeDir, VolumeRecord, replace_file};
@@ -86,6 +86,7 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
     let status = tokio::select! {
         status = child.wait() => status?,
         () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
+        () = forward_progress(&dir, stdout) => unreachable!("it never returns"),
     };
     log.await?;
     let unsaved = discarded + unsaved_files(&args.cache_dir).len();
@@ -127,11 +128,28 @@ fn discard_unsaved_files_if_full(cache_dir: &Path, limit: Option<ByteSize>) -> i
     Ok(count)
 }
 
+/// Forwards each line that the child prints while it waits for its moves to the driver, and never
+/// returns.
+async fn forward_progress(dir: &VolumeDir, mut stdout: Lines<BufReader<ChildStdout>>) {
+    while let Ok(Some(line)) = stdout.next_line().await {
+        tracing::info!("{line}");
+        if let Some(stream) = socket::connect(&dir.socket_path()).await {
+            let progress = failure(STILL_MOVING, line);
+            Handoff::new(stream).report(Some(&progress)).await;
+        }
+    }
+    std::future::pending().await
+}
+
 /// Reports to the driver, if it is listening, whether all writes were uploaded.
 async fn send_final_report(dir: &VolumeDir, exited_normally: bool, unsaved_files: usize) {
     let error = match unsaved_files {
         0 if exited_normally => None,
-        0 => Some("its process failed, so the last writes may be lost".to_owned()),
+        0 => Some(
+            "its process failed, so the last writes may be lost, or renames may not have reached \
+             the store; check `arustio fs pending`"
+                .to_owned(),
+        ),
         _ => Some(format!(
             "the last writes to {unsaved_files} file(s) may be lost, because an upload failed or \
              the mount crashed; check the results of `close` and `fsync` in the application"

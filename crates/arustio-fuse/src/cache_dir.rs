@@ -80,7 +80,7 @@ pub(crate) struct CacheDir {
     spare: Mutex<Vec<(DiskFile, Arc<File>)>>,
     /// Files whose data was never uploaded, kept for the user to recover. They count against the
     /// size limit until the user deletes them.
-    retained: Mutex<Vec<(PathBuf, DiskFile)>>,
+    retained: Mutex<Vec<(UnpublishedFile, DiskFile)>>,
     next_number: AtomicU64,
     /// The clients of earlier mounts whose processes have died.
     pub(crate) dead_clients: Vec<LeaseHolder>,
@@ -199,15 +199,27 @@ impl CacheDir {
         Ok(())
     }
 
-    /// Leaves a staging file on disk for the user to recover.
-    pub(crate) fn retain(&self, mut disk: DiskFile) {
-        let path = std::mem::take(&mut disk.path);
-        self.retained.lock().push((path, disk));
+    /// Leaves the staging file of `target` on disk for the user to recover.
+    pub(crate) fn retain(&self, mut disk: DiskFile, target: &str) {
+        let unpublished = UnpublishedFile {
+            path: target.to_owned(),
+            file: std::mem::take(&mut disk.path),
+        };
+        self.retained.lock().push((unpublished, disk));
+    }
+
+    /// Returns the retained files that the user has not deleted, oldest first.
+    pub(crate) fn retained(&self) -> Vec<UnpublishedFile> {
+        self.reclaim_retained();
+        let retained = self.retained.lock();
+        retained.iter().map(|(file, _)| file.clone()).collect()
     }
 
     /// Releases the quota of files that were kept for recovery and that the user has since deleted.
     pub(crate) fn reclaim_retained(&self) {
-        self.retained.lock().retain(|(path, _)| path.exists());
+        self.retained
+            .lock()
+            .retain(|(retained, _)| retained.file.exists());
     }
 
     fn next_path(&self, dir: &Path) -> PathBuf {

@@ -5,4 +5,5 @@ pub(crate) mod device;
 pub(crate) mod kernel;
 pub(crate) mod kernel_reads;
 pub(crate) mod owner;
+pub(crate) mod replace;
 pub(crate) mod unmount;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::{FileStatus, mode_without_privileges};
-use arustio_types::{FileId, FsPath, Timestamp};
+use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use tokio::sync::Mutex as AsyncMutex;
@@ -79,6 +79,19 @@ pub(crate) struct Settings {
     pub(crate) confirmed: bool,
 }
 
+/// What is needed to follow a directory that other clients move or prune.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Placement {
+    /// The mount that contains the directory. `None` for a mount point, and outside all mounts.
+    pub(crate) mount: Option<MountId>,
+    /// Whether the directory is known to have a marker in the store.
+    pub(crate) has_marker: bool,
+    /// Whether another client has given the directory another name or parent than the kernel's.
+    pub(crate) has_moved: bool,
+    /// When a request last found the directory at another path than the known one.
+    relocated_at: Option<Instant>,
+}
+
 /// A file, directory or symbolic link.
 #[derive(Debug)]
 pub(crate) struct Inode {
@@ -107,6 +120,7 @@ struct State {
     /// The last known path of a directory. Every request includes a precondition that the path
     /// still refers to this directory.
     path: Option<FsPath>,
+    placement: Placement,
     settings: Settings,
     /// When the metadata in this inode was requested. Responses to earlier requests are ignored.
     observed: Instant,
@@ -138,7 +152,7 @@ struct CachedEntry {
     parent: u64,
     at: Instant,
     ttl: Duration,
-    /// The file size in bytes that the kernel received with the entry.
+    /// The file size in bytes that the kernel last received with an entry of this file.
     size: u64,
 }
 
@@ -214,9 +228,61 @@ impl Inode {
         (state.path.clone().unwrap_or_else(FsPath::root), state.id)
     }
 
-    pub(crate) fn set_location(&self, path: FsPath, id: FileId) {
+    /// Records that this directory has been located, and is the one that `status` describes.
+    pub(crate) fn set_location(&self, status: &FileStatus) {
+        let parent = status.freshness.and_then(|freshness| freshness.dir);
+        let has_moved = self.entry().is_some_and(|entry| {
+            status.path.name() != Some(&entry.name)
+                || parent.is_some_and(|parent| FileId::from(parent) != entry.parent.id())
+        });
         let mut state = self.state.lock();
-        (state.path, state.id) = (Some(path), id);
+        if state.path.as_ref() != Some(&status.path) {
+            state.placement.relocated_at = Some(Instant::now());
+        }
+        state.id = status.id;
+        state.update_location(status);
+        state.placement.has_moved = has_moved;
+    }
+
+    pub(crate) fn placement(&self) -> Placement {
+        self.state.lock().placement
+    }
+
+    /// Records that this mount has created the directory, and has written its marker.
+    pub(crate) fn record_marker(&self) {
+        self.state.lock().placement.has_marker = true;
+    }
+
+    /// Returns this inode and the directories above it, as the kernel knows them.
+    fn ancestors(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
+        let parent = |inode: &Arc<Self>| inode.entry().map(|entry| entry.parent);
+        std::iter::successors(Some(Arc::clone(self)), parent)
+    }
+
+    /// Returns whether another host has moved this directory or one above it so recently that the
+    /// kernel's cached entries may still lead here from the old path.
+    pub(crate) fn may_be_cached_under_old_path(self: &Arc<Self>) -> bool {
+        let mut relocated_at = None;
+        let mut ttl = DEFAULT_TTL;
+        for directory in self.ancestors() {
+            let state = directory.state.lock();
+            relocated_at = relocated_at.max(state.placement.relocated_at);
+            ttl = ttl.max(state.settings.names_ttl);
+        }
+        // The kernel starts its timeout when it processes a reply, so allow for a delay.
+        if relocated_at.is_none_or(|at| at.elapsed() > ttl.saturating_add(DEFAULT_TTL)) {
+            return false;
+        }
+        // A rename through this mount also changes the paths below it, but the kernel knows of that.
+        let mut path = Some(self.location().0);
+        for directory in self.ancestors() {
+            let Some(entry) = directory.entry() else {
+                return path != Some(directory.location().0);
+            };
+            let matching = path.filter(|path| path.name() == Some(&entry.name));
+            path = matching.and_then(|path| path.parent());
+        }
+        false
     }
 
     pub(crate) fn id(&self) -> FileId {
@@ -436,6 +502,12 @@ impl Inode {
 }
 
 impl State {
+    fn update_location(&mut self, directory: &FileStatus) {
+        self.path = Some(directory.path.clone());
+        self.placement.mount = directory.mount.filter(|_| !directory.mount_point);
+        self.placement.has_marker = directory.source.is_some();
+    }
+
     fn remaining_ttl(&self) -> Duration {
         let ttl = DEFAULT_TTL.max(self.settings.names_ttl);
         self.fresh_at

@@ -15,7 +15,7 @@
 //! | `operations` | operations on open files, open directories, names and attributes |
 //! | `writes`, `publish`, `contents` | the write path and the read path |
 //! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
-//! | `staging`, `prefetch`, `reader`, `read_cache` | local data and read-ahead |
+//! | `staging`, `prefetch`, `reader`, `read_cache`, `read_log` | local data, read-ahead and recent reads |
 //! | `cache_dir`, `budget`, `locks`, `retry` | disk, memory, ordering and deadlines |
 //! | `host` | the kernel, processes and users of this host |
 
@@ -37,6 +37,7 @@ mod operations;
 mod prefetch;
 mod publish;
 mod read_cache;
+mod read_log;
 mod reader;
 mod recovery;
 mod retry;
@@ -48,12 +49,14 @@ mod writes;
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use arustio_client::internal::FuseSupport;
 use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::mount_table::FUSE_SOURCE_PREFIX;
 use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
@@ -69,15 +72,17 @@ use contents::Contents;
 pub use host::device::inherited_device;
 use host::kernel::Kernel;
 use host::owner::Owners;
-pub use host::unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
+pub use host::unmount::{flush, has_died, is_mounted, unmount};
 use inode::InodeTable;
 use locks::{NameLocks, UploadGate};
 use namespace::Namespace;
 use operations::entries::Entries;
 use operations::files::Files;
+use operations::rotation::KernelRetries;
 use prefetch::Prefetcher;
 use publish::Publisher;
 use read_cache::ReadCache;
+use read_log::ReadLog;
 use recovery::Recovery;
 use session::Session;
 pub use stats::{MountMonitor, MountStats};
@@ -92,6 +97,8 @@ const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// expensive, so this is longer than the timeout for files.
 const DIRECTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the mount checks which failed publishes remain. Its client reports every 5 seconds.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum time that rename, create and unlink wait for another client's write. It is limited
 /// because the kernel holds directory locks during these operations.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -100,7 +107,7 @@ const MAX_SESSION_THREADS: usize = 8;
 /// Where to mount.
 #[derive(Debug)]
 pub enum MountPoint {
-    /// An empty directory.
+    /// An empty directory, or the mount point of a mount whose process has exited.
     Directory(PathBuf),
     /// A `/dev/fuse` descriptor that another process has mounted. That process's mount options decide
     /// which users have access and whether the mount is read-only.
@@ -199,11 +206,12 @@ pub enum MountError {
 
 impl std::error::Error for MountError {}
 
-/// A running mount. Dropping it unmounts the directory.
+/// A running mount. Dropping it unmounts the directory, unless it has replaced a dead mount.
 #[derive(Debug)]
 pub struct Mount {
     session: BackgroundSession,
     publisher: Arc<Publisher>,
+    read_cache: Arc<ReadCache>,
     unpublished: Vec<UnpublishedFile>,
     cache_size: ByteSize,
     monitor: MountMonitor,
@@ -218,7 +226,7 @@ impl Mount {
     /// # Errors
     /// See [`MountError`].
     pub async fn start(
-        fs: Arc<impl FileSystem + RecoveryControl + 'static>,
+        fs: Arc<impl FileSystem + RecoveryControl + FuseSupport + 'static>,
         at: MountPoint,
         config: MountConfig,
     ) -> Result<Self, MountError> {
@@ -237,18 +245,30 @@ impl Mount {
         let cache_size = ByteSize(dir.space.limit());
         let recovery = Recovery::start(Arc::clone(&fs) as _, &dir, config.timeout).await;
         let space = Arc::clone(&dir.space);
-        let session = compose(fs, root, Arc::new(dir), recovery, &config);
+        let session = compose(
+            Arc::clone(&fs) as _,
+            fs,
+            root,
+            Arc::new(dir),
+            recovery,
+            &config,
+        );
         let publisher = Arc::clone(&session.publisher);
         let files = Arc::downgrade(&session.files);
+        let read_cache = Arc::clone(&session.files.contents.cache);
         let cleanup = start_cleanup(&session);
         // Mounting blocks until the kernel's first request is handled.
         let mounted = tokio::task::spawn_blocking(move || serve(session, at, &config)).await;
         let session = mounted.unwrap_or_else(|error| Err(io::Error::other(error)));
         let session = session.map_err(MountError::Kernel)?;
         publisher.tasks.spawn_cancellable(cleanup);
+        publisher
+            .tasks
+            .spawn_cancellable(update_health(Arc::clone(&publisher)));
         Ok(Self {
             session,
             publisher,
+            read_cache,
             unpublished,
             cache_size,
             monitor: MountMonitor { files, space },
@@ -285,18 +305,23 @@ impl Mount {
         self.session.join()
     }
 
-    /// Returns a future to await before the process exits while files are still open. It uploads
-    /// the appends that `append.delay` has deferred, and logs the local files with unsaved data
-    /// that remain on disk.
+    /// Returns a future to await before the process exits without unmounting. It rejects further
+    /// writers and renames, uploads the appends that `append.delay` has deferred, logs the local files
+    /// with unsaved data that remain on disk, and empties the read cache.
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
         let publisher = Arc::clone(&self.publisher);
-        async move { publisher.shut_down().await }
+        let read_cache = Arc::clone(&self.read_cache);
+        async move {
+            publisher.shut_down().await;
+            while read_cache.evict_oldest() {}
+        }
     }
 }
 
 /// Creates and connects the components of a FUSE mount, and returns its request handlers.
 fn compose(
     fs: Arc<dyn FileSystem>,
+    support: Arc<dyn FuseSupport>,
     root: FileStatus,
     dir: Arc<CacheDir>,
     recovery: Recovery,
@@ -307,8 +332,16 @@ fn compose(
     let memory = Budget::new(MEMORY_BYTES);
     let kernel = Arc::new(Kernel::new());
     let locks = Arc::new(NameLocks::new());
-    let namespace = Arc::new(Namespace::new(fs, config.path.clone(), config.timeout));
-    let owners = Owners::new(config.uid, config.gid);
+    let owners = Arc::new(Owners::new(config.uid, config.gid));
+    let namespace = Arc::new(Namespace {
+        fs,
+        support,
+        root: config.path.clone(),
+        timeout: config.timeout,
+        owners: Arc::clone(&owners),
+        clock: Arc::clone(&clock),
+        reads: ReadLog::default(),
+    });
     let inodes = InodeTable::new(Arc::new(root), owners, Arc::clone(&kernel), &memory);
     let inodes = Arc::new(inodes);
     let contents = Arc::new(Contents {
@@ -329,6 +362,7 @@ fn compose(
         gate: UploadGate::new(),
         kernel: Arc::clone(&kernel),
         failures: Arc::default(),
+        dir: Arc::clone(&dir),
         entropy: Entropy::from_os(),
         tasks: tasks.clone(),
         streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
@@ -357,6 +391,7 @@ fn compose(
         locks,
         contents: Arc::clone(&contents),
         publisher: Arc::clone(&publisher),
+        retries: KernelRetries::default(),
     });
     let files = Arc::new(Files {
         inodes,
@@ -404,15 +439,46 @@ fn start_cleanup(session: &Session) -> impl Future<Output = ()> + Send + use<> {
     }
 }
 
+async fn update_health(publisher: Arc<Publisher>) {
+    loop {
+        sleep(HEALTH_INTERVAL).await;
+        publisher.update_health();
+    }
+}
+
+/// Detaches the dead mount at `dir`, and returns where to mount instead. If possible, the new mount
+/// takes its place atomically.
+fn replace_dead_mount(dir: &Path, source: &str, config: &MountConfig) -> io::Result<MountPoint> {
+    let mut flags = Vec::new();
+    flags.extend(config.read_only.then_some("ro"));
+    flags.extend(config.allow_other.then_some("allow_other"));
+    let device = host::replace::mount_beneath(dir, source, &flags);
+    unmount(dir, true)?;
+    Ok(match device {
+        Ok(device) => MountPoint::Device(device),
+        Err(error) => {
+            tracing::debug!(%error, "cannot replace the dead mount atomically");
+            MountPoint::Directory(dir.to_owned())
+        }
+    })
+}
+
 /// Mounts `session` and starts its threads.
 fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<BackgroundSession> {
+    let source = format!("{FUSE_SOURCE_PREFIX}{}", config.path);
+    let directory = match &at {
+        MountPoint::Directory(dir) => Some(dir.clone()),
+        MountPoint::Device(_) => None,
+    };
+    let at = match &directory {
+        Some(dir) if is_mounted(dir).unwrap_or_default() && has_died(dir) => {
+            replace_dead_mount(dir, &source, config)?
+        }
+        _ => at,
+    };
     let mut options = fuser::Config::default();
     options.mount_options = vec![
-        MountOption::FSName(format!(
-            "{}{}",
-            arustio_client::internal::mount_table::FUSE_SOURCE_PREFIX,
-            config.path
-        )),
+        MountOption::FSName(source),
         // The kernel checks owners and permission bits.
         MountOption::DefaultPermissions,
         MountOption::NoDev,
@@ -431,20 +497,16 @@ fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<B
     options.n_threads = Some(threads.min(MAX_SESSION_THREADS));
     let kernel = Arc::clone(&session.files.kernel);
     let (mounted, device) = match at {
-        MountPoint::Directory(dir) => {
-            let mounted = fuser::spawn_mount(session, &dir, &options)?;
-            let root = statx(CWD, &dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok();
-            (
-                mounted,
-                root.map(|root| makedev(root.stx_dev_major, root.stx_dev_minor)),
-            )
-        }
+        MountPoint::Directory(dir) => (fuser::spawn_mount(session, &dir, &options)?, None),
         MountPoint::Device(descriptor) => {
             let device = host::descriptors::fuse_device(descriptor.as_raw_fd());
             let session = fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?;
             (session.spawn()?, device)
         }
     };
+    let stat = |dir| statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok();
+    let root = directory.and_then(stat);
+    let device = device.or(root.map(|root| makedev(root.stx_dev_major, root.stx_dev_minor)));
     kernel.connect(mounted.notifier(), device);
     Ok(mounted)
 }

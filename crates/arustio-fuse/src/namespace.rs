@@ -4,16 +4,24 @@
 //! to that directory. If the guard fails, the directory is located by its id and the request is sent
 //! again (ADR 0041).
 
+mod locate;
+mod stale_reads;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client::internal::FuseSupport;
 use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{FileId, FsPath, InodeId};
+use arustio_types::{FileId, FsPath, WallClock};
 
-use crate::inode::{Entry, Inode, ROOT};
+use crate::host::owner::Owners;
+use crate::inode::{Entry, Inode};
+use crate::read_log::ReadLog;
 use crate::retry::Retry;
+pub(crate) use locate::IfPruned;
+pub(crate) use stale_reads::changed_since_read;
 
 /// Limits the retries of a request that fails because a path no longer refers to the expected
 /// directory, although the directory is then found at the same path. That can happen if the
@@ -24,16 +32,16 @@ const MAX_UNEXPLAINED_FAILURES: u32 = 3;
 #[derive(Debug)]
 pub(crate) struct Namespace {
     pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) support: Arc<dyn FuseSupport>,
     /// The path that was mounted.
-    root: FsPath,
-    timeout: Duration,
+    pub(crate) root: FsPath,
+    pub(crate) timeout: Duration,
+    pub(crate) owners: Arc<Owners>,
+    pub(crate) clock: Arc<dyn WallClock>,
+    pub(crate) reads: ReadLog,
 }
 
 impl Namespace {
-    pub(crate) fn new(fs: Arc<dyn FileSystem>, root: FsPath, timeout: Duration) -> Self {
-        Self { fs, root, timeout }
-    }
-
     /// Returns the retry state for one operation, whose deadline starts now.
     pub(crate) fn retry(&self) -> Retry {
         Retry::new(self.timeout)
@@ -42,7 +50,8 @@ impl Namespace {
     /// Runs `request` with the path of `entry` and a guard: the precondition that the parent path
     /// still refers to the entry's directory.
     ///
-    /// Fails with [`ErrorKind::Moved`] if the directory was deleted.
+    /// Fails with [`ErrorKind::Moved`] if the directory was deleted, and with `NotFound` if it was
+    /// pruned.
     pub(crate) async fn at<T, F>(
         &self,
         entry: &Entry,
@@ -51,15 +60,31 @@ impl Namespace {
     where
         F: Future<Output = Result<T, FsError>>,
     {
-        self.at_all([entry], |[path], guards| request(path, guards))
-            .await
+        let request = |[path]: [FsPath; 1], guards| request(path, guards);
+        self.at_all([entry], IfPruned::Fail, request).await
+    }
+
+    /// Runs `request`, which adds `entry`, like [`Self::at`]. Creates its directory again if that
+    /// was pruned.
+    pub(crate) async fn at_new<T, F>(
+        &self,
+        entry: &Entry,
+        request: impl Fn(FsPath, Vec<Guard>) -> F,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let request = |[path]: [FsPath; 1], guards| request(path, guards);
+        self.at_all([entry], IfPruned::Create, request).await
     }
 
     /// Runs `request` with the paths of several directory entries and the preconditions that their
-    /// parents have not moved, as [`Self::at`] does for one.
+    /// parents have not moved, as [`Self::at`] does for one. `if_pruned` applies to the parent of the
+    /// last entry.
     pub(crate) async fn at_all<T, F, const N: usize>(
         &self,
         entries: [&Entry; N],
+        if_pruned: IfPruned,
         request: impl Fn([FsPath; N], Vec<Guard>) -> F,
     ) -> Result<T, FsError>
     where
@@ -72,7 +97,7 @@ impl Namespace {
             }
             Ok(request(paths, guards.into()))
         };
-        self.guarded(entries.map(|entry| &*entry.parent), send)
+        self.guarded(entries.map(|entry| &*entry.parent), if_pruned, send)
             .await
     }
 
@@ -144,7 +169,7 @@ impl Namespace {
         F: Future<Output = Result<T, FsError>>,
     {
         let send = |[guard]: [Guard; 1]| Ok(request(guard.path.clone(), vec![guard]));
-        self.guarded([directory], send).await
+        self.guarded([directory], IfPruned::Fail, send).await
     }
 
     /// Returns the status of a directory, wherever it is now.
@@ -157,35 +182,10 @@ impl Namespace {
         self.retry().run(request).await
     }
 
-    /// Looks up and stores the current path of a directory, after a request has found that it
-    /// moved.
-    pub(crate) async fn locate(&self, directory: &Inode) -> Result<(), FsError> {
-        let (path, id) = directory.location();
-        let locate = || self.fs.locate(InodeId::new(id.get()));
-        let mut located = self.retry().run(locate).await;
-        let is_deleted = |error: &FsError| error.kind() == ErrorKind::NotFound;
-        if directory.number == ROOT && located.as_ref().is_err_and(is_deleted) {
-            // The kernel cannot look the root up again, so use the directory that has its path now.
-            let stat = || self.fs.stat(&self.root, StatOptions::default());
-            located = self.retry().run(stat).await;
-        }
-        match located {
-            Ok(status) if status.is_dir() => {
-                directory.set_location(status.path, status.id);
-                Ok(())
-            }
-            Err(error) if !is_deleted(&error) => Err(error),
-            _ => {
-                let message = "the directory was deleted by another client, or your grant on its \
-                               mount was revoked";
-                Err(FsError::on(ErrorKind::Moved, &path, message))
-            }
-        }
-    }
-
     async fn guarded<T, F, const N: usize>(
         &self,
         directories: [&Inode; N],
+        if_pruned: IfPruned,
         send: impl Fn([Guard; N]) -> Result<F, FsError>,
     ) -> Result<T, FsError>
     where
@@ -200,8 +200,10 @@ impl Namespace {
                 Err(error) if error.kind() == ErrorKind::Moved => error,
                 result => return result,
             };
-            for directory in directories {
-                self.locate(directory).await?;
+            for (index, directory) in directories.into_iter().enumerate() {
+                let is_last = index + 1 == N;
+                let if_pruned = if is_last { if_pruned } else { IfPruned::Fail };
+                self.locate(directory, if_pruned).await?;
             }
             if directories.map(Inode::location) == before {
                 unexplained += 1

@@ -3,5 +3,6 @@
 pub(crate) mod directory;
 pub(crate) mod entries;
 pub(crate) mod files;
+pub(crate) mod rotation;
 pub(crate) mod setattr;
 pub(crate) mod xattr;

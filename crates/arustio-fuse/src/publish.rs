@@ -13,23 +13,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_client::internal::FailedPublishes;
 use arustio_client::internal::entropy::Entropy;
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{FileId, FsPath};
 use futures::future::BoxFuture;
+use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::attributes::{Attributes, permissions_of};
+use crate::cache_dir::CacheDir;
 use crate::contents::is_gone;
 use crate::errno::{self, Result};
 use crate::failures::Failures;
 use crate::host::kernel::Kernel;
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::locks::{GateTicket, NameLocks, UploadGate};
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, changed_since_read};
 use crate::retry::is_transient;
 use crate::staging::state::{Phase, Scope, WriteMode};
 use crate::staging::{Staging, Upload};
@@ -61,6 +64,7 @@ pub(crate) struct Publisher {
     pub(crate) gate: Arc<UploadGate<Staging>>,
     pub(crate) kernel: Arc<Kernel>,
     pub(crate) failures: Arc<Failures>,
+    pub(crate) dir: Arc<CacheDir>,
     pub(crate) entropy: Entropy,
     pub(crate) tasks: Tasks,
     /// One permit for each file that may be streamed before it is closed.
@@ -129,6 +133,31 @@ impl Publisher {
         for inode in self.inodes.written() {
             self.report_abandoned(&inode, "the file was still open when the mount stopped");
         }
+        self.update_health();
+    }
+
+    /// Fails with `ENOTCONN` if the process is about to exit, and so could not finish a new write or
+    /// rename.
+    pub(crate) fn check_running(&self) -> Result<()> {
+        let is_exiting = self.is_exiting.load(Ordering::SeqCst);
+        (!is_exiting).then_some(()).ok_or(Errno::NOTCONN)
+    }
+
+    /// Passes the staging files of failed publishes to the client, which reports them (O3).
+    pub(crate) fn update_health(&self) {
+        let mut files = self.dir.retained();
+        let written = self.inodes.written();
+        files.extend(
+            written
+                .iter()
+                .filter_map(|it| it.staging()?.failed_publish()),
+        );
+        let failed = files.first().map(|first| FailedPublishes {
+            count: files.len() as u64,
+            path: first.path.clone(),
+            staging_file: first.file.display().to_string(),
+        });
+        self.namespace.support.report_failed_publishes(failed);
     }
 
     async fn lock_and_publish(
@@ -199,6 +228,8 @@ impl Publisher {
                     (record.base, record.new_id) = (Some(status), None);
                     record.pending = AttributeChange::default();
                     record.in_doubt.clear();
+                    record.last_read = None;
+                    record.logged = None;
                     drop(record);
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
@@ -303,6 +334,12 @@ impl Publisher {
         error: &FsError,
     ) -> Result<Resolution, FsError> {
         let newest = self.namespace.stat(entry, is_gone(error)).await?;
+        let last_read = staging.record().last_read;
+        if let Some((read, newest)) = last_read.zip(newest.as_ref())
+            && self.namespace.is_stale(read, newest).await?
+        {
+            return Err(changed_since_read());
+        }
         let access = newest.as_ref().map_or(Rights::Owner, |newest| {
             self.rights_to(inode, staging, newest)
         });

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use crate::errno::{self, Result};
 use crate::handles::{FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT, Source};
+use crate::namespace::IfPruned;
 use crate::operations::directory::DirectoryHandle;
 use crate::operations::entries::Entries;
 use crate::operations::files::{Files, OpenRequest};
@@ -271,7 +272,7 @@ impl Filesystem for Session {
 
     fn symlink(
         &self,
-        _request: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
@@ -282,14 +283,18 @@ impl Filesystem for Session {
         let entry = self.entry(parent, name);
         let target = text(target.as_os_str()).map(str::to_owned);
         let permissions = permissions(owner, 0o777, 0);
+        let thread = request.pid();
         self.reply_entry(parent, reply, async move {
-            entries.symlink(&entry?, &target?, permissions).await
+            let entry = entry?;
+            let target = target?;
+            let symlink = |this_try| entries.symlink(&entry, &target, permissions, this_try);
+            entries.retries.run(thread, &entry, symlink).await
         });
     }
 
     fn mkdir(
         &self,
-        _request: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
@@ -300,8 +305,11 @@ impl Filesystem for Session {
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let permissions = permissions(owner, mode, umask);
+        let thread = request.pid();
         self.reply_entry(parent, reply, async move {
-            entries.mkdir(&entry?, permissions).await
+            let entry = entry?;
+            let mkdir = |this_try| entries.mkdir(&entry, permissions, this_try);
+            entries.retries.run(thread, &entry, mkdir).await
         });
     }
 
@@ -337,21 +345,31 @@ impl Filesystem for Session {
         });
     }
 
-    fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
-        self.reply_empty(reply, async move { entries.unlink(&entry?).await });
+        let thread = request.pid();
+        self.reply_empty(reply, async move {
+            let entry = entry?;
+            let unlink = |this_try| entries.unlink(&entry, this_try);
+            entries.retries.run(thread, &entry, unlink).await
+        });
     }
 
-    fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
-        self.reply_empty(reply, async move { entries.rmdir(&entry?).await });
+        let thread = request.pid();
+        self.reply_empty(reply, async move {
+            let entry = entry?;
+            let rmdir = |this_try| entries.rmdir(&entry, this_try);
+            entries.retries.run(thread, &entry, rmdir).await
+        });
     }
 
     fn rename(
         &self,
-        _request: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         new_parent: INodeNo,
@@ -367,10 +385,13 @@ impl Filesystem for Session {
         let to = self.entry(new_parent, new_name);
         let entries = Arc::clone(&self.entries);
         let replace = flags.is_empty();
-        self.reply_empty(
-            reply,
-            async move { entries.rename(&from?, &to?, replace).await },
-        );
+        let thread = request.pid();
+        self.reply_empty(reply, async move {
+            let from = from?;
+            let to = to?;
+            let rename = |this_try| entries.rename(&from, &to, replace, this_try);
+            entries.retries.run(thread, &from, rename).await
+        });
     }
 
     fn link(
@@ -714,13 +735,17 @@ impl Filesystem for Session {
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        // Entries are durable when the call that changes them returns (N3). The kernel does not forward
-        // `syncfs`, so an `fsync` of the root takes its place.
-        if inode.0 != ROOT {
-            return reply.ok();
-        }
-        let publisher = Arc::clone(&self.publisher);
-        self.reply_empty(reply, async move { publisher.publish_delayed().await });
+        let entries = Arc::clone(&self.entries);
+        let directory = self.inode(inode);
+        self.reply_empty(reply, async move {
+            let directory = directory?;
+            // The kernel does not forward `syncfs`, so an `fsync` of the root takes its place.
+            let mut published = Ok(());
+            if directory.number == ROOT {
+                published = entries.publisher.publish_delayed().await;
+            }
+            published.and(entries.wait_for_moves(&directory).await)
+        });
     }
 
     fn statfs(&self, _request: &Request, _inode: INodeNo, reply: ReplyStatfs) {
@@ -758,7 +783,7 @@ impl Filesystem for Session {
                     let parent = inode.entry().map(|entry| entry.parent);
                     let located = publisher
                         .namespace
-                        .locate(parent.as_ref().unwrap_or(&inode));
+                        .locate(parent.as_ref().unwrap_or(&inode), IfPruned::Fail);
                     located.await.map_err(errno::log)?;
                 }
                 xattr::get(&inode, &publisher.failures, &name)

@@ -28,9 +28,10 @@ use rustix::io::Errno;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
-use crate::cache_dir::{CacheDir, DiskFile, read_at, write_at};
+use crate::cache_dir::{CacheDir, DiskFile, UnpublishedFile, read_at, write_at};
 use crate::locks::GateTicket;
 use crate::read_cache::{CachedFile, FileKey, ReadCache};
+use crate::read_log::LastRead;
 use crate::reader::SMALL_FILE_BYTES;
 use state::{Blocked, Edit, Phase, State, WriteMode};
 use timer::Timer;
@@ -95,6 +96,8 @@ pub(crate) struct Record {
     /// `true` if a handle has modified the file after another host appended to it while that handle
     /// was open.
     pub(crate) is_outdated: bool,
+    /// This mount's last read of the file before it was truncated, until the next commit (M19).
+    pub(crate) last_read: Option<LastRead>,
     /// Attributes to set with the next commit of the file.
     pub(crate) pending: AttributeChange,
     pub(crate) modified: Timestamp,
@@ -107,7 +110,7 @@ pub(crate) struct Record {
     /// upload until the next commit.
     pub(crate) stream_permit: Option<OwnedSemaphorePermit>,
     /// The modification count (generation) at which a failure was last logged, so that it is logged
-    /// only once.
+    /// only once. `None` if nothing has failed since the last commit.
     pub(crate) logged: Option<u64>,
 
     retired: bool,
@@ -159,6 +162,7 @@ impl Record {
             new_id: None,
             is_exclusive: false,
             is_outdated: false,
+            last_read: None,
             pending: AttributeChange::default(),
             in_doubt: Vec::new(),
             timer: Timer::default(),
@@ -597,6 +601,18 @@ impl Staging {
         }
     }
 
+    /// Returns the namespace path and the local file, if that has data that could not be published.
+    pub(crate) fn failed_publish(&self) -> Option<UnpublishedFile> {
+        let record = self.record();
+        if record.logged.is_none() || !record.is_worth_retaining() {
+            return None;
+        }
+        drop(record);
+        let file = self.file.lock().disk.as_ref()?.path.clone();
+        let path = self.label.clone();
+        file.exists().then_some(UnpublishedFile { path, file })
+    }
+
     fn restored_path(&self, local: &mut LocalFile) -> PathBuf {
         let Some(disk) = &mut local.disk else {
             return PathBuf::new();
@@ -615,7 +631,7 @@ impl Drop for Staging {
             return;
         };
         if self.record.get_mut().is_worth_retaining() {
-            self.dir.retain(disk)
+            self.dir.retain(disk, &self.label)
         } else {
             self.dir.recycle(disk, &local.file)
         }

@@ -88,8 +88,7 @@ impl Writes {
             if is_too_large(change) {
                 let message = "a write went beyond 5 TiB; split the data into several files";
                 let error = FsError::new(ErrorKind::InvalidArgument, message);
-                self.fail(inode, &staging, &error);
-                return Err(Errno::FBIG);
+                return Err(self.fail(inode, &staging, &error, Errno::FBIG));
             }
             while staging.record().state.streamable() > MAX_UNSENT_BYTES {
                 self.publisher
@@ -117,7 +116,7 @@ impl Writes {
                 Err(Rejected::Disk(error)) => Err(disk_error(error)),
             };
             if let Err(error) = prepared {
-                return Err(self.fail(inode, &staging, &error));
+                return Err(self.fail(inode, &staging, &error, errno::number(&error)));
             }
         }
     }
@@ -332,9 +331,9 @@ impl Writes {
         self.with_room(|| staging.install_base(&mut file))
     }
 
-    /// Marks the staging file as incomplete, logs why, and returns the error number.
-    fn fail(&self, inode: &Arc<Inode>, staging: &Staging, error: &FsError) -> Errno {
-        let errno = errno::number(error);
+    /// Marks the staging file as incomplete, logs why, and returns `errno`, with which later calls
+    /// on the file fail too.
+    fn fail(&self, inode: &Arc<Inode>, staging: &Staging, error: &FsError, errno: Errno) -> Errno {
         let is_first = {
             let mut record = staging.record();
             let is_first = record.state.poison().is_none();

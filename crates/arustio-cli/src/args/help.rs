@@ -7,7 +7,7 @@ use arustio_ufs::uri::Scheme;
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
-pub const FUSE_OPTIONS: [(&str, &str); 15] = [
+pub const FUSE_OPTIONS: [(&str, &str); 16] = [
     ("ro", "Rejects all changes. Same as `--read-only`."),
     (
         "allow_other",
@@ -71,10 +71,17 @@ pub const FUSE_OPTIONS: [(&str, &str); 15] = [
       `--slow-threshold`. Default: 5s.",
     ),
     (MKDIR_OPTION, "Creates the mount point if it is missing."),
+    (
+        UNMOUNT_OPTION,
+        "Unmounts at SIGTERM, which exposes the local directory. By default, the mount point \
+      fails all requests until it is mounted again.",
+    ),
 ];
 
 /// The `mount(8)` option that requests creation of the mount point.
 pub(crate) const MKDIR_OPTION: &str = "X-mount.mkdir";
+/// The FUSE option that makes SIGTERM unmount the directory.
+pub(crate) const UNMOUNT_OPTION: &str = "unmount_on_stop";
 
 /// The `mount(8)` options that are accepted and ignored, because they do not apply or are always in
 /// effect.

@@ -1,19 +1,19 @@
 //! `arustio fuse`: mounts the namespace as a local directory.
 
 mod metrics;
+mod stop;
 
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_client::internal::slow_log::SlowLog;
 use arustio_fuse::{
-    Mount, MountConfig, MountPoint, Passthrough, background, has_died, inherited_device,
-    is_mounted, publish_delayed_appends, unmount,
+    Mount, MountConfig, MountPoint, Passthrough, background, flush, has_died, inherited_device,
+    is_mounted, unmount,
 };
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind, FsPath};
@@ -25,13 +25,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use self::metrics::MountMetrics;
-use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION};
+use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION, UNMOUNT_OPTION};
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
 use crate::output::Output;
-
-/// How long shutdown waits for applications to close their files after unmounting.
-const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
 /// and several of them must fit.
@@ -70,10 +67,10 @@ pub(crate) async fn run(
         FuseCommand::Status { dir } => status(&dir, &mut Output::new(global.json)).map(|()| 0),
         FuseCommand::Unmount { lazy, dir } => {
             if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
-                publish_delayed_appends(&dir).map_err(|error| {
+                flush(&dir).map_err(|error| {
                     let message = format!(
-                        "delayed appends could not be published: {error}; see the mount's log, or \
-                         unmount anyway with --lazy"
+                        "renames or delayed appends have not reached the store: {error}; see the \
+                         mount's log and `arustio fs pending`, or unmount anyway with --lazy"
                     );
                     failed(error.kind(), &dir, message).during("unmount")
                 })?;
@@ -163,17 +160,9 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
     let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;
-    let served = serve(
-        &connection,
-        &dir,
-        point,
-        config,
-        metrics_port,
-        args.detached,
-    )
-    .await;
-    connection.close().await?;
-    served.map(|()| 0)
+    let served = serve(&connection, &dir, point, config, metrics_port, &args).await;
+    let closed = stop::close_client(&connection).await;
+    served.and(closed).map(|()| 0)
 }
 
 /// Raises the soft limit on open files to the hard limit, because each file being written needs a
@@ -195,11 +184,12 @@ async fn serve(
     point: MountPoint,
     config: MountConfig,
     metrics_port: Option<(TcpListener, SlowLog)>,
-    detached: bool,
+    args: &FuseMountArgs,
 ) -> Result<(), FsError> {
     let mount_error =
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
     let mut sigterm = signal(SignalKind::terminate()).map_err(mount_error)?;
+    let mut sigint = signal(SignalKind::interrupt()).map_err(mount_error)?;
     let path = config.path.clone();
     let cache_dir = config.cache_dir.clone();
     let owns_mount_point = matches!(point, MountPoint::Directory(_));
@@ -247,29 +237,37 @@ async fn serve(
     );
     // The parent process reads one line and then exits.
     drop(std::io::stdout().flush());
-    if detached {
+    if args.detached {
         background::log_to(&cache_dir.join("mount.log")).map_err(mount_error)?;
     }
     let shutdown = mount.shutdown();
+    let monitor = mount.monitor();
     let mut served = tokio::task::spawn_blocking(move || mount.wait());
-    let reason = tokio::select! {
+    let is_interrupted = tokio::select! {
         served = &mut served => return serve_result(served, dir),
-        _ = sigterm.recv() => "received SIGTERM",
-        _ = tokio::signal::ctrl_c() => "received Ctrl-C",
+        _ = sigterm.recv() => false,
+        _ = sigint.recv() => true,
     };
-    if !owns_mount_point {
-        // The process that mounted the descriptor is responsible for unmounting it.
-        shutdown.await;
-        return Ok(());
+    // The process that has mounted a descriptor is responsible for unmounting it.
+    if owns_mount_point {
+        if is_interrupted || args.options.iter().any(|option| option == UNMOUNT_OPTION) {
+            let signal = if is_interrupted { "Ctrl-C" } else { "SIGTERM" };
+            tracing::info!("received {signal}: unmounting");
+            unmount(dir, true).map_err(mount_error)?;
+        } else {
+            // A restart follows, and applications must not write to the local directory (M21).
+            tracing::info!(
+                "received SIGTERM: stopping; {} fails all requests until it is mounted again or \
+                 unmounted with `arustio fuse unmount`",
+                dir.display()
+            );
+        }
+        tokio::select! {
+            served = &mut served => return serve_result(served, dir),
+            () = stop::wait_for_open_files(&monitor) => {}
+            _ = sigint.recv() => {}
+        }
     }
-    tracing::info!("{reason}: unmounting");
-    unmount(dir, true).map_err(mount_error)?;
-    tokio::select! {
-        served = &mut served => return serve_result(served, dir),
-        () = tokio::time::sleep(UNMOUNT_GRACE_PERIOD) => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-    tracing::warn!("files are still open; exiting without publishing them");
     shutdown.await;
     Ok(())
 }
@@ -346,8 +344,8 @@ fn mount_point(
             let message = "Arustio is already mounted there; run `arustio fuse unmount` first";
             return Err(reject(Io::AlreadyExists, message));
         }
-        // Detach the dead mount, so that restarting a killed mount needs no manual cleanup.
-        unmount(&dir, true).map_err(failed)?;
+        // The dead mount covers the local directory until the new one is ready.
+        return Ok((dir.clone(), MountPoint::Directory(dir)));
     }
     if args.options.iter().any(|option| option == MKDIR_OPTION) {
         std::fs::create_dir_all(&dir).map_err(failed)?;
@@ -400,7 +398,7 @@ fn apply_option(
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
-        None if option == MKDIR_OPTION => {}
+        None if option == MKDIR_OPTION || option == UNMOUNT_OPTION => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {

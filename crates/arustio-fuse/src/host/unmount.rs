@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use arustio_client::internal::mount_table::system_mounts;
+use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 /// The setuid binaries that unmount for unprivileged users.
@@ -16,27 +17,37 @@ const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 /// Fails if `/proc/self/mountinfo` cannot be read.
 pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     // A `stat` of the directory would hang if its process does not respond.
-    let dir = std::path::absolute(dir)?;
+    let mut dir = std::path::absolute(dir)?;
+    // The mount table has no symbolic links.
+    let parent = dir.parent().and_then(|parent| parent.canonicalize().ok());
+    if let Some((parent, name)) = parent.zip(dir.file_name()) {
+        dir = parent.join(name);
+    }
     let mounted = system_mounts()?
         .iter()
         .any(|mount| mount.namespace_path().is_some() && mount.path == dir);
     Ok(mounted)
 }
 
-/// Makes the mount at `dir` upload and commit the appends that it has deferred with `append.delay`.
+/// Blocks until the store has the changes that the mount at `dir` has acknowledged: the appends that
+/// it has deferred with `append.delay`, and the objects of its renames.
 ///
 /// # Errors
-/// Fails if the mount cannot upload or commit the appends. It is not an error if the mount has
-/// exited or if this user may not access it. A running mount also uploads its deferred appends
-/// after it is unmounted.
-pub fn publish_delayed_appends(dir: &Path) -> io::Result<()> {
-    std::fs::File::open(dir).map_or(Ok(()), |root| root.sync_all())
+/// Fails if the store rejects a change, if a move stalls, or during an outage. It is not an error if
+/// the mount has exited or if this user may not access it. A running mount also finishes these
+/// changes after it is unmounted.
+pub fn flush(dir: &Path) -> io::Result<()> {
+    match std::fs::File::open(dir) {
+        Ok(root) => root.sync_all(),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Err(error),
+        Err(_) => Ok(()),
+    }
 }
 
 /// Returns whether the process that served the mount at `dir` has exited.
 pub fn has_died(dir: &Path) -> bool {
     // The kernel does not cache `statfs`, and a running mount responds without a request to a server.
-    rustix::fs::statfs(dir).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
+    rustix::fs::statfs(dir).is_err_and(|error| error == Errno::NOTCONN)
 }
 
 /// Unmounts `dir`. With `lazy`, detaches it immediately; its process exits when the last file is closed.
@@ -57,7 +68,7 @@ pub fn unmount(dir: &Path, lazy: bool) -> io::Result<()> {
         Ok(()) => return Ok(()),
         Err(error) => error,
     };
-    if failure != rustix::io::Errno::PERM {
+    if failure != Errno::PERM {
         return Err(failure.into());
     }
     let how = if lazy { "-uz" } else { "-u" };

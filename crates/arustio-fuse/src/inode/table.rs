@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::names::NameIndex;
-use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, ROOT, Settings, State};
+use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, Placement, ROOT, Settings, State};
 use crate::attributes::{Attributes, Kind};
 use crate::budget::{Budget, Reservation};
 use crate::errno::Result;
@@ -76,7 +76,7 @@ pub(crate) struct Lease {
 /// All inodes of a mount.
 #[derive(Debug)]
 pub(crate) struct InodeTable {
-    pub(crate) owners: Owners,
+    pub(crate) owners: Arc<Owners>,
     kernel: Arc<Kernel>,
     max_inodes: usize,
     index: Mutex<Index>,
@@ -107,7 +107,7 @@ struct Index {
 impl InodeTable {
     pub(crate) fn new(
         root: Arc<FileStatus>,
-        owners: Owners,
+        owners: Arc<Owners>,
         kernel: Arc<Kernel>,
         memory: &Arc<Budget>,
     ) -> Self {
@@ -262,6 +262,13 @@ impl InodeTable {
         names
     }
 
+    /// Returns whether a file anywhere below `directory` has local changes that the namespace lacks.
+    pub(crate) fn has_unpublished_below(&self, directory: &Inode) -> bool {
+        let is_below = |file: &Arc<Inode>| file.ancestors().any(|it| it.number == directory.number);
+        let written = self.written();
+        written.iter().any(|it| it.is_unpublished() && is_below(it))
+    }
+
     /// Returns whether a lookup of the inode's name would return it, as far as this mount knows.
     pub(crate) fn is_current(&self, inode: &Arc<Inode>) -> bool {
         let current = inode.entry().and_then(|entry| self.find(&entry));
@@ -310,6 +317,7 @@ impl InodeTable {
         let mut state = inode.state.lock();
         if inode.kind == Kind::Directory {
             state.path = Some(path);
+            state.placement.has_moved = false;
         }
         match &mut state.cached_entry {
             Some(cached) if cached.parent == from.parent.number => cached.parent = to.parent.number,
@@ -388,6 +396,10 @@ impl InodeTable {
             attributes,
             entry: Duration::ZERO,
         };
+        let size = state.attributes.size;
+        if let Some(cached) = &mut state.cached_entry {
+            cached.size = size;
+        }
         let is_elsewhere = |cached: &CachedEntry| cached.parent != parent;
         (state.cached_entry).take_if(|cached| is_elsewhere(cached) && cached.has_expired());
         if state.cached_entry.as_ref().is_some_and(is_elsewhere) {
@@ -402,7 +414,6 @@ impl InodeTable {
             let at = Instant::now();
             let entry = attributes;
             let ttl = DEFAULT_TTL.max(state.settings.names_ttl);
-            let size = state.attributes.size;
             state.cached_entry = Some(CachedEntry {
                 parent,
                 at,
@@ -627,6 +638,7 @@ impl Inode {
             attributes,
             version: None,
             path: None,
+            placement: Placement::default(),
             settings: Settings::default(),
             observed: now,
             fresh_at: Some(now),
@@ -722,7 +734,7 @@ impl State {
             };
         }
         if status.is_dir() {
-            self.path = Some(status.path.clone())
+            self.update_location(&status)
         } else {
             self.version = Some(status)
         }

@@ -21,6 +21,7 @@ use crate::attributes::Kind;
 use crate::budget::{Budget, Reservation};
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, Observed};
+use crate::namespace::IfPruned;
 use crate::operations::entries::Entries;
 use crate::retry::is_transient;
 
@@ -293,8 +294,15 @@ impl Cursor {
             self.listing = None;
             let retry = retry.get_or_insert_with(|| entries.namespace.retry());
             if error.kind() == ErrorKind::Moved && !retry.is_expired() {
-                let located = entries.namespace.locate(directory).await;
-                located.map_err(errno::log)?;
+                let if_pruned = if entries.inodes.has_unpublished_below(directory) {
+                    IfPruned::Create
+                } else {
+                    IfPruned::Fail
+                };
+                match entries.namespace.locate(directory, if_pruned).await {
+                    Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Next::End),
+                    located => located.map_err(errno::log)?,
+                }
             } else if !(is_transient(&error) && retry.backoff().await) {
                 return Err(errno::log(error));
             }

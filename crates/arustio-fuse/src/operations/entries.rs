@@ -15,9 +15,10 @@ use rustix::io::Errno;
 use crate::attributes::{Kind, Permissions};
 use crate::contents::Contents;
 use crate::errno::{self, Result};
-use crate::inode::{Entry, Inode, InodeTable, Observed};
+use crate::inode::{Entry, Inode, InodeTable, Observed, ROOT};
 use crate::locks::NameLocks;
-use crate::namespace::Namespace;
+use crate::namespace::{IfPruned, Namespace};
+use crate::operations::rotation::{KernelRetries, Try};
 use crate::publish::Publisher;
 use crate::recovery::Recovery;
 
@@ -30,12 +31,14 @@ pub(crate) struct Entries {
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) contents: Arc<Contents>,
     pub(crate) publisher: Arc<Publisher>,
+    pub(crate) retries: KernelRetries,
 }
 
 impl Entries {
     /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
         self.recovery.wait_for(entry).await;
+        let mut is_repeated = false;
         loop {
             // This comes before the lock, which a publish holds during its whole upload.
             if let Some(inode) = self.inodes.find_unpublished(entry) {
@@ -50,6 +53,10 @@ impl Entries {
                 .stat(entry, false)
                 .await
                 .map_err(errno::log)?;
+            if !is_repeated && self.restore_if_written(entry, status.as_ref()).await? {
+                is_repeated = true;
+                continue;
+            }
             let Some(status) = status else {
                 self.inodes.observe_missing(entry, observed);
                 return self.inodes.find_unpublished(entry).ok_or(Errno::NOENT);
@@ -57,6 +64,24 @@ impl Entries {
             if let Some(inode) = self.inodes.observe(entry, Arc::new(status), observed) {
                 return Ok(inode);
             }
+        }
+    }
+
+    /// Restores the directory that this mount knows at `entry`, if it is not the `found` one and files
+    /// are being written in it, so that they stay reachable (M20). Returns whether it still exists.
+    async fn restore_if_written(&self, entry: &Entry, found: Option<&FileStatus>) -> Result<bool> {
+        let is_affected = |known: &Arc<Inode>| {
+            known.kind == Kind::Directory
+                && found.is_none_or(|found| found.id != known.id())
+                && self.inodes.has_unpublished_below(known)
+        };
+        let Some(directory) = self.inodes.find(entry).filter(is_affected) else {
+            return Ok(false);
+        };
+        match self.namespace.locate(&directory, IfPruned::Create).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.is_outage() => Err(errno::log(error)),
+            Err(_) => Ok(false),
         }
     }
 
@@ -126,10 +151,32 @@ impl Entries {
 
     async fn refresh_directory(&self, directory: &Inode) -> Result<()> {
         let observed = Observed::now();
-        let status = self.namespace.stat_directory(directory).await;
-        self.inodes
-            .refresh(directory, status.map_err(errno::log)?, observed);
+        match self.namespace.stat_directory(directory).await {
+            Ok(status) => {
+                self.inodes.refresh(directory, status, observed);
+            }
+            // A pruned directory keeps its attributes (M20).
+            Err(error) if error.kind() == ErrorKind::NotFound => directory.renew(),
+            Err(error) => return Err(errno::log(error)),
+        }
         Ok(())
+    }
+
+    /// Waits until the store reflects this mount's renames into or below `directory` (M18).
+    pub(crate) async fn wait_for_moves(&self, directory: &Inode) -> Result<()> {
+        let support = &self.namespace.support;
+        if support.pending_moves() == 0 {
+            return Ok(());
+        }
+        let mut path = FsPath::root();
+        if directory.number != ROOT {
+            match self.namespace.locate(directory, IfPruned::Fail).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+                located => located.map_err(errno::log)?,
+            }
+            path = directory.location().0;
+        }
+        support.wait_for_moves(&path).await.map_err(errno::log)
     }
 
     /// Fails with `EROFS` unless files can be created in `directory`.
@@ -150,6 +197,7 @@ impl Entries {
         &self,
         entry: &Entry,
         permissions: Permissions,
+        this_try: Try,
     ) -> Result<Arc<Inode>> {
         let attributes = self.initial_attributes(entry, permissions, Kind::Directory);
         let mkdir = |path: FsPath, guards| {
@@ -158,7 +206,9 @@ impl Entries {
                 .guards(guards);
             async move { self.namespace.fs.mkdir(&path, options).await }
         };
-        self.add(entry, mkdir).await
+        let directory = self.add(entry, this_try, mkdir).await?;
+        directory.record_marker();
+        Ok(directory)
     }
 
     /// Creates a symbolic link, and returns it with one kernel reference.
@@ -167,6 +217,7 @@ impl Entries {
         entry: &Entry,
         target: &str,
         permissions: Permissions,
+        this_try: Try,
     ) -> Result<Arc<Inode>> {
         self.check_writable(&entry.parent).await?;
         let attributes = AttributeChange {
@@ -179,7 +230,7 @@ impl Entries {
                 .guards(guards);
             async move { self.namespace.fs.symlink_with(target, &path, options).await }
         };
-        self.add(entry, symlink).await
+        self.add(entry, this_try, symlink).await
     }
 
     fn initial_attributes(&self, entry: &Entry, own: Permissions, kind: Kind) -> AttributeChange {
@@ -190,6 +241,7 @@ impl Entries {
     async fn add<F>(
         &self,
         entry: &Entry,
+        this_try: Try,
         request: impl Fn(FsPath, Vec<Guard>) -> F,
     ) -> Result<Arc<Inode>>
     where
@@ -199,7 +251,14 @@ impl Entries {
         if self.inodes.find(entry).is_some_and(|i| i.is_unpublished()) {
             return Err(Errno::EXIST);
         }
-        let status = self.namespace.at(entry, request).await;
+        let checked = |path, guards| {
+            let request = request(path, guards);
+            async move {
+                this_try.check_path(entry)?;
+                request.await
+            }
+        };
+        let status = self.namespace.at_new(entry, checked).await;
         entry.parent.expire();
         let status = Arc::new(status.map_err(errno::log)?);
         loop {
@@ -213,14 +272,14 @@ impl Entries {
     }
 
     /// Deletes a file. Its open handles keep working.
-    pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
+    pub(crate) async fn unlink(&self, entry: &Entry, this_try: Try) -> Result<()> {
         self.inodes.invalidate_alias(entry).await;
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self.inodes.find(entry);
         if let Some(inode) = &inode {
             self.contents.preserve(inode).await;
         }
-        let deleted = self.delete(entry, None).await;
+        let deleted = self.delete(entry, None, this_try).await;
         let is_local = inode.as_ref().is_some_and(|inode| inode.is_unpublished());
         match deleted {
             Err(Errno::NOENT) if is_local => {}
@@ -231,7 +290,7 @@ impl Entries {
     }
 
     /// Deletes an empty directory.
-    pub(crate) async fn rmdir(&self, entry: &Entry) -> Result<()> {
+    pub(crate) async fn rmdir(&self, entry: &Entry, this_try: Try) -> Result<()> {
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self
             .inodes
@@ -239,15 +298,16 @@ impl Entries {
             .filter(|i| i.kind == Kind::Directory);
         let inode = inode.ok_or(Errno::STALE)?;
         self.check_no_unpublished_files(&inode)?;
-        self.delete(entry, Some(&inode)).await?;
+        self.delete(entry, Some(&inode), this_try).await?;
         self.record_deleted(entry, None);
         Ok(())
     }
 
     /// Deletes a directory entry from the namespace. If `directory` is given, the entry is deleted
     /// only if it still refers to that directory.
-    async fn delete(&self, entry: &Entry, directory: Option<&Inode>) -> Result<()> {
+    async fn delete(&self, entry: &Entry, directory: Option<&Inode>, this_try: Try) -> Result<()> {
         let delete = |path: FsPath, mut guards: Vec<Guard>| async move {
+            this_try.check_path(entry)?;
             guards.extend(directory.map(|directory| Guard {
                 path: path.clone(),
                 id: directory.id(),
@@ -256,8 +316,13 @@ impl Entries {
                 Some(_) => None,
                 None => Some(self.publisher.pause_uploads(&path).await?),
             };
-            let options = DeleteOptions::new().guards(guards).keep_parent(true);
-            self.namespace.fs.delete(&path, options).await
+            let request = |guards| {
+                let options = DeleteOptions::new().guards(guards).keep_parent(true);
+                self.namespace.fs.delete(&path, options)
+            };
+            self.namespace
+                .unless_read_is_stale(entry, &path, guards, request)
+                .await
         };
         let deleted = self.namespace.at(entry, delete).await;
         entry.parent.expire();
@@ -266,6 +331,7 @@ impl Entries {
 
     fn record_deleted(&self, entry: &Entry, inode: Option<&Inode>) {
         self.inodes.unlinked(entry);
+        self.namespace.reads.remove(&entry.key());
         if let Some(inode) = inode {
             self.contents.cache.evict(inode.version().as_deref());
         }
@@ -277,7 +343,14 @@ impl Entries {
     }
 
     /// Renames an entry. Returns when the namespace has changed; the objects move in the background.
-    pub(crate) async fn rename(&self, from: &Entry, to: &Entry, replace: bool) -> Result<()> {
+    pub(crate) async fn rename(
+        &self,
+        from: &Entry,
+        to: &Entry,
+        replace: bool,
+        this_try: Try,
+    ) -> Result<()> {
+        self.publisher.check_running()?;
         let mut keys = [from.key(), to.key()];
         if keys[0] == keys[1] {
             return Ok(());
@@ -291,7 +364,9 @@ impl Entries {
             self.locks.exclusive(second).await,
         );
         let source = self.inodes.find(from);
-        let renamed = self.rename_locked(from, to, source.as_ref(), replace).await;
+        let renamed = self
+            .rename_locked(from, to, source.as_ref(), replace, this_try)
+            .await;
         from.parent.expire();
         to.parent.expire();
         drop(names);
@@ -310,6 +385,7 @@ impl Entries {
         to: &Entry,
         source: Option<&Arc<Inode>>,
         replace: bool,
+        this_try: Try,
     ) -> Result<()> {
         let target = self.inodes.find(to);
         let target_directory = target.as_deref().filter(|t| t.kind == Kind::Directory);
@@ -332,6 +408,8 @@ impl Entries {
         }
         let directory = source.filter(|source| source.kind == Kind::Directory);
         let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {
+            this_try.check_path(from)?;
+            this_try.check_path(to)?;
             // The kernel moves its cached directory, so it must be the one that has this name now.
             guards.extend(directory.map(|directory| Guard {
                 path: old.clone(),
@@ -339,20 +417,30 @@ impl Entries {
             }));
             let _source_paused = self.publisher.pause_uploads(&old).await?;
             let _target_paused = self.publisher.pause_uploads(&new).await?;
-            let options = RenameOptions::new()
-                .replace(replace)
-                .guards(guards)
-                .keep_parent(true)
-                .objects(ObjectsMove::ByClient);
-            self.namespace.fs.rename_with(&old, &new, options).await?;
+            let request = |guards| {
+                let options = RenameOptions::new()
+                    .replace(replace)
+                    .guards(guards)
+                    .keep_parent(true)
+                    .objects(ObjectsMove::ByClient);
+                self.namespace.fs.rename_with(&old, &new, options)
+            };
+            if replace {
+                self.namespace
+                    .unless_read_is_stale(to, &new, guards, request)
+                    .await?;
+            } else {
+                request(guards).await?;
+            }
             Ok(new)
         };
-        let mut renamed = self.namespace.at_all([from, to], rename).await;
+        let send = || self.namespace.at_all([from, to], IfPruned::Create, rename);
+        let mut renamed = send().await;
         // The namespace does not replace directories, so delete an empty one first.
         let exists = |error: &FsError| error.kind() == ErrorKind::AlreadyExists;
         if replace && target_directory.is_some() && renamed.as_ref().is_err_and(exists) {
-            self.delete(to, target_directory).await?;
-            renamed = self.namespace.at_all([from, to], rename).await;
+            self.delete(to, target_directory, this_try).await?;
+            renamed = send().await;
         }
         let path = renamed.map_err(|error| match error.kind() {
             // The names are in different mounts. `mv` then copies the file and deletes the source.
@@ -360,6 +448,8 @@ impl Entries {
             _ => errno::log(error),
         })?;
         self.inodes.renamed(from, to, path);
+        self.namespace.reads.remove(&from.key());
+        self.namespace.reads.remove(&to.key());
         if let Some(target) = target {
             self.contents.cache.evict(target.version().as_deref());
         }

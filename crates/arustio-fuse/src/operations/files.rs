@@ -22,7 +22,9 @@ use crate::host::descriptors;
 use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::operations::entries::Entries;
+use crate::operations::rotation::Try;
 use crate::read_cache::FileKey;
+use crate::read_log::LastRead;
 use crate::reader::SMALL_FILE_BYTES;
 use crate::staging::state::{Scope, State, WriteMode};
 use crate::staging::{Change, Record, Staging};
@@ -125,17 +127,39 @@ impl Files {
 
     /// Opens an existing file. The caller must pass the handle to [`Self::release`].
     pub(crate) async fn open(&self, inode: Arc<Inode>, request: OpenRequest) -> Result<FileHandle> {
+        let entry = inode.entry();
+        let open = |this_try| self.try_open(inode, request, this_try);
+        match entry {
+            Some(entry) => self.entries.retries.run(request.thread, &entry, open).await,
+            None => open(Try::Second).await,
+        }
+    }
+
+    async fn try_open(
+        &self,
+        inode: Arc<Inode>,
+        request: OpenRequest,
+        this_try: Try,
+    ) -> Result<FileHandle> {
         if inode.kind != Kind::File {
             return Err(Errno::ISDIR);
         }
         let mode = request.write_mode();
         let grant = request.grant(inode.attributes().permissions.uid, self.umask);
         self.entries.validate(&inode, mode.is_some()).await?;
+        if let Some(entry) = inode.entry() {
+            this_try.check_path(&entry).map_err(errno::log)?;
+        }
         if inode.is_cached_size_outdated() {
-            // Otherwise the kernel would end reads at the size from a listing (M1).
+            // The kernel would end reads at the size from a listing (M1). Only a lookup corrects it
+            // for `sendfile` and `copy_file_range`, which do not check whether it has expired.
             self.kernel.invalidate_attributes(inode.number);
+            if this_try == Try::First && !inode.is_unpublished() {
+                return Err(Errno::STALE);
+            }
         }
         if mode.is_some() {
+            self.writes.publisher.check_running()?;
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
             let deadline = Instant::now() + RELEASE_TIMEOUT;
             while inode.io().backing.is_some() && Instant::now() < deadline {
@@ -180,6 +204,14 @@ impl Files {
             handle.release();
             self.writes.finish(&inode).await;
             return Err(errno);
+        }
+        if handle.grant.reads
+            && !request.has(OFlags::TRUNC)
+            && inode.settings().writable
+            && let Some(entry) = inode.entry()
+        {
+            let reads = &self.entries.namespace.reads;
+            reads.record_open(&entry.key(), inode.id(), self.writes.clock.now());
         }
         Ok(handle)
     }
@@ -239,11 +271,7 @@ impl Files {
     /// version can be read.
     async fn prepare(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
         if request.has(OFlags::TRUNC) {
-            let truncate = Change::Resize(0);
-            return self
-                .writes
-                .apply(inode, truncate, WriteMode::Replace.into())
-                .await;
+            return self.truncate_at_open(inode).await;
         }
         if inode.is_unlinked() {
             let is_readable = request.is_write_only() || self.contents.preserve(inode).await;
@@ -262,6 +290,37 @@ impl Files {
         }
     }
 
+    async fn truncate_at_open(&self, inode: &Arc<Inode>) -> Result<()> {
+        let last_read = self.check_last_read(inode).await?;
+        let truncate = Change::Resize(0);
+        self.writes
+            .apply(inode, truncate, WriteMode::Replace.into())
+            .await?;
+        if last_read.is_some()
+            && let Some(staging) = inode.staging()
+        {
+            staging.record().last_read = last_read;
+            self.remove_last_read(inode);
+        }
+        Ok(())
+    }
+
+    /// Fails with `ESTALE` if this mount's last read of the file was stale (M19). Otherwise returns
+    /// that read, if there is one.
+    async fn check_last_read(&self, inode: &Inode) -> Result<Option<LastRead>> {
+        let Some(entry) = inode.entry() else {
+            return Ok(None);
+        };
+        let checked = self.entries.namespace.check_last_read(&entry).await;
+        checked.map_err(errno::log)
+    }
+
+    fn remove_last_read(&self, inode: &Inode) {
+        if let Some(entry) = inode.entry() {
+            self.entries.namespace.reads.remove(&entry.key());
+        }
+    }
+
     /// Creates and opens a file. Other hosts see it only once it is published (uploaded and
     /// committed). The inode has one kernel reference.
     pub(crate) async fn create(
@@ -270,7 +329,23 @@ impl Files {
         permissions: Permissions,
         request: OpenRequest,
     ) -> Result<FileHandle> {
+        let create = |this_try| self.try_create(entry, permissions, request, this_try);
+        self.entries
+            .retries
+            .run(request.thread, entry, create)
+            .await
+    }
+
+    async fn try_create(
+        &self,
+        entry: &Entry,
+        permissions: Permissions,
+        request: OpenRequest,
+        this_try: Try,
+    ) -> Result<FileHandle> {
+        self.writes.publisher.check_running()?;
         self.entries.check_writable(&entry.parent).await?;
+        this_try.check_path(entry).map_err(errno::log)?;
         let path = entry.parent.location().0.join(&entry.name);
         let path = path.map_err(|_| Errno::NAMETOOLONG)?;
         let publisher = &self.writes.publisher;
@@ -278,11 +353,18 @@ impl Files {
         let permissions = permissions.inherit(entry.parent.attributes().permissions, Kind::File);
         let id = publisher.new_id();
         let exclusive = request.has(OFlags::EXCL);
+        // The file that was read is gone, but the store may have another one that is not synced yet.
+        let reads = &self.entries.namespace.reads;
+        let last_read = reads
+            .get(&entry.key())
+            .filter(|_| request.has(OFlags::TRUNC));
+        reads.remove(&entry.key());
         let staging = self.writes.with_room(|| {
             let state = State::created(exclusive, request.has(OFlags::TRUNC));
             let mut record = Record::new(state, None, now);
             record.new_id = Some(id);
             record.is_exclusive = exclusive;
+            record.last_read = last_read;
             record.pending = permissions.to_change(&self.inodes.owners);
             Staging::new(&self.writes.dir, path.as_str(), record)
         });
@@ -439,6 +521,12 @@ impl Files {
     /// Closes a handle after its last descriptor and mapping are gone.
     pub(crate) async fn release(&self, handle: &FileHandle) {
         self.record_kernel_reads(handle);
+        if handle.grant.reads
+            && let Some(entry) = handle.inode.entry()
+        {
+            let reads = &self.entries.namespace.reads;
+            reads.record_close(&entry.key(), handle.inode.id(), self.writes.clock.now());
+        }
         let _open = handle.inode.open_lock.lock().await;
         handle.release();
         self.writes.finish(&handle.inode).await;
@@ -471,11 +559,18 @@ impl Files {
     ) -> Result<()> {
         let change = Change::Resize(size);
         if let Some(handle) = handle.filter(|handle| handle.mode.is_some()) {
+            if !handle.grant.reads && !inode.is_unpublished() {
+                // The kernel does not retry a call on a descriptor.
+                let checked = self.check_last_read(inode).await;
+                self.remove_last_read(inode);
+                checked?;
+            }
             return self
                 .writes
                 .apply(inode, change, handle.positional_mode())
                 .await;
         }
+        self.check_last_read(inode).await?;
         let request = OpenRequest {
             flags: OFlags::WRONLY,
             thread,

@@ -307,7 +307,7 @@ impl Publisher {
                 _ticket: ticket,
             })
         };
-        let upload = self.namespace.at(entry, create).await?;
+        let upload = self.namespace.at_new(entry, create).await?;
         // A name has one intent at a time, so the earlier attempts are resolved. If the base version is
         // still current, none of them has committed. A free name proves less: a file that one of them
         // created may have been renamed since.

@@ -17,7 +17,8 @@ use arustio_csi::proto::{
     CapacityRange, CreateVolumeRequest, DeleteVolumeRequest, NodePublishVolumeRequest,
     NodeUnpublishVolumeRequest, Volume, VolumeCapability,
 };
-use arustio_testkit::test_cluster::eventually;
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, eventually};
 use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
@@ -304,6 +305,38 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
     for event in ["MountReplaced", "UnsavedWrites"] {
         assert!(driver.log().contains(event), "{}", driver.log());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k4_m18_unpublishing_waits_for_moves_and_reports_a_rejected_one() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let faults = env.s3.faults();
+    let save = async |pod: &str, fault| {
+        let target = driver.publish(pod, "/data", &ann).await.unwrap();
+        fs::write(target.join("tmp"), "weights").unwrap();
+        faults.add(FaultRule::new(fault).on(S3Operation::CopyObject));
+        fs::rename(target.join("tmp"), target.join(pod)).unwrap();
+    };
+    save("slow", FaultAction::SlowDown).await;
+    let recover = async {
+        eventually(|| async {
+            let is_waiting = driver.log().contains("Waiting for 1 rename");
+            is_waiting.then_some(()).ok_or("no progress was reported")
+        })
+        .await;
+        faults.clear();
+    };
+    let (unpublished, ()) = tokio::join!(driver.unpublish("slow"), recover);
+    unpublished.unwrap();
+    assert_eq!(env.s3.backdoor().list(BUCKET, ""), ["slow"]);
+    assert!(!driver.log().contains("UnsavedWrites"), "{}", driver.log());
+
+    save("rejected", FaultAction::Deny).await;
+    driver.unpublish("rejected").await.unwrap();
+    assert!(driver.log().contains("UnsavedWrites"), "{}", driver.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -240,3 +240,70 @@ fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() 
         }
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m11_a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        // The kernel then keeps the old entries however slow this test is.
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let changes = [
+            ("echo changed > $d/f", "f=changed;"),
+            ("echo changed >> $d/f", "f=new;changed;"),
+            ("echo changed > $d/g", "f=new; g=changed;"),
+            ("unlink $d/f", ""),
+            ("mv $d/f $d/g", "g=new;"),
+            ("mkdir $d/g", "f=new; g="),
+            ("ln -s f $d/g", "f=new; g=f"),
+        ];
+        for (index, (change, expected)) in changes.into_iter().enumerate() {
+            for (rotated, below) in [(format!("a{index}"), "."), (format!("b{index}"), "sub")] {
+                cluster.report_progress();
+                let d = format!("d={rotated}/{below}");
+                here.shell(&format!("{d}; mkdir -p $d; echo old > $d/f; ls -l $d"));
+                other.shell(&format!(
+                    "{d}; mv {rotated} {rotated}-done; mkdir -p $d; echo new > $d/f"
+                ));
+                here.shell(&format!("{d}; {change}"));
+                cluster.wait_until_idle();
+                let contents = |dir: &str| {
+                    let keys = cluster.keys(&format!("{dir}/"));
+                    let is_entry = |key: &&String| key.trim_end_matches('/').ends_with(['f', 'g']);
+                    let entries = keys.iter().filter(is_entry).map(|key| {
+                        let name = key.trim_end_matches('/').rsplit('/').next().unwrap();
+                        format!("{name}={}", cluster.text(key).replace('\n', ";"))
+                    });
+                    entries.collect::<Vec<_>>().join(" ")
+                };
+                assert_eq!(contents(&format!("{rotated}-done")), "f=old;", "{change}");
+                assert_eq!(contents(&rotated), expected, "{change}");
+            }
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m11_a_change_through_a_descriptor_does_not_hide_the_rotation_from_one_by_path() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        here.shell("mkdir tmp");
+        let dir = File::open(here.path("tmp")).unwrap();
+        cluster.cli(&["fs", "mv", "--wait", "/data/tmp", "/data/done"]);
+        cluster.cli(&["fs", "mkdir", "/data/tmp"]);
+        for _ in 0..2 {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
+            let mut file = File::from(openat(&dir, "f", flags, 0o644.into()).unwrap());
+            file.write_all(b"by descriptor").unwrap();
+            close(file).unwrap();
+        }
+        write(here.path("tmp/f"), "by path").unwrap();
+        assert_eq!(cluster.text("done/f"), "by descriptor");
+        assert_eq!(cluster.text("tmp/f"), "by path");
+    });
+}

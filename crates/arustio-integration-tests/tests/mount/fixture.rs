@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::str::FromStr;
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -256,7 +256,9 @@ impl Cluster {
         let dir = self.path(name);
         let cache = self.path(&format!("{name}.cache"));
         let log = self.path(&format!("{name}.log"));
-        fs::create_dir_all(&dir).unwrap();
+        if !arustio_fuse::is_mounted(&dir).unwrap() {
+            fs::create_dir_all(&dir).unwrap();
+        }
         let mut command = Command::new(cli_binary());
         if options.pid_namespace {
             command = Command::new("unshare");
@@ -351,10 +353,11 @@ impl Mount {
         kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
-    pub(crate) fn wait_for_exit(&mut self) {
-        eventually(|| self.process.try_wait().unwrap().ok_or("still running"));
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
+        let status = eventually(|| self.process.try_wait().unwrap().ok_or("still running"));
         let pid = Pid::from_child(&self.process);
         self.mount_pids.lock().retain(|other| *other != pid);
+        status
     }
 
     /// Runs `arustio fuse unmount` and waits until the mount has exited.

@@ -380,6 +380,12 @@ fn m1_an_open_just_after_a_listing_sees_what_another_host_has_appended() {
         assert_eq!(read(list_and_append("read", "first ")), "first last ");
         assert_eq!(read(list_and_append("empty", "")), "last ");
 
+        // Unlike `read`, `sendfile` trusts the size that the kernel has, even if it has expired.
+        let source = File::open(list_and_append("sent", "first ")).unwrap();
+        let copy = File::create(cluster.path("copy")).unwrap();
+        while rustix::fs::sendfile(&copy, &source, None, 100).unwrap() > 0 {}
+        assert_eq!(read(cluster.path("copy")), "first last ");
+
         let mut file = open(list_and_append("edited", "first "), OFlags::RDWR).unwrap();
         file.seek(SeekFrom::End(0)).unwrap();
         file.write_all(b"mine").unwrap();
@@ -442,7 +448,7 @@ fn m15_a_size_that_no_store_accepts_is_rejected() {
         file.write_all(b"er").unwrap();
         file.seek(SeekFrom::Start(PETABYTE)).unwrap();
         assert_errno(file.write_all(b"x"), Errno::FBIG);
-        assert!(close(file).is_err());
+        assert_errno(close(file), Errno::FBIG);
         assert_eq!(cluster.text("f"), "new");
     });
 }

@@ -1,0 +1,127 @@
+//! Finds a directory whose last known path no longer refers to it (M11, M20).
+//!
+//! A directory that has moved is found by its id. One that is missing was either deleted, or *pruned*:
+//! it was only the prefix of some keys, and the last of them was deleted. The inode of a pruned
+//! directory continues to stand for its name. It is empty until a directory has that name again, and
+//! adding an entry creates that directory (ADR 0085).
+
+use arustio_client::{ErrorKind, FsError, MkdirOptions, StatOptions};
+use arustio_types::meta::Guard;
+use arustio_types::{FsPath, InodeId};
+
+use super::Namespace;
+use crate::inode::{Inode, ROOT};
+
+/// What to do if a directory was pruned and no directory has its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfPruned {
+    /// Fail with `NotFound`.
+    Fail,
+    /// Create it, with its earlier mode and owner.
+    Create,
+}
+
+impl Namespace {
+    /// Looks up and stores the current path of a directory. Fails with `Moved` if it was deleted.
+    pub(crate) async fn locate(
+        &self,
+        directory: &Inode,
+        if_pruned: IfPruned,
+    ) -> Result<(), FsError> {
+        if self.locate_unless_pruned(directory).await? {
+            return Ok(());
+        }
+        let parent_of = |directory: &Inode| directory.entry().map(|entry| entry.parent);
+        let mut pruned_ancestors = Vec::new();
+        let mut next = parent_of(directory);
+        while let Some(ancestor) = next {
+            if self.locate_unless_pruned(&ancestor).await? {
+                break;
+            }
+            next = parent_of(&ancestor);
+            pruned_ancestors.push(ancestor);
+        }
+        while let Some(ancestor) = pruned_ancestors.pop() {
+            self.locate_by_name(&ancestor, if_pruned).await?;
+        }
+        self.locate_by_name(directory, if_pruned).await
+    }
+
+    /// Looks up and stores the current path of a directory. Returns `false` if it was pruned.
+    async fn locate_unless_pruned(&self, directory: &Inode) -> Result<bool, FsError> {
+        let locate = || self.fs.locate(InodeId::new(directory.id().get()));
+        let mut located = self.retry().run(locate).await;
+        let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
+        if directory.number == ROOT && located.as_ref().is_err_and(is_missing) {
+            // The kernel cannot look the root up again, so use the directory that has its path now.
+            let stat = || self.fs.stat(&self.root, StatOptions::default());
+            located = self.retry().run(stat).await;
+        }
+        match located {
+            Ok(status) if status.is_dir() => {
+                directory.set_location(&status);
+                Ok(true)
+            }
+            Err(error) if !is_missing(&error) => Err(error),
+            Err(_) if self.can_be_pruned(directory).await? => Ok(false),
+            _ => Err(deleted(directory)),
+        }
+    }
+
+    async fn can_be_pruned(&self, directory: &Inode) -> Result<bool, FsError> {
+        let placement = directory.placement();
+        // The kernel's name for a moved directory may belong to another one by now.
+        let has_name = match directory.number {
+            ROOT => directory.location().0 == self.root,
+            _ => !placement.has_moved && !directory.is_unlinked(),
+        };
+        let Some(mount) = placement.mount.filter(|_| has_name) else {
+            return Ok(false);
+        };
+        let can_be_pruned = || self.support.can_be_pruned(mount, placement.has_marker);
+        self.retry().run(can_be_pruned).await
+    }
+
+    /// Makes a pruned directory refer to the one that has its name now. Its parent has just been
+    /// located.
+    async fn locate_by_name(&self, directory: &Inode, if_pruned: IfPruned) -> Result<(), FsError> {
+        let (path, guards) = self.name_of(directory)?;
+        let stat = || {
+            self.fs
+                .stat(&path, StatOptions::new().guards(guards.clone()))
+        };
+        match self.retry().run(stat).await {
+            Ok(status) if status.is_dir() => directory.set_location(&status),
+            Ok(_) => return Err(deleted(directory)),
+            Err(error) if error.kind() == ErrorKind::NotFound && if_pruned == IfPruned::Create => {
+                let options = MkdirOptions::new()
+                    .exist_ok(true)
+                    .parents(directory.number == ROOT)
+                    .attributes(directory.attributes().permissions.to_change(&self.owners))
+                    .guards(guards);
+                directory.set_location(&self.fs.mkdir(&path, options).await?);
+                directory.record_marker();
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Returns the path at which the kernel shows `directory`, and the guard of its parent.
+    fn name_of(&self, directory: &Inode) -> Result<(FsPath, Vec<Guard>), FsError> {
+        match directory.entry() {
+            Some(entry) => {
+                let (path, id) = entry.parent.location();
+                Ok((path.join(&entry.name)?, vec![Guard { path, id }]))
+            }
+            None if directory.number == ROOT => Ok((self.root.clone(), Vec::new())),
+            None => Err(deleted(directory)),
+        }
+    }
+}
+
+fn deleted(directory: &Inode) -> FsError {
+    let message =
+        "the directory was deleted by another client, or your grant on its mount was revoked";
+    FsError::on(ErrorKind::Moved, &directory.location().0, message)
+}

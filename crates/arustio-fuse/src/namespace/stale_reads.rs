@@ -1,0 +1,100 @@
+//! Stops an application from destroying a version that it has missed because of a stale read (M19).
+//!
+//! Reads can be as old as `sync.interval`, while a delete or a replacement applies to the version that
+//! the store has now. `mv` to another file system would copy the old bytes and delete the new ones.
+
+use arustio_client::{ErrorKind, FsError, StatOptions};
+use arustio_types::FsPath;
+use arustio_types::meta::{FileStatus, Guard};
+
+use super::Namespace;
+use crate::inode::Entry;
+use crate::read_log::LastRead;
+
+impl Namespace {
+    /// Runs `request`, which deletes or replaces the file at `entry`, unless this mount's last read
+    /// of it was stale. `path` and `guards` are those of [`Self::at`].
+    pub(crate) async fn unless_read_is_stale<T, F>(
+        &self,
+        entry: &Entry,
+        path: &FsPath,
+        guards: Vec<Guard>,
+        request: impl Fn(Vec<Guard>) -> F,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let Some(read) = self.reads.get(&entry.key()) else {
+            return request(guards).await;
+        };
+        let retry = self.retry();
+        let mut id = read.id;
+        loop {
+            // The request checks the store, so the guard fails for any newer version.
+            let mut with_version = guards.clone();
+            with_version.push(Guard {
+                path: path.clone(),
+                id,
+            });
+            let error = match request(with_version).await {
+                Err(error) if error.kind() == ErrorKind::Moved => error,
+                result => return result,
+            };
+            let options = StatOptions::new().guards(guards.clone());
+            let current = match self.fs.stat(path, options).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => return request(guards).await,
+                current => current?,
+            };
+            self.reject_if_stale(entry, read, &current).await?;
+            if current.id == id || retry.is_expired() {
+                return Err(error);
+            }
+            id = current.id;
+        }
+    }
+
+    /// Fails if this mount's last read of `entry` was stale. Otherwise returns that read, if there is
+    /// one, in which case this has checked the store.
+    pub(crate) async fn check_last_read(&self, entry: &Entry) -> Result<Option<LastRead>, FsError> {
+        let Some(read) = self.reads.get(&entry.key()) else {
+            return Ok(None);
+        };
+        if let Some(current) = self.stat(entry, true).await? {
+            self.reject_if_stale(entry, read, &current).await?;
+        }
+        Ok(Some(read))
+    }
+
+    /// Returns whether `current` was written directly in the store, and `read` has missed it.
+    pub(crate) async fn is_stale(
+        &self,
+        read: LastRead,
+        current: &FileStatus,
+    ) -> Result<bool, FsError> {
+        if !read.has_missed(current, self.clock.now()) {
+            return Ok(false);
+        }
+        let is_written_directly = || self.support.is_written_directly(current);
+        self.retry().run(is_written_directly).await
+    }
+
+    async fn reject_if_stale(
+        &self,
+        entry: &Entry,
+        read: LastRead,
+        current: &FileStatus,
+    ) -> Result<(), FsError> {
+        if !self.is_stale(read, current).await? {
+            return Ok(());
+        }
+        self.reads.record_rejection(&entry.key());
+        Err(changed_since_read().at(&current.path))
+    }
+}
+
+pub(crate) fn changed_since_read() -> FsError {
+    let message = "the file was changed directly in the store since the version that this mount has \
+                   read, and was left as it is; read it again, or repeat the operation to discard \
+                   that change";
+    FsError::new(ErrorKind::Conflict, message)
+}

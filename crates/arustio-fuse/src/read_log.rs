@@ -1,0 +1,151 @@
+//! Remembers which version of each file this mount has read last (M19).
+//!
+//! The inode table cannot do that: it replaces an inode as soon as any client has found a newer
+//! version, and the kernel can evict one at any time.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use arustio_types::meta::FileStatus;
+use arustio_types::{FileId, Timestamp};
+use parking_lot::Mutex;
+
+use crate::locks::NameKey;
+
+/// How long after a read a newer version is still assumed to be unknown to the application.
+const RECENT_READ: Duration = Duration::from_secs(60);
+/// The number of files in each of the two generations of the log. Each takes up to 17 MiB. `mv` reads
+/// a whole tree before it deletes any file.
+const GENERATION_FILES: usize = 450_000;
+
+/// A version of a file, and when an application last had it open for reading.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LastRead {
+    pub(crate) id: FileId,
+    at: Timestamp,
+    /// Whether one request has already been rejected because of this read.
+    was_rejected: bool,
+}
+
+impl LastRead {
+    /// Returns whether `current` is another version that the application has missed: either the
+    /// read is recent, or that version already existed around the time of the read.
+    pub(crate) fn has_missed(self, current: &FileStatus, now: Timestamp) -> bool {
+        current.id != self.id && current.modified.min(now) <= self.at.plus(RECENT_READ)
+    }
+}
+
+/// The last read of each directory entry, for the most recently read ones.
+#[derive(Debug, Default)]
+pub(crate) struct ReadLog {
+    generations: Mutex<Generations>,
+    hasher: RandomState,
+}
+
+/// Reads by the hash of their entry. An entry is in at most one of the maps.
+#[derive(Debug, Default)]
+struct Generations {
+    newer: HashMap<u64, LastRead>,
+    older: HashMap<u64, LastRead>,
+}
+
+impl Generations {
+    fn get_mut(&mut self, hash: u64) -> Option<&mut LastRead> {
+        self.newer.get_mut(&hash).or(self.older.get_mut(&hash))
+    }
+
+    fn remove(&mut self, hash: u64) {
+        self.newer.remove(&hash);
+        self.older.remove(&hash);
+    }
+}
+
+impl ReadLog {
+    /// Records that an application has opened the version `id` of `entry` for reading.
+    pub(crate) fn record_open(&self, entry: &NameKey, id: FileId, now: Timestamp) {
+        let hash = self.hasher.hash_one(entry);
+        let mut generations = self.generations.lock();
+        if generations.newer.len() >= GENERATION_FILES {
+            generations.older = std::mem::take(&mut generations.newer);
+        }
+        generations.older.remove(&hash);
+        let read = LastRead {
+            id,
+            at: now,
+            was_rejected: false,
+        };
+        generations.newer.insert(hash, read);
+    }
+
+    /// Records that an application has finished reading the version `id` of `entry`.
+    pub(crate) fn record_close(&self, entry: &NameKey, id: FileId, now: Timestamp) {
+        let mut generations = self.generations.lock();
+        let read = generations.get_mut(self.hasher.hash_one(entry));
+        if let Some(read) = read.filter(|read| read.id == id) {
+            read.at = now;
+        }
+    }
+
+    pub(crate) fn get(&self, entry: &NameKey) -> Option<LastRead> {
+        let hash = self.hasher.hash_one(entry);
+        self.generations.lock().get_mut(hash).copied()
+    }
+
+    /// Records that a request has failed with `ESTALE` because of the last read of `entry`. The
+    /// kernel retries the request once, so the application sees one error for two rejections. The
+    /// second one removes the read.
+    pub(crate) fn record_rejection(&self, entry: &NameKey) {
+        let hash = self.hasher.hash_one(entry);
+        let mut generations = self.generations.lock();
+        match generations.get_mut(hash) {
+            Some(read) if !read.was_rejected => read.was_rejected = true,
+            _ => generations.remove(hash),
+        }
+    }
+
+    pub(crate) fn remove(&self, entry: &NameKey) {
+        self.generations.lock().remove(self.hasher.hash_one(entry));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arustio_types::meta::FileKind;
+    use arustio_types::{FsPath, InodeId};
+
+    use super::*;
+
+    fn minute(minute: i64) -> Timestamp {
+        Timestamp::from_millis(minute * 60_000)
+    }
+
+    #[test]
+    fn m19_only_a_recent_or_stale_read_has_missed_a_version() {
+        let log = ReadLog::default();
+        let entry = (1, "f".into());
+        log.record_open(&entry, FileId::new(1), minute(0));
+        log.record_close(&entry, FileId::new(1), minute(100));
+        let has_missed = |id, modified, now| {
+            let mut current = FileStatus::new(FsPath::root(), InodeId::new(id), FileKind::File);
+            current.modified = minute(modified);
+            log.get(&entry).unwrap().has_missed(&current, minute(now))
+        };
+        assert!(!has_missed(1, 0, 100));
+        assert!(has_missed(2, 99, 500));
+        assert!(has_missed(2, 500, 100), "the store's clock is ahead");
+        assert!(!has_missed(2, 102, 500));
+    }
+
+    #[test]
+    fn m15_m19_the_log_drops_its_oldest_reads() {
+        let log = ReadLog::default();
+        let name: std::sync::Arc<str> = "f".into();
+        let entry = |parent: usize| (parent as u64, name.clone());
+        for parent in 0..=2 * GENERATION_FILES {
+            log.record_open(&entry(parent), FileId::new(1), minute(0));
+        }
+        assert!(log.get(&entry(GENERATION_FILES - 1)).is_none());
+        assert!(log.get(&entry(GENERATION_FILES)).is_some());
+    }
+}

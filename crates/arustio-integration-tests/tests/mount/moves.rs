@@ -1,0 +1,223 @@
+//! Applications and unmounting wait until renames have reached the store, and failures are reported.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::thread;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::io::Errno;
+use rustix::process::Signal;
+
+use crate::fixture::{BUCKET, Cluster, MountOptions, assert_errno, eventually, write};
+use crate::isolation::isolated;
+
+/// More than the attempts of one store request, so the client has had to wait and retry.
+const FAILED_COPIES: u64 = 6;
+
+fn sync(directory: impl AsRef<Path>) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}
+
+fn fail_copies(action: FaultAction) -> FaultRule {
+    FaultRule::new(action).on(S3Operation::CopyObject)
+}
+
+/// Runs `job` while copies to `prefix` fail for some time, and returns the keys of the bucket at the
+/// moment when it ends.
+fn keys_after(cluster: &Cluster, prefix: &str, job: impl FnOnce() + Send) -> Vec<String> {
+    let faults = cluster.s3.faults();
+    let rule = faults.add(fail_copies(FaultAction::SlowDown).key_prefix(prefix));
+    let bucket = cluster.s3.backdoor();
+    thread::scope(|scope| {
+        let job = scope.spawn(|| {
+            job();
+            bucket.list(BUCKET, "")
+        });
+        eventually(|| {
+            let is_due = faults.hits(rule) >= FAILED_COPIES || job.is_finished();
+            is_due.then_some(()).ok_or("no copy was retried")
+        });
+        faults.remove(rule);
+        job.join().unwrap()
+    })
+}
+
+/// Returns the message of the health reason `code`, if the cluster has that reason.
+fn health_reason(cluster: &Cluster, code: &str) -> Option<String> {
+    let report = cluster.try_cli(&["--json", "admin", "report"]).stdout;
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    let mut reasons = report["reasons"].as_array().unwrap().iter();
+    let reason = reasons.find(|reason| reason["code"] == code)?;
+    reason["message"].as_str().map(str::to_owned)
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        for key in ["out/0.tmp", "out/day/1.tmp"] {
+            cluster.put(key, "rows");
+        }
+        let mount = cluster.mount("mount");
+        let job =
+            || drop(mount.shell("cd out; mv 0.tmp 0; mv day/1.tmp day/1; sync .; : > _SUCCESS"));
+        assert_eq!(
+            keys_after(&cluster, "out/day/", job),
+            ["out/0", "out/_SUCCESS", "out/day/1"]
+        );
+
+        let job = || drop(mount.shell("cd out/day; mv ../../out ../../done; sync ."));
+        let keys = keys_after(&cluster, "done/day/", job);
+        assert!(keys.contains(&"done/day/1".to_owned()), "{keys:?}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_fsync_waits_for_every_batch_of_a_large_directory() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let keys = |dir: &str| Vec::from_iter((100..400).map(|n| format!("{dir}/{n}")));
+        for key in keys("tmp") {
+            cluster.put(&key, "");
+        }
+        let mount = cluster.mount("mount");
+        let job = || drop(mount.shell("mv tmp done; sync ."));
+        assert_eq!(keys_after(&cluster, "done/399", job), keys("done"));
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("current/f", "first");
+        cluster.put("new/g", "second");
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let job = || {
+            other.shell("mv current old");
+            here.shell("mv new current; sync current");
+        };
+        assert_eq!(keys_after(&cluster, "old/", job), ["current/g", "old/f"]);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/tmp", "weights");
+        cluster.put("other/f", "");
+        let mut mount = cluster.mount("mount");
+        cluster.s3.faults().add(fail_copies(FaultAction::Deny));
+        mount.shell("mv d/tmp d/model");
+        assert_errno(sync(mount.path("d")), Errno::ACCESS);
+        sync(mount.path("other")).unwrap();
+        let unmounted = cluster.try_cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
+        assert!(
+            unmounted.stderr.contains("not reached the store"),
+            "{unmounted:?}"
+        );
+        assert!(arustio_fuse::is_mounted(&mount.dir).unwrap());
+
+        cluster.s3.faults().clear();
+        mount.unmount(&cluster);
+        assert_eq!(cluster.keys("d/"), ["d/model"]);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "weights");
+        let options = MountOptions {
+            options: &["timeout=2s"],
+            ..MountOptions::default()
+        };
+        let mut mount = cluster.mount_with("mount", &options);
+        cluster.s3.faults().add(fail_copies(FaultAction::Hang));
+        mount.shell("mv tmp model");
+        assert_errno(sync(&mount.dir), Errno::IO);
+        mount.assert_logged("no progress");
+        mount.signal(Signal::TERM);
+        assert!(!mount.wait_for_exit().success());
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_fsync_fails_once_if_a_file_was_lost_during_its_move() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "weights");
+        let mount = cluster.mount("mount");
+        cluster.s3.faults().add(fail_copies(FaultAction::SlowDown));
+        mount.shell("mv tmp model");
+        cluster.s3.backdoor().delete(BUCKET, "tmp");
+        cluster.s3.faults().clear();
+        assert_errno(sync(&mount.dir), Errno::STALE);
+        sync(&mount.dir).unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_unmounting_and_sigterm_wait_for_all_moves() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/tmp", "weights");
+        let mount = cluster.mount("unmounted");
+        let job = || {
+            mount.shell("mv d/tmp d/model");
+            cluster.cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
+        };
+        assert_eq!(keys_after(&cluster, "d/", job), ["d/model"]);
+
+        // The background move gives up on a rejection, so only the exiting mount can finish it.
+        let mut mount = cluster.mount("terminated");
+        cluster.s3.faults().add(fail_copies(FaultAction::Deny));
+        mount.shell("mv d/model d/final");
+        eventually(|| {
+            let pending = cluster.cli(&["fs", "pending"]);
+            pending.contains("--undo").then_some(()).ok_or(pending)
+        });
+        cluster.s3.faults().clear();
+        mount.signal(Signal::TERM);
+        assert!(mount.wait_for_exit().success());
+        assert_eq!(cluster.keys(""), ["d/final"]);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn o3_a_failed_publish_degrades_health_until_it_succeeds_or_its_staging_file_is_deleted() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let reason = || health_reason(&cluster, "publish_failed");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        assert_errno(write(mount.path("closed"), "results"), Errno::ACCESS);
+        let mut open = File::create(mount.path("open")).unwrap();
+        open.write_all(b"more").unwrap();
+        assert_errno(open.sync_all(), Errno::ACCESS);
+        let message = eventually(|| {
+            let reason = reason().filter(|it| it.contains("/data/closed, one of 2 files"));
+            reason.ok_or("not both files are reported")
+        });
+        let staging_file = message.rsplit(' ').next().unwrap();
+        assert_eq!(fs::read(staging_file).unwrap(), b"results");
+
+        cluster.s3.faults().clear();
+        open.sync_all().unwrap();
+        fs::remove_file(staging_file).unwrap();
+        eventually(|| reason().map_or(Ok(()), Err));
+    });
+}

@@ -1,0 +1,162 @@
+//! A delete or a replacement does not destroy a version that the mount's last read has missed.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::Command;
+
+use arustio_testkit::s3::S3Operation;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
+use crate::fixture::{BUCKET, Cluster, assert_errno, open, read, write};
+use crate::isolation::isolated;
+use crate::syscalls::{close, truncate};
+
+type Destroy = fn(&Path) -> io::Result<()>;
+
+const WAYS: [(&str, Destroy); 5] = [
+    ("unlink", |path| fs::remove_file(path)),
+    ("rename", |path| {
+        let temporary = path.with_extension("tmp");
+        write(&temporary, "edited").unwrap();
+        fs::rename(temporary, path)
+    }),
+    ("rewrite", |path| write(path, "edited")),
+    ("truncate", |path| truncate(path, 0)),
+    ("ftruncate", |path| {
+        let file = open(path, OFlags::WRONLY)?;
+        file.set_len(0)?;
+        close(file)
+    }),
+];
+
+fn start() -> Cluster {
+    let cluster = Cluster::start();
+    cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+    cluster
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_the_change() {
+    isolated(|| {
+        let cluster = start();
+        let mount = cluster.mount("mount");
+        for (way, destroy) in WAYS {
+            for is_synced in [false, true] {
+                let name = format!("{way}-{is_synced}");
+                let path = mount.path(&name);
+                write(&path, "old").unwrap();
+                assert_eq!(read(&path), "old");
+                cluster.put(&name, "corrected");
+                if is_synced {
+                    cluster.cli(&["fs", "sync", "/data"]);
+                    assert_eq!(fs::metadata(&path).unwrap().len(), 9);
+                }
+                let failed = destroy(&path).map_err(|error| Errno::from_io_error(&error));
+                assert_eq!(failed, Err(Some(Errno::STALE)), "{name}");
+                assert_eq!(cluster.text(&name), "corrected", "{name}");
+
+                destroy(&path).expect(&name);
+                cluster.wait_until_idle();
+                assert_ne!(cluster.get(&name), Some("corrected".into()), "{name}");
+            }
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_a_file_that_was_read_again_or_written_through_arustio_is_destroyed_as_before() {
+    isolated(|| {
+        let cluster = start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        for (name, destroy) in WAYS {
+            let path = here.path(name);
+            cluster.put_and_sync(name, "old");
+            assert_eq!(read(&path), "old");
+            write(other.path(name), "another host's").unwrap();
+            destroy(&path).expect(name);
+
+            cluster.wait_until_idle();
+            write(&path, "old").unwrap();
+            assert_eq!(read(&path), "old");
+            cluster.put_and_sync(name, "new");
+            assert_eq!(read(&path), "new");
+            destroy(&path).expect(name);
+        }
+        cluster.put_and_sync("unread", "old");
+        fs::metadata(here.path("unread")).unwrap();
+        cluster.put("unread", "new");
+        fs::remove_file(here.path("unread")).unwrap();
+        assert_eq!(cluster.get("unread"), None);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
+    isolated(|| {
+        let cluster = start();
+        let mount = cluster.mount("mount");
+        for script in ["sed -i s/old/edited/ d/f", "mv d/f ../file", "mv d ../tree"] {
+            mount.shell("mkdir -p d; echo old > d/f; cat d/*");
+            cluster.put("d/f", "corrected");
+            let mut command = Command::new("bash");
+            command.args(["-c", script]).current_dir(&mount.dir);
+            assert!(!command.output().unwrap().status.success(), "{script}");
+            assert_eq!(cluster.text("d/f"), "corrected", "{script}");
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
+    isolated(|| {
+        let cluster = start();
+        let mount = cluster.mount("mount");
+        cluster.put_and_sync("f", "old");
+        assert_eq!(read(mount.path("f")), "old");
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(b"edited").unwrap();
+        cluster.put("f", "corrected");
+        assert_errno(file.sync_all(), Errno::STALE);
+        assert_errno(close(file), Errno::STALE);
+        assert_eq!(cluster.text("f"), "corrected");
+        mount.assert_staged(b"edited");
+        write(mount.path("f"), "again").unwrap();
+
+        // A producer deletes the file before it writes the next version.
+        assert_eq!(read(mount.path("f")), "again");
+        cluster.s3.backdoor().delete(BUCKET, "f");
+        cluster.cli(&["fs", "sync", "/data"]);
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(b"edited").unwrap();
+        cluster.put("f", "next");
+        assert_errno(close(file), Errno::STALE);
+        assert_eq!(cluster.text("f"), "next");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_a_read_adds_no_store_request_to_a_delete() {
+    isolated(|| {
+        let cluster = start();
+        let mount = cluster.mount("mount");
+        mount.shell("echo a > read; echo b > unread; echo c > last; cat read");
+        let heads = ["read", "unread"].map(|name| {
+            cluster.s3.stats().reset();
+            fs::remove_file(mount.path(name)).unwrap();
+            cluster
+                .s3
+                .stats()
+                .snapshot()
+                .requests(S3Operation::HeadObject)
+        });
+        assert_eq!(heads[0], heads[1]);
+    });
+}
