@@ -38,7 +38,7 @@ jobs:
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install --no-index arustio-*.whl
-          "$RUNNER_TEMP/venv/bin/python" -c 'import arustio; arustio.Server().connect().write("/a", b"x")'
+          "$RUNNER_TEMP/venv/bin/python" -c 'import arustio; arustio.Server(mount_root=True).connect().write("/a", b"x")'
           sha256sum arustio-*.whl >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:

@@ -53,7 +53,7 @@ def main() -> None:
         if args.server:
             client = stack.enter_context(arustio.connect(args.server))
         else:
-            client = stack.enter_context(arustio.Server()).connect()
+            client = stack.enter_context(arustio.Server(mount_root=True)).connect()
         tour(client, args.directory)
 
 

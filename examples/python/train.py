@@ -120,7 +120,7 @@ def main() -> None:
         else:
             store = stack.enter_context(tempfile.TemporaryDirectory())
             generate_images(Path(store))
-            client = stack.enter_context(arustio.Server()).connect()
+            client = stack.enter_context(arustio.Server(mount_root=True)).connect()
             args.data, args.checkpoint = "/images", args.checkpoint or "/model.pt"
             client.mount(args.data, f"file://{store}", read_only=True)
         train(client, args)

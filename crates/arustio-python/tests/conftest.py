@@ -47,7 +47,7 @@ def store_dir(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="session")
 def server(store_dir: str) -> Iterator[arustio.Server]:
     """A server that all tests share, with writable mounts on / and /data."""
-    with arustio.Server() as server:
+    with arustio.Server(mount_root=True) as server:
         with server.connect() as client:
             client.mount("/data", f"file://{store_dir}")
         yield server

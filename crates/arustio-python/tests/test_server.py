@@ -50,13 +50,13 @@ def temp_dir(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def run_with_server(code: str) -> subprocess.CompletedProcess[str]:
     """Runs `code` in a new interpreter and process group, in which `server` is running."""
-    script = "import arustio, os, signal, sys, time\nserver = arustio.Server()\n"
+    script = "import arustio, os, signal, sys, time\nserver = arustio.Server(mount_root=True)\n"
     command = [sys.executable, "-c", script + textwrap.dedent(code)]
     return subprocess.run(command, capture_output=True, text=True, start_new_session=True)
 
 
 def test_root_is_writable_and_accepts_nested_mounts(tmp_path: Path) -> None:
-    with arustio.Server() as server:
+    with arustio.Server(mount_root=True) as server:
         client = server.connect()
         client.write("/a", b"x")
         client.mount("/data", f"file://{tmp_path}")
@@ -77,11 +77,15 @@ def test_each_server_has_its_own_s3_endpoint() -> None:
             assert b"<Code>AccessDenied</Code>" in response.read()
 
 
-def test_root_mount_is_optional(tmp_path: Path) -> None:
-    with arustio.Server(mount_root=False) as server:
+def test_a_write_outside_all_mounts_is_rejected_by_default(tmp_path: Path) -> None:
+    with arustio.Server() as server:
         client = server.connect()
         with pytest.raises(OSError, match="mount"):
             client.write("/a", b"x")
+        url = f"arustio://{server.address}/bucket/key"
+        with pytest.raises(OSError, match="mount"), fsspec.open(url, "wb") as file:
+            file.write(b"x")
+        client.remove("/bucket")  # fsspec creates the parent before it opens a file.
         client.mount("/", f"file://{tmp_path}")
         client.write("/a", b"x")
 
@@ -89,7 +93,7 @@ def test_root_mount_is_optional(tmp_path: Path) -> None:
 def test_data_directory_is_retained_for_the_next_server(tmp_path: Path) -> None:
     # The path is longer than a UNIX socket's can be, and is not valid in a URL.
     data_dir = tmp_path / ("d" * 120) / "a b%20#c"
-    with arustio.Server(data_dir) as server:
+    with arustio.Server(data_dir, mount_root=True) as server:
         server.connect().write("/a", b"x")
     with arustio.Server(data_dir) as server:
         assert server.connect().read("/a") == b"x"
@@ -140,7 +144,7 @@ def test_data_directory_in_use_is_rejected_without_harming_its_server(
 
 def test_servers_outlive_the_threads_that_started_them(temp_dir: Path) -> None:
     with ThreadPoolExecutor(3) as pool:
-        servers = list(pool.map(lambda _: arustio.Server(), range(3)))
+        servers = list(pool.map(lambda _: arustio.Server(mount_root=True), range(3)))
     for server in servers:
         server.connect().write("/address", server.address.encode())
     for server in servers:
@@ -233,7 +237,7 @@ def test_settings_for_another_cluster_are_ignored(
     for name, value in foreign.items():
         monkeypatch.setenv(name, value)
 
-    with arustio.Server() as private:
+    with arustio.Server(mount_root=True) as private:
         private.connect().write("/private", b"x")
         for name, value in private.env.items():
             monkeypatch.setenv(name, value)

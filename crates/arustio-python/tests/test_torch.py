@@ -158,7 +158,7 @@ def test_source_can_be_a_url_or_a_listing(default_server, client, files):
 def test_files_are_read_only_from_the_server_that_they_name(default_server, client, root):
     path = f"{root}/f"
     client.write(path, b"default")
-    with arustio.Server() as other:
+    with arustio.Server(mount_root=True) as other:
         other.connect().write(path, b"other")
         named = other.address + path
         for source in [named, [named], [f"arustio://{named}"]]:

@@ -32,7 +32,7 @@ def test_the_code_in_the_guide_runs_and_resumes(tmp_path, monkeypatch):
     script.write_text("\n".join([PRELUDE, *blocks]))
     image = io.BytesIO()
     Image.new("RGB", (8, 8)).save(image, "JPEG")
-    with arustio.Server() as server:
+    with arustio.Server(mount_root=True) as server:
         for name, value in server.env.items():
             monkeypatch.setenv(name, value)
         client = server.connect()

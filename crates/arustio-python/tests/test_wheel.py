@@ -68,7 +68,7 @@ def test_server_needs_no_activation_and_no_other_package() -> None:
 import sys
 sys.path.append({str(Path(arustio.__file__).parent.parent)!r})
 import arustio
-with arustio.Server() as server:
+with arustio.Server(mount_root=True) as server:
     server.connect().write("/a", b"hello")
     print(server.connect().read("/a").decode())
 """

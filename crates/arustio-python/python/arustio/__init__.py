@@ -4,7 +4,7 @@ Connect to a cluster with `connect`, or start a private server with `Server`::
 
     import arustio
 
-    with arustio.Server() as server, server.connect() as client:
+    with arustio.Server(mount_root=True) as server, server.connect() as client:
         client.write("/greeting.txt", b"hello")
         print(client.read("/greeting.txt"))
 

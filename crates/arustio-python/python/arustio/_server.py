@@ -49,28 +49,24 @@ class Server:
     by SIGKILL. Ctrl-C and forked children do not affect it. Only the current user has access, and
     `ARUSTIO_*` variables and server configuration files are ignored.
 
-    A plain `arustio-server` stores files only under a mount. This one mounts a local directory on
-    `/`, so it is writable immediately. Other stores can be mounted under it::
+    Files can be written only under a mount, so a misspelled bucket name is an error::
 
         with arustio.Server() as server:
             client = server.connect()
-            client.write("/hello.txt", b"hello")
-            client.mount("/data", "s3://bucket")
-
-    **Files outside your own mounts are deleted when the server stops.** Until `s3://bucket` is
-    mounted on `/bucket`, a write to `arustio://bucket/key` succeeds in the temporary directory and
-    never reaches S3. Pass `mount_root=False` to make such writes fail, or `data_dir` to keep them.
+            client.mount("/bucket", "s3://bucket")
+            client.write("/bucket/hello.txt", b"hello")
 
     To make it the default for `arustio:///path` URLs, `arustio.connect()` and the CLI in child
     processes, call `os.environ.update(server.env)`.
 
     Args:
-        data_dir: The directory for the metadata, the disk cache, the log and the files under `/`.
+        data_dir: The directory for the metadata, the disk cache, the log and the root store.
             It is retained, so a later server can continue with it. The default is a temporary
             directory that is deleted when the server stops.
         memory_cache: The capacity of the memory cache, in bytes or as a string such as "4GiB".
         disk_cache: The capacity of the disk cache, in the same units.
-        mount_root: Whether to mount `data_dir/root-store` on `/`.
+        mount_root: Whether to mount `data_dir/root-store` on `/`, which makes every path writable.
+            **Without `data_dir`, those files are deleted when the server stops.**
         settings: Other server settings, such as `{"log.filter": "debug"}`.
         timeout: How long to wait for the server to become ready, in seconds.
 
@@ -93,7 +89,7 @@ class Server:
         *,
         memory_cache: int | str = "256MiB",
         disk_cache: int | str = "2GiB",
-        mount_root: bool = True,
+        mount_root: bool = False,
         settings: Mapping[str, str | int | bool] | None = None,
         timeout: float = 120.0,
     ) -> None:
