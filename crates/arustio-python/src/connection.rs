@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
-    ErrorKind, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent, LoadOptions, MkdirOptions,
-    MountControl as _, MountRequest, Precondition, Principal, RenameOptions, UsageOptions,
+    ErrorKind, FileCopyOptions, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent,
+    LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
+    RenameOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::buffer::PyBuffer;
@@ -17,12 +19,12 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 use tokio::task::JoinHandle;
-use tokio_util::task::TaskTracker;
+use tokio::time::timeout;
 
 use crate::buffer::{Chunk, Destination};
 use crate::convert::{Info, info, parse};
 use crate::error::os_error;
-use crate::read::{Body, MAX_QUEUED_CHUNKS, Reader, collect, read_range};
+use crate::read::{Body, MAX_QUEUED_CHUNKS, Reader, collect, open_for_range, read_range};
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
 use crate::write::{Unfinished, Writer, append, write_file};
 
@@ -31,10 +33,8 @@ use crate::write::{Unfinished, Writer, append, write_file};
 const MAX_CONCURRENT_FILES: usize = 128;
 /// The number of entries or events that are converted per acquisition of the GIL.
 const ROWS_PER_BATCH: usize = 1024;
-
-/// How long closing a connection waits for its writers to finish. Python aborts them first, so this
-/// only limits the wait for one that it lost to an exception.
-const MAX_WRITER_WAIT: Duration = Duration::from_secs(30);
+/// How often a copy checks whether another thread has canceled it.
+const CANCELLATION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Resolves the settings as the CLI does, and returns them as JSON, and the token separately.
 #[pyfunction]
@@ -68,8 +68,6 @@ pub(crate) struct Connection {
     pub(crate) runtime: &'static Runtime,
     /// `None` only during `drop`.
     client: Option<Client>,
-    /// Counts the writers that have not finished their commit or abort.
-    writers: TaskTracker,
 }
 
 impl Connection {
@@ -78,12 +76,9 @@ impl Connection {
         Ok(self.client.clone().expect("not dropped"))
     }
 
-    /// Closes `client` in the background. Its session must outlast the aborts of its writers.
+    /// Closes `client` in the background, which aborts its unfinished writes.
     fn start_close(&self, client: Client) -> Option<JoinHandle<()>> {
-        let writers = self.writers.clone();
         self.runtime.clean_up(async move {
-            writers.close();
-            let _ = tokio::time::timeout(MAX_WRITER_WAIT, writers.wait()).await;
             // A session that cannot be closed expires.
             let _ = client.close().await;
         })
@@ -113,7 +108,13 @@ impl Connection {
     ) -> PyResult<Body> {
         let runtime = self.runtime;
         self.call(py, path, |fs, path| async move {
-            Body::start(runtime, &*fs.open(path).await?, offset, length).await
+            Body::start(
+                runtime,
+                &*open_for_range(&fs, &path, offset, length).await?,
+                offset,
+                length,
+            )
+            .await
         })
     }
 
@@ -168,7 +169,6 @@ impl Connection {
         Ok(Self {
             runtime,
             client: Some(client),
-            writers: TaskTracker::new(),
         })
     }
 
@@ -219,7 +219,12 @@ impl Connection {
     ) -> PyResult<Rows> {
         let runtime = self.runtime;
         let (_, chunks) = self.call(py, path, |fs, path| async move {
-            read_range(&*fs.open(path).await?, offset, length).await
+            read_range(
+                &*open_for_range(&fs, &path, offset, length).await?,
+                offset,
+                length,
+            )
+            .await
         })?;
         self.rows(MAX_QUEUED_CHUNKS, move |_| {
             chunks.map_ok(move |bytes| Row::Chunk(Chunk { runtime, bytes }))
@@ -319,7 +324,6 @@ impl Connection {
         length: Option<u64>,
     ) -> PyResult<(Writer, u64)> {
         let runtime = self.runtime;
-        let writers = self.writers.clone();
         let options = CreateOptions::new()
             .parents(true)
             .precondition(Precondition::overwrite_if(mode == 'w'))
@@ -329,7 +333,7 @@ impl Connection {
                 'a' => append(&fs, &path).await?,
                 _ => (fs.create_with(&path, options).await?, 0),
             };
-            Ok((Unfinished::new(runtime, file, writers.token()), position))
+            Ok((Unfinished::new(runtime, file), position))
         })?;
         Ok((Writer::new(path, file), position))
     }
@@ -398,15 +402,29 @@ impl Connection {
         })
     }
 
-    fn copy(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
+    fn copy(
+        &self,
+        py: Python<'_>,
+        source: &str,
+        target: &str,
+        cancellation: &Cancellation,
+    ) -> PyResult<()> {
         let fs = self.client()?;
         let source = parse(source)?;
         let target = parse(target)?;
-        self.runtime.run(
-            py,
-            None,
-            async move { fs.copy(source, target).await.map(drop) },
-        )
+        let is_canceled = Arc::clone(&cancellation.0);
+        self.runtime.run(py, None, async move {
+            let options = FileCopyOptions::new()
+                .precondition(Precondition::Any)
+                .parents(true);
+            let mut copy = fs.copy_with(&source, &target, options);
+            while !is_canceled.load(Ordering::Relaxed) {
+                if let Ok(copied) = timeout(CANCELLATION_CHECK_INTERVAL, &mut copy).await {
+                    return copied.map(drop);
+                }
+            }
+            Err(FsError::new(ErrorKind::Closed, "the copy was canceled"))
+        })
     }
 
     fn remove(&self, py: Python<'_>, path: &str, recursive: bool) -> PyResult<()> {
@@ -428,14 +446,6 @@ impl Connection {
         request.options = options;
         self.call(py, path, |fs, _| async move {
             fs.mount(request).await.map(drop)
-        })
-    }
-
-    fn mount_points(&self, py: Python<'_>) -> PyResult<Vec<String>> {
-        let fs = self.client()?;
-        self.runtime.run(py, None, async move {
-            let mounts = fs.mounts().await?.into_iter();
-            Ok(mounts.map(|mount| mount.spec.path.to_string()).collect())
         })
     }
 
@@ -479,6 +489,23 @@ impl Drop for Connection {
         if let Some(client) = self.client.take() {
             drop(self.start_close(client));
         }
+    }
+}
+
+/// Stops the copies of other threads, which Ctrl-C does not interrupt. It has no lock that a forked
+/// child could inherit.
+#[pyclass(frozen, module = "arustio._native")]
+pub(crate) struct Cancellation(Arc<AtomicBool>);
+
+#[pymethods]
+impl Cancellation {
+    #[new]
+    fn new() -> Self {
+        Self(Arc::default())
+    }
+
+    fn cancel(&self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 

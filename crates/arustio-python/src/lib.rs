@@ -25,7 +25,7 @@ mod write;
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]
-    use crate::connection::{Connection, Rows, load_settings};
+    use crate::connection::{Cancellation, Connection, Rows, load_settings};
     #[pymodule_export]
     use crate::error::begin_exit;
     #[pymodule_export]

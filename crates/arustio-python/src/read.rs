@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use arustio_client::{
-    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, OpenOptions,
+    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, FsPath, OpenOptions,
 };
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
@@ -139,6 +139,18 @@ impl Body {
     }
 }
 
+/// Opens a file for one read. A read of the whole file revalidates it, so that it does not fail
+/// halfway because of an earlier replacement.
+pub(crate) async fn open_for_range(
+    client: &Client,
+    path: &FsPath,
+    offset: i64,
+    length: Option<u64>,
+) -> Result<Box<dyn FileReader>, FsError> {
+    let options = OpenOptions::new().revalidate(offset == 0 && length.is_none());
+    client.open_with(path, options).await
+}
+
 /// Starts to read a range, and returns its offsets and its chunks, of which the first has arrived.
 /// The stream fails instead of ending early.
 pub(crate) async fn read_range(
@@ -237,8 +249,8 @@ pub(crate) struct Reader {
 struct ReaderState {
     /// A copy of the file's status, which a forked child can access.
     status: Arc<FileStatus>,
-    /// Whether the caller has seen `status`, so that another version must not be returned.
-    is_status_known: bool,
+    /// Whether the version can no longer change, so that the caller may see `status`.
+    is_final: bool,
     read_ahead: Body,
     /// The offset at which the current run of consecutive reads started.
     run_start: u64,
@@ -253,12 +265,16 @@ impl Reader {
         version: Option<Arc<FileStatus>>,
     ) -> PyResult<Self> {
         let parsed = parse(path)?;
+        let is_final = version.is_some();
+        let options = OpenOptions::new().version(version).revalidate(!is_final);
         let (status, file) = runtime.run(py, Some(path), async move {
-            let file = client
-                .open_with(&parsed, OpenOptions::new().version(version))
-                .await?;
-            // The version is fixed only when Python receives the status.
-            Ok((file.provisional_status(), file))
+            let file = client.open_with(&parsed, options).await?;
+            let status = if is_final {
+                file.status()
+            } else {
+                file.provisional_status()
+            };
+            Ok((status, file))
         })?;
         Ok(Self {
             runtime,
@@ -266,7 +282,7 @@ impl Reader {
             file: Some(file.into()),
             state: GilCell::new(ReaderState {
                 status,
-                is_status_known: false,
+                is_final,
                 read_ahead: Body::default(),
                 run_start: 0,
             }),
@@ -316,16 +332,10 @@ impl Reader {
             Ok((body, file.status()))
         })?;
         self.state.with(py, |state| {
-            if state.is_status_known && state.status.content_id() != status.content_id() {
-                let message = "the file was replaced after it was opened; open it again";
-                return Err(os_error(
-                    &FsError::new(ErrorKind::Stale, message),
-                    Some(&self.path),
-                ));
-            }
             state.status = status;
-            Ok(body)
-        })
+            state.is_final = true;
+        });
+        Ok(body)
     }
 
     /// Takes the read-ahead if it continues at `offset`, and returns it with the length of the run.
@@ -349,11 +359,16 @@ impl Reader {
 
 #[pymethods]
 impl Reader {
-    fn info(&self, py: Python<'_>) -> Info {
-        self.state.with(py, |state| {
-            state.is_status_known = true;
-            info(&state.status)
-        })
+    fn info(&self, py: Python<'_>) -> PyResult<Info> {
+        let unconfirmed_size =
+            |state: &mut ReaderState| (!state.is_final).then(|| state.status.size);
+        if let Some(size) = self.state.with(py, unconfirmed_size) {
+            // Any read confirms the version. Fetching a small file now spares it a separate `HEAD`.
+            let length = if size <= SEQUENTIAL_BYTES { size } else { 0 };
+            let body = self.fetch(py, 0, Some(length), 0)?;
+            self.state.with(py, |state| state.read_ahead = body);
+        }
+        Ok(self.state.with(py, |state| info(&state.status)))
     }
 
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: PyBuffer<u8>) -> PyResult<usize> {
@@ -361,9 +376,9 @@ impl Reader {
         let (mut body, run) = self.take_read_ahead(py, offset)?;
         body.copy_to(py, &self.path, &mut to)?;
         let copied = (buffer.len_bytes() - to.remaining()) as u64;
-        let is_at_end = self
-            .state
-            .with(py, |state| offset + copied >= state.status.size);
+        let is_at_end = self.state.with(py, |state| {
+            state.is_final && offset + copied >= state.status.size
+        });
         if to.remaining() > 0 && !is_at_end {
             body = self.fetch(
                 py,
@@ -378,7 +393,12 @@ impl Reader {
     }
 
     fn read_to_end<'py>(&self, py: Python<'py>, offset: u64) -> PyResult<Bound<'py, PyAny>> {
-        self.fetch(py, offset, None, 0)?.read_all(py, &self.path)
+        let (mut body, _) = self.take_read_ahead(py, offset)?;
+        let size = self.state.with(py, |state| state.status.size);
+        if body.range.is_empty() || body.range.end < size {
+            body = self.fetch(py, offset, None, 0)?;
+        }
+        body.read_all(py, &self.path)
     }
 }
 

@@ -64,7 +64,7 @@ impl<T> GilCell<T> {
 pub(crate) struct Runtime {
     tokio: tokio::runtime::Runtime,
     process_id: u32,
-    /// The tasks that abort writers and close clients.
+    /// The tasks that close clients.
     cleanup: TaskTracker,
     /// One sender for each paused worker, which continues when its sender is dropped.
     paused: GilCell<Vec<sync_mpsc::Sender<()>>>,
@@ -256,7 +256,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Waits up to `seconds` for the writers that are being aborted and the clients that are closing.
+/// Waits up to `seconds` for the clients that are closing.
 #[pyfunction]
 pub(crate) fn wait_for_cleanup(py: Python<'_>, seconds: u64) -> PyResult<()> {
     let Some(runtime) = Runtime::running(py) else {

@@ -7,13 +7,11 @@ use arustio_client::{
 use futures::TryStreamExt as _;
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::buffer::copy_out;
 use crate::error::os_error;
-use crate::runtime::{GilCell, Runtime, wait};
+use crate::runtime::{GilCell, Runtime};
 
 /// The most bytes that are copied out of the caller's buffer at a time. It is the default part size.
 const MAX_COPY_BYTES: usize = 8 << 20;
@@ -42,7 +40,10 @@ pub(crate) async fn append(
     path: &FsPath,
 ) -> Result<(Box<dyn FileWriter>, u64), FsError> {
     let options = CreateOptions::new().parents(true);
-    let old = match client.open_with(path, OpenOptions::new()).await {
+    let old = match client
+        .open_with(path, OpenOptions::new().revalidate(true))
+        .await
+    {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Ok((client.create_with(path, options).await?, 0));
         }
@@ -72,50 +73,44 @@ pub(crate) struct Writer {
     aborted: CancellationToken,
 }
 
-/// A writer that is aborted when it is dropped, on any thread.
+/// A writer that a forked child leaks. In its own process, dropping it makes the client abort it.
 pub(crate) struct Unfinished {
     runtime: &'static Runtime,
-    /// The writer, and a token that makes its connection wait for it before closing. `None` only
-    /// after the abort or commit has started.
-    file: Option<(Box<dyn FileWriter>, TaskTrackerToken)>,
+    /// `None` only after the abort or commit has started.
+    file: Option<Box<dyn FileWriter>>,
 }
 
 impl Unfinished {
-    pub(crate) fn new(
-        runtime: &'static Runtime,
-        file: Box<dyn FileWriter>,
-        token: TaskTrackerToken,
-    ) -> Self {
+    pub(crate) fn new(runtime: &'static Runtime, file: Box<dyn FileWriter>) -> Self {
         Self {
             runtime,
-            file: Some((file, token)),
+            file: Some(file),
         }
     }
 
     async fn write(mut self, bytes: Bytes) -> Result<Self, FsError> {
-        let (file, _) = self.file.as_mut().ok_or_else(discarded)?;
+        let file = self.file.as_mut().ok_or_else(discarded)?;
         file.write(bytes).await?;
         Ok(self)
     }
 
     async fn commit(mut self) -> Result<(), FsError> {
-        let (file, _token) = self.file.take().ok_or_else(discarded)?;
+        let file = self.file.take().ok_or_else(discarded)?;
         file.commit().await.map(drop)
     }
 
-    fn abort(&mut self) -> Option<JoinHandle<()>> {
-        let (file, token) = self.file.take()?;
-        self.runtime.clean_up(async move {
+    async fn abort(mut self) -> Result<(), FsError> {
+        if let Some(file) = self.file.take() {
             // The file does not appear even if this fails, and recovery removes what is left.
             let _ = file.abort().await;
-            drop(token);
-        })
+        }
+        Ok(())
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        drop(self.abort());
+        self.runtime.release_here(self.file.take());
     }
 }
 
@@ -183,13 +178,9 @@ impl Writer {
             return Ok(());
         }
         self.aborted.cancel();
-        let task = self
-            .file
-            .with(py, Option::take)
-            .and_then(|mut file| file.abort());
-        if let Some(task) = task.filter(|_| block) {
-            drop(wait(py, task)?);
+        match self.file.with(py, Option::take) {
+            Some(file) if block => self.runtime.run(py, Some(&self.path), file.abort()),
+            _ => Ok(()),
         }
-        Ok(())
     }
 }

@@ -131,11 +131,12 @@ def test_file_deleted_during_an_epoch_fails_alone(client, root):
 
 def test_reads_use_the_size_of_the_version_that_they_return(server, client, root, store_dir):
     stored = Path(store_dir + root.removeprefix("/data"), "f")
-    client.write(f"{root}/f", b"old")
+    # A smaller file would be fetched together with its size.
+    client.write(f"{root}/f", bytes(3 * MIB))
     with arustio.connect(server.address, read={"cache": False}) as uncached:
         file = uncached.open(f"{root}/f")
-        assert file.seek(-1, io.SEEK_END) == 2
-        stored.write_bytes(b"much longer")
+        assert file.seek(-1, io.SEEK_END) == 3 * MIB - 1
+        stored.write_bytes(bytes(3 * MIB) + b"much longer")
         assert uncached.read(f"{root}/f", -6) == b"longer"
         with pytest.raises(OSError) as caught:
             file.read()

@@ -32,7 +32,7 @@ def fs(server):
 
 @pytest.fixture(scope="module")
 def other_server():
-    with arustio.Server() as server:
+    with arustio.Server(mount_root=True) as server:
         yield server
 
 
@@ -334,6 +334,53 @@ def test_a_reader_never_mixes_two_versions(fs, bucket):
             assert error.errno == errno.ESTALE
 
 
+@pytest.fixture
+def other_cluster(other_server, bucket):
+    """A client that writes the bucket without the knowledge of `server`."""
+    with other_server.connect() as client:
+        client.mount(bucket.path, bucket.uri, options=bucket.options)
+        yield client
+        client.unmount(bucket.path)
+
+
+@pytest.mark.parametrize("size", [1000, 3 << 20])
+@pytest.mark.parametrize("method", ["open", "cat_file"])
+@pytest.mark.parametrize("is_start_cached", [False, True])
+def test_r9_a_file_that_was_replaced_before_the_call_is_read_whole(
+    fs, bucket, other_cluster, size, method, is_start_cached
+):
+    path, old, new = f"{bucket.path}/file", b"a" * size, b"b" * 2 * size
+    other_cluster.write(path, old)
+    assert fs.size(path) == size
+    if is_start_cached:
+        assert fs.cat_file(path, 0, 1) == b"a"
+    other_cluster.write(path, new)
+    data = fs.open(path).read() if method == "open" else fs.cat_file(path)
+    # A small file may be fully cached.
+    assert data == new or (data == old and is_start_cached and size == 1000)
+
+
+def test_r9_reading_a_small_uncached_file_takes_one_request(fs, bucket, other_cluster):
+    path = f"{bucket.path}/file"
+    other_cluster.write(path, b"data")
+    fs.ls(bucket.path)
+    bucket.reset()
+    with fs.open(path) as file:
+        assert file.read() == b"data"
+    assert bucket.requests() == 1
+
+
+@pytest.mark.parametrize("renamed", ["dir", "dir/file"])
+def test_r8_a_reader_follows_a_rename(fs, client, bucket, other_cluster, renamed):
+    path, size = f"{bucket.path}/dir/file", 12 << 20
+    other_cluster.write(path, b"a" * size)
+    with fs.open(path) as file:
+        assert file.read(1) == b"a"
+        client.rename(f"{bucket.path}/{renamed}", f"{bucket.path}/moved")
+        file.seek(size - 1)
+        assert file.read() == b"a"
+
+
 def test_write_modes(fs, root):
     path = f"{root}/new/directory/file"
     with fs.open(path, "xb") as file:
@@ -404,11 +451,51 @@ def test_an_exception_that_is_handled_does_not_discard_a_file(fs, url):
     assert gzip.decompress(fs.cat(f"{url}/written-in-exit.gz")) == b"report"
 
 
-@pytest.mark.parametrize(("mode", "data"), [("wb", b"partial"), ("w", "partial")])
-def test_a_file_that_is_never_closed_is_discarded_with_a_warning(fs, root, mode, data):
-    with pytest.warns(RuntimeWarning, match="was not closed"):
-        fs.open(f"{root}/file", mode).write(data)
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("is_in_cycle", [False, True])
+@pytest.mark.parametrize(("mode", "data"), [("wb", b"all"), ("ab", b"all"), ("w", "all")])
+def test_y4_a_dropped_file_is_published_only_under_a_new_name(
+    fs, root, capsys, mode, data, is_in_cycle, compression
+):
+    def drop(data):
+        holder = [fs.open(f"{root}/file", mode, compression=compression)]
+        holder[0].write(data)
+        holder.append(holder if is_in_cycle else None)
+        del holder
         gc.collect()
+
+    with pytest.warns(arustio.UnclosedFileWarning, match="file was not closed, so it was publ"):
+        drop(data)
+    assert capsys.readouterr().err == ""
+    drop(data[:1])
+    assert f"error: {root}/file was not closed, and was discarded" in capsys.readouterr().err
+    with fs.open(f"{root}/file", compression=compression) as file:
+        assert file.read() == b"all"
+
+
+def test_y4_a_dropped_file_does_not_replace_an_object_from_another_program(
+    fs, root, store_dir, capsys
+):
+    stored = Path(store_dir, Path(root).name, "file")
+    file = fs.open(f"{root}/file", "wb")
+    file.write(b"partial")
+    stored.write_bytes(b"other")
+    del file
+    assert "was discarded" in capsys.readouterr().err
+    assert stored.read_bytes() == b"other"
+
+
+def test_y4_a_dropped_file_is_discarded_after_a_failed_write_or_without_autocommit(fs, root):
+    file = fs.open(f"{root}/failed", "wb")
+    file.write(b"partial")
+    released = memoryview(b"rest")
+    released.release()
+    with pytest.raises(ValueError, match="released"):
+        file.write(released)
+    del file
+    with pytest.warns(arustio.UnclosedFileWarning, match="discarded"):
+        fs.open(f"{root}/uncommitted", "wb", autocommit=False).write(b"all")
+        fs.transaction.files.clear()  # fsspec retains the file for the next transaction.
     assert fs.ls(root) == []
 
 
@@ -423,16 +510,31 @@ def test_rm_discards_a_file_that_is_being_written(fs, root):
     assert fs.ls(root) == []
 
 
-def test_exit_with_open_files_publishes_nothing(fs, url):
+@pytest.mark.parametrize("ending", ["pass", "raise KeyError"])
+def test_y4_exit_publishes_new_files_unless_their_writing_was_interrupted(fs, url, ending):
+    fs.pipe(f"{url}/old", b"old")
     script = f"""
-import fsspec
+import fsspec, threading
 binary = fsspec.open("{url}/binary", "wb").open()
-binary.write(b"partial")
+binary.write(b"all")
 text = fsspec.open("{url}/text", "w").open()
-text.write("partial")
+text.write("all")
+old = fsspec.open("{url}/old", "wb").open()
+old.write(b"partial")
+started = threading.Event()
+def write_forever():
+    with fsspec.open("{url}/daemon", "wb"):
+        started.set()
+        threading.Event().wait()
+threading.Thread(target=write_forever, daemon=True).start()
+started.wait()
+{ending}
 """
-    subprocess.run([sys.executable, "-c", script], check=True)
-    assert fs.ls(url) == []
+    errors = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True).stderr
+    new = {"binary": b"all", "text": b"all"} if ending == "pass" else {}
+    assert contents(fs, url.removeprefix("arustio://")) == {"old": b"old"} | new
+    for name in "binary", "text", "old", "daemon":
+        assert f"/{name} was not closed" in errors
 
 
 def test_a_transaction_publishes_its_files_at_the_end_or_not_at_all(fs, root, tmp_path):
@@ -532,12 +634,27 @@ def test_mv_chooses_the_target_as_copy_does(fs, root, source, target, expected):
     assert contents(fs, root) == expected
 
 
-def test_mv_copies_between_mounts(fs, root, bucket):
-    fs.pipe({f"{root}/dir/a": b"a", f"{root}/dir/sub/b": b"b", f"{root}/c": b"c"})
-    fs.mv(f"{root}/dir", f"{bucket.path}/moved", recursive=True)
-    fs.mv(f"{root}/c", bucket.path)
-    assert contents(fs, bucket.path) == {"moved/a": b"a", "moved/sub/b": b"b", "c": b"c"}
-    assert fs.ls(root) == []
+def test_mv_between_mounts_is_rejected(fs, root, bucket):
+    files = {"dir/a": b"a", "c": b"c"}
+    fs.pipe({f"{root}/{name}": data for name, data in files.items()})
+    for source in "dir", "dir/", "dir/*", "c":
+        for target in bucket.path, f"{bucket.path}/new/parent/":
+            with pytest.raises(OSError, match="different mount") as raised:
+                fs.mv(f"{root}/{source}", target, recursive=True)
+            assert raised.value.errno == errno.EXDEV
+    assert contents(fs, root) == files
+    assert fs.ls(bucket.path) == []
+
+
+def test_copy_within_a_bucket_moves_no_data_through_the_client(fs, bucket):
+    files = {"a": b"a" * (2 * fs.blocksize), "b": b"b"}
+    fs.pipe({f"{bucket.path}/dir/{name}": data for name, data in files.items()})
+    before = fs.client.stats()
+    fs.copy(f"{bucket.path}/dir", f"{bucket.path}/copy", recursive=True)
+    fs.client.copy(f"{bucket.path}/dir/a", f"{bucket.path}/new/parent/a")
+    assert fs.client.stats()[1:] == before[1:]
+    assert contents(fs, f"{bucket.path}/copy") == files
+    assert fs.cat(f"{bucket.path}/new/parent/a") == files["a"]
 
 
 def test_a_rejected_mv_changes_nothing(fs, root):

@@ -6,7 +6,6 @@ import io
 import json
 import os
 import pickle
-import shutil
 import signal
 import subprocess
 import sys
@@ -54,8 +53,9 @@ def test_a_top_level_source_keeps_its_name(fs, root, tmp_path):
     assert os.listdir(tmp_path / "out") == ["top-file"]
     for name in "top-dir", "top-file":
         fs.copy(name, f"{root}/", recursive=True)
-        fs.rm(f"{root}/{name}", recursive=True)  # Fails unless the copy has this name.
-        fs.mv(name, f"{root}/", recursive=True)
+        fs.mv(name, "top-out/", recursive=True)
+    assert fs.find("top-out") == ["top-out/top-dir/x", "top-out/top-file"]
+    fs.rm("top-out", recursive=True)
     assert contents(fs, root) == {"x": b"old", "top-dir/x": b"new", "top-file": b"file"}
 
 
@@ -164,15 +164,21 @@ def test_s3_request_options_are_rejected(fs, root, tmp_path, option):
 
 def test_mv_of_a_list_does_not_skip_the_files_of_a_directory(fs, root):
     fs.pipe(f"{root}/old/file", b"data")
-    with pytest.raises(ValueError, match="omits files"):
-        fs.mv([f"{root}/old"], [f"{root}/new"], recursive=True)
-    assert fs.ls(root) == [f"{root}/old"]
+    fs.mv([f"{root}/old"], [f"{root}/new"], recursive=True)
+    assert contents(fs, root) == {"new/file": b"data"}
 
 
-def test_mv_keeps_an_empty_directory_that_replaces_its_parent(fs, root):
-    fs.mkdir(f"{root}/dir/dir")
-    fs.mv(f"{root}/dir/", root, recursive=True)
-    assert fs.find(root, withdirs=True) == [root, f"{root}/dir"]
+def test_mv_does_not_merge_directories(fs, root):
+    files = {"dir/dir/a": b"a", "source/dir/b": b"b"}
+    fs.pipe({f"{root}/{name}": data for name, data in files.items()})
+    for source in "dir/", "source/dir":
+        with pytest.raises(FileExistsError):
+            fs.mv(f"{root}/{source}", root, recursive=True)
+    with pytest.raises(ValueError, match="maxdepth"):
+        fs.mv(f"{root}/source", f"{root}/dir", recursive=True, maxdepth=2)
+    with pytest.raises(ValueError, match="use two calls"):
+        fs.mv([f"{root}/source", f"{root}/source/dir/b"], f"{root}/new/")
+    assert contents(fs, root) == files
 
 
 def test_copy_reads_a_file_before_a_later_pair_replaces_it(fs, root, store_dir):
@@ -185,7 +191,7 @@ def test_copy_reads_a_file_before_a_later_pair_replaces_it(fs, root, store_dir):
     assert contents(fs, root) == {"backup": old, "current": b"new", "new": b"new"}
 
 
-@pytest.mark.parametrize("source", ["dir", "dir/mount", "dir/*"])
+@pytest.mark.parametrize("source", ["dir", "dir/mount", "dir/m*"])
 def test_mv_does_not_empty_a_mount_point(fs, client, root, tmp_path, source):
     client.mkdir(f"{root}/dir")
     client.mount(f"{root}/dir/mount", f"file://{tmp_path}")
@@ -193,8 +199,6 @@ def test_mv_does_not_empty_a_mount_point(fs, client, root, tmp_path, source):
     with pytest.raises(OSError, match="mount point"):
         fs.mv(f"{root}/{source}", f"{root}/moved", recursive=True)
     assert contents(fs, root) == {"dir/a": b"a", "dir/mount/b": b"b"}
-    fs.mv(f"{root}/dir/mount/*", f"{root}/moved/", recursive=True)
-    assert contents(fs, root) == {"dir/a": b"a", "moved/b": b"b"}
     client.unmount(f"{root}/dir/mount")
 
 
@@ -210,21 +214,6 @@ def test_two_addresses_of_one_file_do_not_hide_a_conflict(server, root):
     assert contents(fs, root) == {"a": b"a", "b": b"b"}
 
 
-def test_mv_between_mounts_is_not_undone_with_a_transaction(fs, client, root, tmp_path):
-    client.mount(f"{root}/mount", f"file://{tmp_path}")
-    fs.pipe(f"{root}/a", b"data")
-
-    def move_and_fail():
-        with fs.transaction:
-            fs.mv(f"{root}/a", f"{root}/mount/a")
-            raise Failure
-
-    with pytest.raises(Failure):
-        move_and_fail()
-    assert contents(fs, root) == {"mount/a": b"data"}
-    client.unmount(f"{root}/mount")
-
-
 def test_mv_does_not_wait_for_a_write_of_its_own_transaction(fs, root):
     fs.pipe({f"{root}/d/a": b"old", f"{root}/b": b"b"})
     with fs.transaction:
@@ -234,22 +223,6 @@ def test_mv_does_not_wait_for_a_write_of_its_own_transaction(fs, root):
                 fs.mv(f"{root}/{source}", f"{root}/{target}", recursive=True)
     fs.mv(f"{root}/d", f"{root}/e", recursive=True)
     assert contents(fs, root) == {"b": b"b", "e/a": b"new"}
-
-
-def test_mv_between_mounts_keeps_a_source_that_changed(fs, client, root, tmp_path, monkeypatch):
-    client.mount(f"{root}/mount", f"file://{tmp_path}")
-    fs.pipe(f"{root}/a", b"old")
-    copy = shutil.copyfileobj
-
-    def copy_then_replace(*arguments):
-        copy(*arguments)
-        client.write(f"{root}/a", b"new")
-
-    monkeypatch.setattr(shutil, "copyfileobj", copy_then_replace)
-    with pytest.raises(OSError, match="changed while it was copied"):
-        fs.mv(f"{root}/a", f"{root}/mount/a")
-    assert contents(fs, root) == {"a": b"new", "mount/a": b"old"}
-    client.unmount(f"{root}/mount")
 
 
 @pytest.fixture
@@ -272,33 +245,9 @@ def real(client, root, tmp_path):
 def test_mv_keeps_a_file_if_two_mounts_lead_to_its_directory(fs, root, real):
     fs.pipe({f"{root}/real/a": b"a", f"{root}/real/b": b"b"})
     for target in "a", "b":
-        with pytest.raises(FileExistsError, match="does not replace"):
+        with pytest.raises(OSError, match="different mount"):
             fs.mv(f"{root}/real/a", f"{root}/link/{target}")
     assert [(real / name).read_bytes() for name in "ab"] == [b"a", b"b"]
-
-
-@pytest.mark.parametrize(
-    ("sources", "targets"),
-    [
-        ("real/a link/b", "real/b link/c"),  # A target is another source.
-        ("real/a link/b", "real/b outside"),
-        ("real/a link/b", "real/c link/c"),  # The targets are the same file.
-        ("real/a real/b", "link/c real/c"),
-    ],
-)
-@pytest.mark.parametrize("order", [1, -1])
-def test_mv_of_a_list_keeps_all_files_if_two_mounts_lead_to_their_directory(
-    fs, root, real, monkeypatch, sources, targets, order
-):
-    monkeypatch.setattr("arustio.fsspec._MAX_CONCURRENT_FILES", 1)
-    fs.pipe({f"{root}/real/a": b"a", f"{root}/real/b": b"b"})
-    paths = ([f"{root}/{name}" for name in names.split()[::order]] for names in (sources, targets))
-    with contextlib.suppress(FileExistsError):
-        fs.mv(*paths)
-    found = [path.read_bytes() for path in real.iterdir() if path.is_file()]
-    if fs.exists(f"{root}/outside"):
-        found.append(fs.cat_file(f"{root}/outside"))
-    assert sorted(found) == [b"a", b"b"]
 
 
 def test_mv_of_a_list_replaces_files_within_one_mount(fs, root, real):
@@ -308,42 +257,11 @@ def test_mv_of_a_list_replaces_files_within_one_mount(fs, root, real):
     assert contents(fs, f"{root}/real") == {"c": b"a", "d": b"b"}
 
 
-@pytest.mark.parametrize(
-    ("source", "target", "expected"),
-    [
-        ("real/d", "link/", ["d", "d/e", "f"]),
-        (["real/d/e", "real/f"], ["link/f", "link/g"], ["d", "f", "g"]),
-    ],
-)
-def test_mv_keeps_empty_directories_if_two_mounts_lead_to_them(
-    fs, root, real, source, target, expected
-):
-    for name in "d/e", "f":
-        fs.mkdir(f"{root}/real/{name}")
-    paths = (
-        f"{root}/{names}" if isinstance(names, str) else [f"{root}/{name}" for name in names]
-        for names in (source, target)
-    )
-    fs.mv(*paths, recursive=True)
-    assert sorted(str(path.relative_to(real)) for path in real.rglob("[!.]")) == expected
-
-
-@pytest.mark.parametrize("empty", ["d", "d/e"])
-def test_mv_does_not_remove_the_root_of_the_mount_that_it_moves_into(fs, root, real, empty):
-    fs.mkdir(f"{root}/real/{empty}")
-    link = real.parent / "link"
-    link.unlink()
-    link.symlink_to(real / "d")
-    with pytest.raises(FileExistsError, match="mount point"):
-        fs.mv(f"{root}/real/d/", f"{root}/link", recursive=True)
-    assert (real / empty).is_dir()
-
-
-def test_mv_moves_the_files_of_a_directory_into_a_mount_point(fs, root, real):
-    fs.pipe(f"{root}/source/dir/a", b"a")
-    fs.mv(f"{root}/source/", f"{root}/real", recursive=True)
+def test_mv_moves_the_entries_of_a_directory_into_its_mount_point(fs, root, real):
+    fs.pipe(f"{root}/real/source/dir/a", b"a")
+    fs.mv(f"{root}/real/source/", f"{root}/real", recursive=True)
     assert (real / "dir/a").read_bytes() == b"a"
-    assert not fs.exists(f"{root}/source")
+    assert not fs.exists(f"{root}/real/source")
 
 
 def test_mv_of_an_empty_directory_recreates_a_target_that_was_removed_in_the_store(fs, root, real):
@@ -353,12 +271,6 @@ def test_mv_of_an_empty_directory_recreates_a_target_that_was_removed_in_the_sto
     (real / "target").rmdir()
     fs.mv([f"{root}/real/source"], [f"{root}/real/target"], recursive=True)
     assert [path.name for path in real.glob("[!.]*")] == ["target"]
-
-
-def test_mv_with_maxdepth_keeps_the_directories_above_a_file(fs, root):
-    fs.pipe({f"{root}/d/s/a": b"moved", f"{root}/o/a": b"other"})
-    fs.mv(f"{root}/d", f"{root}/o", recursive=True, maxdepth=2)
-    assert contents(fs, root) == {"o/a": b"other", "o/d/s/a": b"moved"}
 
 
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):
@@ -509,6 +421,27 @@ def test_ctrl_c_stops_the_files_in_progress(fs, root, tmp_path):
     for worker in workers:
         worker.join()
     assert fs.ls(root) == []
+
+
+def test_ctrl_c_stops_the_copies_in_progress(fs, client, fake_s3, root):
+    with proxied_mount(client, f"{root}/s3", fake_s3()) as proxy:
+        fs.pipe({f"{root}/s3/{name}": b"data" for name in "ab"})
+        before = set(threading.enumerate())
+
+        def interrupt():
+            proxy.stalled.acquire()
+            proxy.stalled.acquire()
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        proxy.stall()
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            fs.copy([f"{root}/s3/a", f"{root}/s3/b"], [f"{root}/a", f"{root}/b"])
+        workers = [t for t in set(threading.enumerate()) - before if t.name.endswith("(work)")]
+        proxy.resume()
+        for worker in workers:
+            worker.join()
+        assert fs.ls(root) == [f"{root}/s3"]
 
 
 def test_ctrl_c_exits_while_the_store_does_not_respond(server, client, fake_s3, root, tmp_path):

@@ -40,6 +40,8 @@ _EXIT_WAIT_SECONDS = 3
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 # Protects `_clients`, and the writers and connection of each client. It is never held during I/O.
 _lock = threading.RLock()
+# The functions that run at exit, while the clients are still connected.
+_exit_hooks: list[Callable[[], None]] = []
 
 
 def connect(
@@ -492,22 +494,16 @@ class Client:
             raise
 
     def copy(self, src: StrPath, dst: StrPath) -> None:
-        """Copies one file through this process, replacing a file at `dst` atomically.
+        """Copies one file, replacing a file at `dst` atomically.
 
-        Missing parents of `dst` are created.
+        Within a mount, the store copies the data. The copy has the mode, headers, user metadata
+        and tags of the source. Missing parents of `dst` are created.
 
         Raises:
             FileNotFoundError: `src` does not exist.
             IsADirectoryError: Either path is a directory.
         """
-        source, target = self._path(src), self._path(dst)
-        try:
-            self._connect().copy(source, target)
-        except FileNotFoundError:
-            if not self.exists(source):
-                raise
-            self.mkdir(os.path.dirname(target), parents=True, exist_ok=True)
-            self._connect().copy(source, target)
+        self._connect().copy(self._path(src), self._path(dst), _native.Cancellation())
 
     def remove(self, path: StrPath, *, recursive: bool = False) -> None:
         """Deletes a file or an empty directory, or a whole tree if `recursive` is true.
@@ -689,6 +685,8 @@ def _close_at_exit() -> None:
         steps.callback(_native.wait_for_cleanup, _EXIT_WAIT_SECONDS)
         for client in clients:
             steps.callback(client._disconnect, block=False)
+        for hook in _exit_hooks:
+            hook()
 
 
 def _close_when_worker_exits() -> None:

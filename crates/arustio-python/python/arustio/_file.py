@@ -40,8 +40,7 @@ class RawReader(io.RawIOBase):
     @property
     def info(self) -> FileInfo:
         """The status of the version that is open."""
-        self._check_open()
-        return FileInfo._make(self._reader.info())
+        return FileInfo._make(self._current().info())
 
     def readable(self) -> bool:
         return True
@@ -98,7 +97,7 @@ class RawReader(io.RawIOBase):
 class BinaryReader(io.BufferedReader):
     """A seekable binary file. It reads one version of the file, or raises `OSError(ESTALE)`.
 
-    A forked child can continue to read it, and has its own position.
+    It follows a rename. A forked child can continue to read it, and has its own position.
     """
 
     def __init__(self, raw: RawReader, buffer_size: int = -1) -> None:
@@ -285,17 +284,21 @@ class BinaryWriter(io.BufferedIOBase):
         self._is_open = False
         self._discard(block)
 
+    def _is_unfinished(self) -> bool:
+        """Returns whether the file is open in this process, and none of its writes has failed."""
+        is_open = self._is_open and not (self._is_discarded or self._is_committing)
+        return is_open and self._pid == os.getpid()
+
     def _abandon(self) -> None:
         """Discards a file that was left open, with a warning that is shown by default."""
-        is_unfinished = self._is_open and not (self._is_discarded or self._is_committing)
-        if is_unfinished and self._pid == os.getpid():
+        if self._is_unfinished():
             self._discard()
             message = f"{self.name} was not closed, so it was discarded; call close() or use `with`"
             warnings.warn(message, UnclosedFileWarning, stacklevel=1)
 
 
 class UnclosedFileWarning(RuntimeWarning):
-    """Data was lost because a writer was not closed. A ResourceWarning would be hidden."""
+    """A writer was not closed, so data may be lost. A ResourceWarning would be hidden."""
 
 
 class TextWriter(io.TextIOWrapper):

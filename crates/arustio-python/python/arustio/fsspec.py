@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import dis
 import errno
-import functools
+import gc
 import hashlib
 import io
 import os
@@ -40,7 +40,8 @@ from fsspec.transaction import Transaction
 from fsspec.utils import other_paths, stringify_path
 
 import arustio
-from arustio._client import _SERVER_PREFIX
+from arustio._client import _SERVER_PREFIX, _exit_hooks
+from arustio._native import Cancellation
 
 __all__ = ["ArustioFileSystem"]
 
@@ -58,17 +59,19 @@ _IGNORED_OPTIONS = frozenset(
 # latency of a store, and limits the upload buffers (64 MiB each at most) and local descriptors.
 _MAX_CONCURRENT_FILES = 32
 
-_TARGET_EXISTS = "the target exists, and a move that involves several mounts does not replace files"
-
 # In an object store, a path below a file is simply missing.
 _MISSING = (FileNotFoundError, NotADirectoryError)
 
 # These exceptions end an iteration or a generator, and do not mean that a write has failed.
 _NORMAL_ENDS = (StopIteration, StopAsyncIteration, GeneratorExit)
 
-# In a thread of `_run_concurrently`, `interrupted` is set after Ctrl-C, and `files` is the set of
-# the files that are then aborted.
+# In a thread of `_run_concurrently`, `interrupted` is set after Ctrl-C. The set `files` is then
+# aborted, and `cancellation` stops a copy.
 _worker = threading.local()
+
+# The file of each unfinished `_Writer`, with that writer and its compressor. These references keep
+# the garbage collector from finalizing the file or the compressor before the writer.
+_unfinished: dict[object, tuple[weakref.ref[_Writer], object]] = {}
 
 # fsspec creates an instance for each thread. Those with equal settings share a connection.
 _shared_clients: weakref.WeakValueDictionary[str, arustio.Client] = weakref.WeakValueDictionary()
@@ -280,7 +283,8 @@ class ArustioFileSystem(AbstractFileSystem):
         """Creates a directory and its missing parents."""
         # fsspec calls this before every write, and `Client.mkdir` always queries the store.
         if not (exist_ok and self.isdir(path)):
-            self._create_directory(path, exist_ok=exist_ok)
+            client, absolute = self._resolve(path)
+            client.mkdir(absolute, parents=True, exist_ok=exist_ok)
 
     def rmdir(self, path: str) -> None:
         """Removes an empty directory."""
@@ -334,69 +338,57 @@ class ArustioFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        """Moves files or directories. If `path2` is a directory, they are moved into it.
+        """Renames files or directories within one mount, each atomically.
 
-        Within a mount, moving one file or directory to a new path is an atomic rename. Between
-        mounts, each file is copied and then removed.
+        If `path2` is a directory, they are moved into it. Files are replaced, but directories are
+        not merged. A pattern matches directories only with `recursive`.
 
         Raises:
-            FileExistsError: A target file exists, and the paths are not all in one mount. Also if
-                a directory without files would be merged into a mount point.
-            OSError: With `EXDEV` if the paths name different servers, or if a source is or
-                contains a mount point. With `ESTALE` if a source changed while it was copied.
+            FileExistsError: A source and its target are both directories.
+            OSError: With `EXDEV` if a source and its target are in different mounts or on different
+                servers, or if a source is or contains a mount point.
         """
         _reject_s3_options(kwargs)
+        if maxdepth is not None:
+            raise ValueError("mv moves whole directories; use a pattern instead of maxdepth")
         path1, path2 = stringify_path(path1), stringify_path(path2)
-        if isinstance(path1, str) and isinstance(path2, str) and not _is_pattern(self, path1):
-            if self._identity(path1) == self._identity(path2):
-                self.info(path1)  # Fails for a missing source.
-                return
-            target = self._strip_protocol(path2)
-            if not path1.endswith("/") and (path2.endswith("/") or self.isdir(path2)):
-                target += "/" + path1.rpartition("/")[2]
-            if maxdepth is None and not self.isdir(target) and self._rename(path1, target):
-                return
-            recursive = True
-        pairs = _plan(self, path1, self, path2, recursive, maxdepth)
-        pairs = [pair for pair in pairs if self._identity(pair[0]) != self._identity(pair[1])]
-        directories = {source for source, _ in pairs if self.isdir(source)}
-        sources = {self._identity(source) for source, _ in pairs if source not in directories}
-        if any(self._identity(target) in sources for _, target in pairs):
-            raise ValueError("cannot move a file onto another one that is moved; use two calls")
-        if not isinstance(path1, str) and not (recursive and isinstance(path2, str)):
-            for directory in directories:
-                if not sources.issuperset(map(self._identity, self.find(directory))):
-                    raise ValueError(f"the list omits files in {directory}; move it separately")
-        for directory in directories:
-            if directories.isdisjoint(_ancestors(directory)):
-                # This changes nothing, but fails if the directory is or contains a mount point.
-                client, absolute = self._resolve(directory)
-                client.rename(absolute, absolute)
+        emptied = None
+        if not isinstance(path1, str):
+            sources = _as_list(path1)
+            targets = self._paths_in(path2, sources) if isinstance(path2, str) else path2
+        elif not isinstance(path2, str):
+            sources, targets = self.expand_path(path1), path2
+        elif _is_pattern(self, path1):
+            matches = {path for path in self.expand_path(path1) if recursive or self.isfile(path)}
+            sources = sorted(path for path in matches if matches.isdisjoint(_ancestors(path)))
+            names = [self._resolve(path)[1] for path in sources]
+            targets = names and other_paths(names, self._strip_protocol(path2), len(names) == 1)
+        elif self._identity(path1) == self._identity(path2):
+            sources, targets = [path1], [path2]
+        elif path1.endswith("/") and self.isdir(path1) and self.isdir(path2):
+            sources, emptied = self.ls(path1), path1
+            targets = self._paths_in(path2, sources)
+        elif not path1.endswith("/") and (path2.endswith("/") or self.isdir(path2)):
+            sources, targets = [path1], self._paths_in(path2, [path1])
+        else:
+            sources, targets = [path1], [path2]
 
-        # Two mounts can lead to the same directory, so any target may be another source or target.
-        is_one_mount = self._is_one_mount([path for pair in pairs for path in pair])
-        if not is_one_mount:
-            self._reject_empty_mount_targets(pairs, directories)
-
-        def move(source: str, target: str) -> None:
-            if source in directories:
-                # Unlike `makedirs`, this does not trust cached metadata.
-                self._create_directory(target)
-            elif not self._rename(source, target, replace=is_one_mount):
-                self._move_between_mounts(source, target)
-
-        _run_concurrently(move, pairs)
-        targets = {self._identity(target) for _, target in pairs}
-        try:
-            self._remove_empty({p for p in directories if self._identity(p) not in targets})
-        finally:
-            if not is_one_mount:
-                # An empty target was just removed if it is also a source.
-                restore = [(target,) for source, target in pairs if source in directories]
-                _run_concurrently(self._create_directory, restore)
+        pairs = _plan(self, sources, self, targets, False, None)
+        identities = [(self._identity(source), self._identity(target)) for source, target in pairs]
+        moved = {source for source, target in identities if source != target}
+        for source, target in identities:
+            above = [(client, p) for client, path in (source, target) for p in _ancestors(path)]
+            if not moved.isdisjoint([target, *above]):
+                raise ValueError("a path is at or under another one that is moved; use two calls")
+        _run_concurrently(self._rename, pairs)
+        if emptied is not None:
+            self._remove_empty({emptied})
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
-        """Copies a file, or creates a directory. The data passes through this process."""
+        """Copies a file as `arustio.Client.copy` does, or creates a directory.
+
+        In a transaction or between servers, only the data is copied, through this process.
+        """
         _reject_s3_options(kwargs)
         if self.isdir(path1):
             self.makedirs(path2, exist_ok=True)
@@ -532,7 +524,9 @@ class ArustioFileSystem(AbstractFileSystem):
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
         """Writes a file. With `mode="create"`, it raises `FileExistsError` if the path exists."""
         _reject_s3_options(kwargs)
-        if self._intrans or self._must_stream(lambda: memoryview(value).nbytes):
+        # Ctrl-C can stop a worker's file, but not its call of `Client.write`.
+        is_large = hasattr(_worker, "files") and memoryview(value).nbytes > self.blocksize
+        if self._intrans or is_large:
             with self.open(path, _open_mode(mode)) as file:
                 file.write(value)
         else:
@@ -556,7 +550,8 @@ class ArustioFileSystem(AbstractFileSystem):
         """Opens a file with the mode r, w, x or a, and b or t.
 
         A written file is published by `close`, or by `commit` with `autocommit=False`. It is
-        discarded if an exception leaves the `with` block that closes it, or if it is never closed.
+        discarded if an exception leaves the `with` block that closes it. A file that is dropped
+        without `close` is published with a warning, unless it would replace another one.
         S3 request options, such as `ServerSideEncryption`, raise `ValueError`.
         """
         if "r" not in mode and compression:
@@ -565,7 +560,9 @@ class ArustioFileSystem(AbstractFileSystem):
         if "r" in mode or "b" in mode:
             return super().open(path, mode, block_size, cache_options, compression, **kwargs)
         text = {key: kwargs.pop(key) for key in ("encoding", "errors", "newline") if key in kwargs}
-        return _TextWriter(super().open(path, mode.replace("t", "") + "b", **kwargs), **text)
+        binary = super().open(path, mode.replace("t", "") + "b", **kwargs)
+        # In a reference cycle, the binary file can be finalized and published first.
+        return _TextWriter(binary, write_through=True, **text)
 
     def _open(
         self,
@@ -625,10 +622,6 @@ class ArustioFileSystem(AbstractFileSystem):
             client._is_token_from_environment = True  # Keeps the token out of pickles.
         return client
 
-    def _must_stream(self, size: Callable[[], int]) -> bool:
-        """Returns whether to use a `_Writer`, as Ctrl-C cannot stop a worker's `Client` call."""
-        return hasattr(_worker, "files") and size() > self.blocksize
-
     def _type(self, path: str) -> str | None:
         client, absolute = self._resolve(path)
         try:
@@ -670,41 +663,15 @@ class ArustioFileSystem(AbstractFileSystem):
                 if not self.ls(directory):
                     self._remove(directory)
 
-    def _create_directory(self, path: str, *, exist_ok: bool = True) -> None:
-        client, absolute = self._resolve(path)
-        client.mkdir(absolute, parents=True, exist_ok=exist_ok)
+    def _paths_in(self, directory: str, sources: list[str]) -> list[str]:
+        """Returns the path that each source has after it is moved into `directory`."""
+        names = [self._resolve(source)[1].rpartition("/")[2] for source in sources]
+        return [f"{self._strip_protocol(directory)}/{name}" for name in names]
 
-    def _is_one_mount(self, paths: list[str]) -> bool:
-        """Returns whether all paths are in the same mount."""
-        resolved = [self._identity(path) for path in paths]
-        clients = {client for client, _ in resolved}
-        if len(clients) != 1:
-            return False
-        points = set(clients.pop()._connect().mount_points())
-        mounts = {max(points & {p, *_ancestors(p)}, key=len, default="/") for _, p in resolved}
-        return len(mounts) == 1
-
-    def _reject_empty_mount_targets(
-        self, pairs: list[tuple[str, str]], directories: set[str]
-    ) -> None:
-        """Raises `FileExistsError` if a directory, but no file, is moved onto a mount point.
-
-        The directory could be the root of that mount, which cannot be recreated once it is removed.
-        """
-        files = (self._identity(target) for source, target in pairs if source not in directories)
-        filled = {(client, parent) for client, path in files for parent in _ancestors(path)}
-        points = functools.cache(lambda client: set(client._connect().mount_points()))
-        for source, target in pairs:
-            client, path = self._identity(target)
-            if source in directories and (client, path) not in filled and path in points(client):
-                message = "a directory without files cannot be moved onto a mount point"
-                raise FileExistsError(errno.EEXIST, message, source, None, target)
-
-    def _rename(self, path1: str, path2: str, *, replace: bool = True) -> bool:
-        """Renames `path1`, or returns False if `path2` is in another mount."""
+    def _rename(self, path1: str, path2: str) -> None:
+        """Renames `path1`, and creates the missing parents of `path2`."""
         (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
         if set(client.addresses).isdisjoint(target_client.addresses):
-            # Two addresses can lead to one cluster, where a copy and a delete could lose the file.
             message = "cannot move between servers; if they are different clusters, use copy and rm"
             raise OSError(errno.EXDEV, message, path1, None, path2)
         for (owner, path), writer in list(self._writers.items()):
@@ -712,44 +679,17 @@ class ArustioFileSystem(AbstractFileSystem):
             if owner is client and is_affected and not writer.autocommit:
                 # The rename would wait for a commit that only the caller can make.
                 raise OSError(errno.EBUSY, "the file has an uncommitted write; commit first", path)
-        self.info(path1)  # Fails for a missing source before any directory is created.
-        self.makedirs(self._parent(path2), exist_ok=True)
         try:
-            client.rename(source, target, overwrite=replace)
-        except OSError as error:
-            if error.errno == errno.EEXIST and not replace:
-                raise FileExistsError(errno.EEXIST, _TARGET_EXISTS, path1, None, path2) from None
-            if error.errno == errno.EXDEV:
-                return False
-            raise
-        return True
-
-    def _move_between_mounts(self, source: str, target: str) -> None:
-        """Copies a file to a new path, and removes it if it has not changed since."""
-        version = self.info(source)["etag"]
-        try:
-            # Two mounts can lead to the same files, so a target that exists may be a source. The
-            # copy must be published before the source is removed, even in a transaction.
-            with self.open(source) as reader, self.open(target, "xb", autocommit=True) as writer:
-                shutil.copyfileobj(reader, writer, self.blocksize)
-        except FileExistsError:
-            raise FileExistsError(errno.EEXIST, _TARGET_EXISTS, source, None, target) from None
-        # Renaming a file to itself refreshes its metadata from the store.
-        client, absolute = self._resolve(source)
-        client.rename(absolute, absolute)
-        if self.info(source)["etag"] != version:
-            message = "the file changed while it was copied, so it was not removed"
-            raise OSError(errno.ESTALE, message, source)
-        self._remove(source)
+            client.rename(source, target)
+        except _MISSING:
+            self.info(path1)  # Fails for a missing source before any directory is created.
+            self.makedirs(self._parent(path2), exist_ok=True)
+            client.rename(source, target)
 
     def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
-        (client, source), (target_client, target) = self._resolve(path1), self._resolve(path2)
-        if (
-            client is target_client
-            and autocommit
-            and not self._must_stream(lambda: self.size(path1))
-        ):
-            client.copy(source, target)
+        (client, source), (target_client, target) = self._identity(path1), self._identity(path2)
+        if client is target_client and autocommit:
+            client._connect().copy(source, target, getattr(_worker, "cancellation", Cancellation()))
             return
         with self.open(path1) as reader, self.open(path2, "wb", autocommit=autocommit) as writer:
             shutil.copyfileobj(reader, writer, self.blocksize)
@@ -794,8 +734,8 @@ class _Reader(AbstractBufferedFile):
         client, absolute = fs._resolve(path)
         with _as_missing():
             self._file = client.open(absolute, "rb")
+            self.details = _details(path, self._file.info)
         self._locks_by_pid: dict[int, threading.Lock] = {}
-        self.details = _details(path, self._file.info)
         super().__init__(fs, path, "rb", block_size, True, cache_type or "none", cache_options)
 
     @property
@@ -848,7 +788,9 @@ class _Writer(io.BufferedIOBase):
         self._key = client, absolute = fs._resolve(path)
         file = client.open(absolute, mode)
         self._stream = compr[codec](file, mode="w") if codec else file
+        self._thread = threading.current_thread()
         self._file = file
+        _unfinished[file] = (weakref.ref(self), self._stream)
         if hasattr(_worker, "files"):
             _worker.files.add(file)
 
@@ -924,6 +866,7 @@ class _Writer(io.BufferedIOBase):
 
     def _finish(self) -> None:
         super().close()
+        _unfinished.pop(self._file, None)
         if self.fs._writers.get(self._key) is self:
             self.fs._writers.pop(self._key, None)
 
@@ -932,9 +875,36 @@ class _Writer(io.BufferedIOBase):
         self._ignore_next_close = True
 
     def __del__(self) -> None:
-        if self._file is not None and not self.closed:
-            self._file._abandon()
+        if self._file is None:
+            return
+        _unfinished.pop(self._file, None)
+        if not self.closed:
+            try:
+                self._publish_unclosed()
+            finally:
+                self._file._abandon()
+                self.discard()
+
+    def _publish_unclosed(self) -> None:
+        """Publishes a file that was left open, if its name is new and no write has failed."""
+        if not (self.autocommit and self._file._is_unfinished()):
+            return
+        client, absolute = self._key
+        try:
+            # If another program creates the object after this check, the commit fails.
+            if client.exists(absolute):
+                raise FileExistsError("it may be incomplete, so it does not replace the old file")
+            super().close()
+            self.commit()
+        except OSError as error:
             self.discard()
+            # A warning could be filtered out, or shown only once.
+            message = f"{self.path} was not closed, and was discarded: {error}"
+            print(f"arustio: error: {message}; call close() or use `with`", file=sys.stderr)
+            return
+        message = f"{self.path} was not closed, so it was published but may be incomplete"
+        message += "; call close() or use `with`"
+        warnings.warn(message, arustio.UnclosedFileWarning, stacklevel=1)
 
 
 class _TextWriter(io.TextIOWrapper):
@@ -945,6 +915,32 @@ class _TextWriter(io.TextIOWrapper):
             self.close()
         else:
             self.buffer.__exit__(kind, error, traceback)  # type: ignore[attr-defined]
+
+
+def _publish_at_exit() -> None:
+    """Treats the files that are still open as dropped, unless their writing was interrupted."""
+    if hasattr(sys, "last_value"):
+        return  # The program has ended with an exception.
+    # Every callback runs, even if a warning is raised as an error.
+    with contextlib.ExitStack() as steps:
+        for reference, _ in list(_unfinished.values()):
+            writer = reference()
+            if writer is None or writer.closed or not writer._file._is_unfinished():
+                continue
+            if writer._thread is threading.current_thread() or not writer._thread.is_alive():
+                steps.callback(writer._publish_unclosed)
+                steps.callback(_flush_wrappers, writer)
+
+
+_exit_hooks.append(_publish_at_exit)
+
+
+def _flush_wrappers(file: object) -> None:
+    """Flushes the buffers around `file`, such as that of a text file from `fsspec.open`."""
+    for wrapper in gc.get_referrers(file):
+        if isinstance(wrapper, io.TextIOWrapper | io.BufferedWriter):
+            _flush_wrappers(wrapper)
+            wrapper.flush()
 
 
 def _exception_in_exit(unrelated: BaseException | None) -> BaseException | None:
@@ -978,10 +974,12 @@ def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, 
         function(*calls[0])
         return
     queue, errors, interrupted = deque(calls), list[BaseException](), threading.Event()
+    cancellation = Cancellation()
     files: list[set[Any]] = [set() for _ in calls[:_MAX_CONCURRENT_FILES]]
 
     def work(own_files: set[Any]) -> None:
         _worker.interrupted, _worker.files = interrupted, own_files
+        _worker.cancellation = cancellation
         while not (errors or interrupted.is_set()):
             try:
                 arguments = queue.popleft()
@@ -1001,6 +999,7 @@ def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, 
             thread.join()
     except BaseException as error:
         interrupted.set()
+        cancellation.cancel()
         for file in set().union(*files):
             file.__exit__(type(error), error, None)
         raise
