@@ -48,7 +48,6 @@ mod store;
 mod sts;
 mod throttle;
 mod upload;
-mod versions;
 
 pub use self::backdoor::{Backdoor, ObjectInfo, UploadSummary};
 pub use self::copy_rate::CopyRate;

@@ -3,6 +3,8 @@
 //! Each change checks its precondition and swaps an `Arc` under the write lock. Bodies are received
 //! and hashed beforehand, so the lock is held only for a map operation.
 
+mod versions;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -10,13 +12,13 @@ use std::time::SystemTime;
 use parking_lot::RwLock;
 use s3s::{S3Result, s3_error};
 
+use self::versions::Versions;
 use super::clock_and_ids::now;
 use super::condition::Conditions;
 use super::copy_rate::CopyRate;
 use super::object::Object;
 use super::profile::Profile;
 use super::upload::Uploads;
-use super::versions::Versions;
 
 /// The objects and multipart uploads of one bucket.
 #[derive(Debug)]

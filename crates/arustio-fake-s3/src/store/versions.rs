@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::clock_and_ids::new_id;
-use super::object::Object;
+use crate::clock_and_ids::new_id;
+use crate::object::Object;
 
 /// One version of an object.
 #[derive(Debug)]
