@@ -112,7 +112,6 @@ async fn s9_only_an_object_that_is_not_fully_cached_costs_a_request() {
     let requests = || stats.snapshot_and_reset().total().requests;
     for (name, user) in User::both(&s3).await {
         user.put(name, b'a', SIZE);
-        s3.fs.metadata(format!("/bucket/{name}")).await.unwrap();
         user.head(name).await.success();
         stats.reset();
         user.head(name).await.success();
