@@ -1,5 +1,6 @@
 //! `--init`, `--join` and join tokens, with real processes (A3).
 
+mod guide;
 mod recovery;
 
 use std::fs;
