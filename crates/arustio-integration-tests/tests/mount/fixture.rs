@@ -104,13 +104,18 @@ fn cli_binary() -> PathBuf {
     binary("arustio", env!("CARGO_BIN_EXE_arustio-under-test"))
 }
 
+fn server_binary() -> PathBuf {
+    let built = env!("CARGO_BIN_EXE_arustio-server-under-test");
+    binary("arustio-server", built)
+}
+
 /// A server with the test bucket mounted at `/data`.
 pub(crate) struct Cluster {
     pub(crate) s3: S3Server,
     pub(crate) address: String,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
     progress: mpsc::SyncSender<()>,
-    _server: ServerProcess,
+    server: Mutex<Option<ServerProcess>>,
     pub(crate) runtime: Runtime,
     temp: tempfile::TempDir,
 }
@@ -126,9 +131,7 @@ impl Cluster {
         let runtime = Runtime::new().unwrap();
         let s3 = S3Server::builder().credentials(ACCESS_KEY, SECRET_KEY);
         let s3 = runtime.block_on(s3.bucket(BUCKET).start()).unwrap();
-        let built = env!("CARGO_BIN_EXE_arustio-server-under-test");
-        let program = binary("arustio-server", built);
-        let mut command = tokio::process::Command::new(program);
+        let mut command = tokio::process::Command::new(server_binary());
         ServerProcess::configure(&mut command, &temp.path().join("server"));
         command.stderr(File::create(temp.path().join("server.log")).unwrap());
         let server = runtime
@@ -141,13 +144,58 @@ impl Cluster {
             address: server.grpc.clone(),
             progress: start_watchdog(Arc::clone(&mount_pids)),
             mount_pids,
-            _server: server,
+            server: Mutex::new(Some(server)),
             runtime,
             temp,
         };
         cluster.set_session_ttl("60s");
         cluster.mount_bucket("/data", &[]);
         cluster
+    }
+
+    /// Kills the server, and starts it again at the same gRPC address. With a `backup`, restores that
+    /// file in place of the server's data, and sets the credentials of `/data` again.
+    pub(crate) fn restart_server(&self, backup: Option<&Path>) {
+        let mut server = self.server.lock();
+        let killed = server.take().unwrap().process.kill();
+        self.runtime.block_on(killed).unwrap();
+        let data = self.path("server");
+        if let Some(backup) = backup {
+            let key = self.path("cluster.key");
+            fs::rename(data.join("cluster.key"), &key).unwrap();
+            fs::remove_dir_all(&data).unwrap();
+            fs::create_dir(&data).unwrap();
+            fs::rename(&key, data.join("cluster.key")).unwrap();
+            let mut restore = Command::new(server_binary());
+            restore.env_remove("ARUSTIO_CONFIG");
+            restore.arg("--data-dir").arg(&data);
+            restore.args(["metadata", "restore"]).arg(backup);
+            CommandOutput::from_output(restore.output().unwrap()).ok();
+        }
+        let mut command = tokio::process::Command::new(server_binary());
+        command.arg("--data-dir").arg(&data);
+        command.args(["--listen", &self.address]);
+        for flag in ["--http-listen", "--frames-listen", "--s3-listen"] {
+            command.args([flag, "127.0.0.1:0"]);
+        }
+        command.env("ARUSTIO_LOG", "warn");
+        command.env_remove("ARUSTIO_CONFIG").kill_on_drop(true);
+        command.stderr(open_log(self.path("server.log")).unwrap());
+        let started = self.runtime.block_on(ServerProcess::spawn(&mut command));
+        *server = Some(started.unwrap());
+        if backup.is_some() {
+            let access_key = format!("access_key_id={ACCESS_KEY}");
+            let secret_key = format!("secret_access_key={SECRET_KEY}");
+            self.cli(&[
+                "fs",
+                "update-mount",
+                "/data",
+                "-o",
+                &access_key,
+                "-o",
+                &secret_key,
+            ]);
+        }
     }
 
     /// Sets the session TTL, such as `5s`, of all clients that start from now on.

@@ -1,8 +1,9 @@
-//! The concurrent model test: configuration, store faults and failure reports for both modes.
+//! The concurrent model test: configuration, store faults and failure reports for all modes.
 //!
 //! A seed fixes the random choices of every thread and of the fault rules. It does not fix the
 //! thread interleaving, so a replay may need several runs to hit the same race.
 
+mod interfaces;
 mod one_mount;
 mod snapshot;
 mod two_mounts;
@@ -44,6 +45,12 @@ fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
     isolated(|| run_configs(PORTABLE_CONFIGS, two_mounts_ops(), two_mounts::run));
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m1_p7_p8_no_data_is_lost_across_interfaces_kills_and_restores() {
+    isolated(|| run_configs("default", test_size(380, 100_000), interfaces::run));
 }
 
 #[test]
@@ -108,12 +115,12 @@ impl Config {
     }
 }
 
-/// One run of the model test: one mode (one mount or two mounts) with one combination of features.
+/// One run of the model test: one mode, such as two mounts, with one combination of features.
 struct Run {
     config: Config,
     seed: u64,
     target_ops: u64,
-    /// Operations completed through a mount. Setup, verification and bucket access do not count.
+    /// The random operations that were completed. Setup and verification do not count.
     completed_ops: AtomicU64,
     mounts: Mutex<Vec<Mount>>,
     cluster: Cluster,
