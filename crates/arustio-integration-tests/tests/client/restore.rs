@@ -116,6 +116,11 @@ impl Scenario {
         fs
     }
 
+    /// Stops the server, because RocksDB aborts a process that exits while a database is closing.
+    async fn stop(mut self) {
+        self.cluster.servers[0].stop().await;
+    }
+
     fn objects(&self) -> BTreeMap<String, String> {
         let keys = self.cluster.keys().into_iter();
         keys.filter_map(|key| Some((key.clone(), self.cluster.object(&key)?)))
@@ -173,6 +178,7 @@ async fn p8_a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_sto
         assert_eq!(scenario.objects(), objects, "{from}");
         assert_eq!(files(&fs).await, objects, "{from}");
         fs.overwrite(&path, "x").await.unwrap();
+        scenario.stop().await;
     }
 }
 
@@ -193,6 +199,7 @@ async fn p8_confirming_a_change_that_was_completed_spares_the_objects_written_si
         assert_eq!(scenario.objects(), objects, "{from}");
         fs.sync_all("/data").await;
         assert_eq!(files(&fs).await, objects, "{from}");
+        scenario.stop().await;
     }
 }
 
@@ -217,6 +224,7 @@ async fn p8_the_files_of_a_held_move_are_readable_from_either_key() {
             scenario.cluster.put(&new_key, "x".repeat(key.len()));
             assert_fails(fs.read(format!("/data/{new_key}")).await, ErrorKind::Stale);
         }
+        scenario.stop().await;
     }
 }
 
@@ -261,6 +269,7 @@ async fn p8_a_held_directory_swap_can_be_confirmed_or_discarded() {
         let expected: BTreeMap<_, _> = expected.collect();
         assert_eq!(scenario.objects(), expected);
         assert_eq!(files(&fs).await, expected);
+        scenario.stop().await;
     }
 }
 
@@ -273,4 +282,5 @@ async fn n9_a_client_from_before_a_restore_fails_before_it_accepts_data() {
     let error = assert_fails(old.metadata("/data/new").await, ErrorKind::Stale);
     assert!(error.message().contains("restarting"), "{error}");
     assert_fails(old.open("/data/kept").await.map(drop), ErrorKind::Stale);
+    scenario.stop().await;
 }
