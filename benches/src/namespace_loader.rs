@@ -93,6 +93,7 @@ impl NamespaceLoader {
             principal: Some((&Principal::default()).into()),
             deadline_millis: 30_000,
             more: Vec::new(),
+            incarnation: None,
         };
         let status = self.ensure_directory(&FsPath::new("/bench-sizes")?).await?;
         let response = wire::QueryResponse {
@@ -295,6 +296,7 @@ impl NamespaceLoader {
                 seen,
                 range,
                 entries,
+                restamp: false,
             });
             match session.propose(&merge).await? {
                 Outcome::Merged(report) => {

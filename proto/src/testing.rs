@@ -4,6 +4,7 @@
 //! Durations are whole milliseconds, as on the wire. Large strategies are boxed, because their
 //! value trees would otherwise overflow the stack of a test thread.
 
+mod pending_ops;
 mod pins;
 mod queries;
 mod uploads;
@@ -21,9 +22,7 @@ use arustio_types::meta::command::{
     Rejection, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::effect::{
-    Effect, EffectKind, HeldDecision, MoveProgress, RestoreMode, TreeRename,
-};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -162,10 +161,6 @@ pub fn sealed_credential() -> impl Strategy<Value = Credential> {
 
 fn secrets() -> impl Strategy<Value = SecretOptions> {
     texts().prop_map(SecretOptions::new)
-}
-
-fn restore_mode() -> impl Strategy<Value = RestoreMode> {
-    prop_oneof![Just(RestoreMode::Private), Just(RestoreMode::Original)]
 }
 
 fn capabilities() -> impl Strategy<Value = MountCapabilities> {
@@ -538,7 +533,11 @@ pub fn context() -> impl Strategy<Value = RequestContext> {
 /// Generates a command that may be stored in the Raft log, that is, one without a plaintext
 /// credential.
 pub fn command() -> impl Strategy<Value = Command> {
-    prop_oneof![session_command(), namespace_command(), pending_op_command()]
+    prop_oneof![
+        session_command(),
+        namespace_command(),
+        pending_ops::command()
+    ]
 }
 
 fn session_command() -> impl Strategy<Value = Command> {
@@ -772,55 +771,6 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
             },
         )
         .boxed()
-}
-
-fn pending_op_command() -> impl Strategy<Value = Command> {
-    prop_oneof![
-        (pending_op(), duration(), any::<bool>()).prop_map(|(pending_op, at_most, release)| {
-            Command::NoteInDoubt {
-                pending_op,
-                in_doubt_for: at_most,
-                release,
-            }
-        }),
-        merge().prop_map(Command::Merge),
-        pending_op().prop_map(|pending_op| Command::Claim { pending_op }),
-        (effect_id(), version())
-            .prop_map(|(effect, version)| Command::CopyCompleted { effect, version }),
-        (effect_id(), of(version()))
-            .prop_map(|(effect, marker)| Command::FinishEffect { effect, marker }),
-        (effect_id(), vec(inode(), 0..4), restore_mode()).prop_map(|(effect, inodes, restore)| {
-            Command::FreeDetached {
-                restore,
-                effect,
-                rejected: inodes.iter().copied().step_by(2).collect(),
-                inodes,
-            }
-        }),
-        effect_id().prop_map(|effect| Command::ExpandRename { effect }),
-        (effect_id(), restore_mode())
-            .prop_map(|(effect, restore)| Command::UndoEffect { effect, restore }),
-        (effect_id(), any::<bool>(), restore_mode()).prop_map(|(effect, report, restore)| {
-            Command::DropRename {
-                effect,
-                report,
-                restore,
-            }
-        }),
-        (effect_id(), TEXT, any::<u64>()).prop_map(|(effect, upload_id, copied)| {
-            Command::CopyProgress {
-                effect,
-                upload_id,
-                copied,
-            }
-        }),
-        (
-            effect_id(),
-            prop_oneof![Just(HeldDecision::Confirm), Just(HeldDecision::Discard)]
-        )
-            .prop_map(|(effect, decision)| Command::DecideHeld { effect, decision }),
-        (effect_id(), TEXT).prop_map(|(effect, error)| Command::EffectFailed { effect, error }),
-    ]
 }
 
 /// Generates an arbitrary command outcome.

@@ -141,7 +141,7 @@ mod tests {
     fn m15_m19_the_log_drops_its_oldest_reads() {
         let log = ReadLog::default();
         let name: std::sync::Arc<str> = "f".into();
-        let entry = |parent: usize| (parent as u64, name.clone());
+        let entry = |parent: usize| (parent as u64, std::sync::Arc::clone(&name));
         for parent in 0..=2 * GENERATION_FILES {
             log.record_open(&entry(parent), FileId::new(1), minute(0));
         }

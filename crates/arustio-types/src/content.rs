@@ -5,12 +5,14 @@
 //! the file is renamed or persisted, while the content id stays the same. Cached blocks therefore
 //! never need to be invalidated for correctness; they are evicted only to free space.
 
+mod stamp;
+
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
+pub use self::stamp::WriteStamp;
 use crate::id::{Incarnation, MountId, bits_id};
-use crate::stamp::WriteStamp;
 
 /// The maximum length of an object key in bytes. It is well above what object stores accept; longer
 /// keys are rejected.

@@ -27,14 +27,15 @@ pub mod path;
 pub mod pinned;
 pub mod placement;
 pub mod redact;
-pub mod stamp;
 pub mod time;
 pub mod token;
 pub mod unit;
 
 pub use backoff::Backoff;
 pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, EvictionHint};
-pub use content::{Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId};
+pub use content::{
+    Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId, WriteStamp,
+};
 pub use error::{Classify, ErrorKind, RetryAdvice};
 pub use headers::{InvalidHeaders, ObjectHeaders};
 pub use id::{
@@ -42,7 +43,6 @@ pub use id::{
     NodeId, RequestId, SessionId,
 };
 pub use path::{FsPath, InvalidPath};
-pub use stamp::WriteStamp;
 pub use time::{ManualClock, SystemClock, Timestamp, WallClock};
 pub use unit::ByteSize;
 

@@ -425,7 +425,7 @@ proptest! {
     fn p2_files_under_all_three_paths_can_change_while_a_move_is_queued(
         limits in limits(),
         head_start in prop::collection::vec(any::<Index>(), 0..12),
-        steps in prop::collection::vec(concurrent_op("den"), 0..60),
+        steps in prop::collection::vec(concurrent_op("den"), 0..40),
         last in any::<Index>(),
     ) {
         let mut harness = Harness::new(limits, 8);

@@ -12,6 +12,8 @@
 
 #[path = "world/access.rs"]
 mod access;
+#[path = "world/pending_ops.rs"]
+mod pending_ops;
 #[path = "world/render.rs"]
 mod render;
 
@@ -27,10 +29,9 @@ use arustio_meta::state_machine::{
 };
 use arustio_types::cluster::NodeChange;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOp, Principal, Proof,
+    AttributeChange, BeginWrite, CreateMode, PendingOp, Principal, Proof,
 };
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
@@ -568,7 +569,9 @@ impl World {
                 guards,
             },
             "access" => Command::ChangeAccess(access::change(args)),
-            _ => access::node_or_session_command(args).unwrap_or_else(|| pending_op_command(args)),
+            _ => {
+                access::node_or_session_command(args).unwrap_or_else(|| pending_ops::command(args))
+            }
         }
     }
 
@@ -790,90 +793,6 @@ fn upload_query(args: &ScriptLine<'_>) -> UploadQuery {
         },
         "on" => UploadQuery::OnPath(path(args.at(2))),
         _ => UploadQuery::Expired,
-    }
-}
-
-fn pending_op_command(args: &ScriptLine<'_>) -> Command {
-    match args.at(1) {
-        "upload" => Command::RecordUpload {
-            intent: intent(args.at(2)),
-            upload_id: args.at(3).to_owned(),
-        },
-        "commit" => Command::CommitWrite(CommitWrite {
-            intent: intent(args.at(2)),
-            length: args.number("len").unwrap_or(1),
-            version: version(args.value("v").unwrap()),
-            modified: Timestamp::from_millis(5),
-            in_doubt: args.value("unanswered").map(millis),
-            target: args.value("target").map(str::to_owned),
-            attributes: attributes(args),
-            headers: None,
-        }),
-        "abort" => Command::AbortWrite {
-            intent: intent(args.at(2)),
-        },
-        "unanswered" => Command::NoteInDoubt {
-            pending_op: parse_pending_op(args.at(2)),
-            in_doubt_for: millis(args.at(3)),
-            release: args.flag("release"),
-        },
-        "claim" => Command::Claim {
-            pending_op: parse_pending_op(args.at(2)),
-        },
-        "confirm" => Command::DecideHeld {
-            effect: effect(args.at(2)),
-            decision: HeldDecision::Confirm,
-        },
-        "settle" => Command::CopyCompleted {
-            effect: effect(args.at(2)),
-            version: version(args.value("v").unwrap()),
-        },
-        "finish" => Command::FinishEffect {
-            effect: effect(args.at(2)),
-            marker: args.value("marker").map(version),
-        },
-        "free" => Command::FreeDetached {
-            restore: restore_mode(args),
-            effect: effect(args.at(2)),
-            inodes: args.positional[3..]
-                .iter()
-                .map(|id| id.parse().unwrap())
-                .collect(),
-            rejected: (args.value("rejected").into_iter())
-                .flat_map(|ids| ids.split(','))
-                .map(|id| id.parse().unwrap())
-                .collect(),
-        },
-        "expand" => Command::ExpandRename {
-            effect: effect(args.at(2)),
-        },
-        "undo" => Command::UndoEffect {
-            restore: restore_mode(args),
-            effect: effect(args.at(2)),
-        },
-        "drop" => Command::DropRename {
-            restore: restore_mode(args),
-            effect: effect(args.at(2)),
-            report: args.flag("report"),
-        },
-        "progress" => Command::CopyProgress {
-            effect: effect(args.at(2)),
-            upload_id: args.rest(3),
-            copied: 1,
-        },
-        "fail" => Command::EffectFailed {
-            effect: effect(args.at(2)),
-            error: args.rest(3),
-        },
-        other => panic!("unknown command {other:?}"),
-    }
-}
-
-fn restore_mode(args: &ScriptLine<'_>) -> RestoreMode {
-    if args.flag("private") {
-        RestoreMode::Private
-    } else {
-        RestoreMode::Original
     }
 }
 

@@ -11,7 +11,7 @@
 //!
 //! A stamp always comes from one response. The fields of two responses may describe two writes.
 
-use crate::content::WriteId;
+use super::WriteId;
 use crate::time::Timestamp;
 
 /// The precision of the time in an HTTP header, in milliseconds. Stores round it up or down.
