@@ -37,6 +37,16 @@ const MAX_TREE_PAGES_PER_BATCH: usize = 4;
 /// The maximum number of entries that one command restores. The metadata service resolves the whole
 /// path of each, and applies no other command in the meantime.
 const MAX_RESTORED_PER_COMMAND: usize = 64;
+/// The number of deletes that are retried concurrently after their batch got no response.
+const RETRY_CONCURRENCY: usize = 16;
+
+/// How deletes are sent.
+#[derive(Debug, Clone, Copy)]
+enum Batching {
+    Batches,
+    /// One request per object, because a store may never respond to a large batch.
+    Singly,
+}
 
 /// Returns a stream of conditional deletes for `sources`, which ends early once `failed` is set.
 fn delete_requests(
@@ -255,13 +265,17 @@ impl EffectExecutor {
     /// Deletes the objects `sources` from the store. A delete that the store rejects permanently is
     /// counted in `rejected`, and the others continue.
     async fn delete_all(&self, sources: Vec<Source>, rejected: &mut RejectedDeletes) -> StepResult {
-        let mut remaining = self.send_deletes(sources, rejected).await?;
+        let mut remaining = self
+            .send_deletes(sources, Batching::Batches, rejected)
+            .await?;
         for _ in 1..MAX_ATTEMPTS {
             if remaining.is_empty() {
                 return Ok(());
             }
             let sources = remaining.into_iter().map(|(source, _)| source).collect();
-            remaining = self.send_deletes(sources, rejected).await?;
+            remaining = self
+                .send_deletes(sources, Batching::Singly, rejected)
+                .await?;
         }
         match remaining.pop() {
             Some((_, error)) => Err(error.into()),
@@ -275,12 +289,25 @@ impl EffectExecutor {
     async fn send_deletes(
         &self,
         sources: Vec<Source>,
+        batching: Batching,
         rejected: &mut RejectedDeletes,
     ) -> Result<Vec<(Source, FsError)>> {
         let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
         let failed = Arc::new(AtomicBool::new(false));
         let requests = delete_requests(sources, Arc::clone(&failed));
-        let mut results = delete_many(&*self.mounted.ufs, requests, deadline);
+        let ufs = &*self.mounted.ufs;
+        let delete = move |request: DeleteRequest| async move {
+            let options = UfsDeleteOptions::new(request.required.clone(), deadline);
+            let result = ufs.delete(&request.key, options).await;
+            DeleteResult { request, result }
+        };
+        let mut results = match batching {
+            Batching::Batches => delete_many(ufs, requests, deadline),
+            Batching::Singly => requests
+                .map(delete)
+                .buffer_unordered(RETRY_CONCURRENCY)
+                .boxed(),
+        };
         let mut key_in_doubt = None;
         let mut to_retry = Vec::new();
         let mut first_result = Ok(());

@@ -186,9 +186,10 @@ async fn p8_a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_sto
 async fn p8_confirming_a_change_that_was_completed_spares_the_objects_written_since() {
     for (from, to, count) in CHANGES {
         let mut scenario = Scenario::new(from, to, count).await;
-        // A move that is taken over deletes single objects, whose times have a precision of a second.
+        // A move that is taken over deletes single objects, and compares the time in a
+        // listing with that of a `HEAD`, which the store may have rounded up or down.
         if to.is_some() && count > 0 {
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(std::time::Duration::from_secs(2)).await;
         }
         scenario.rewrite();
         let objects = scenario.objects();

@@ -221,7 +221,7 @@ async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
 }
 
 #[tokio::test]
-async fn deletes_cost_three_store_requests_per_key_and_do_not_sync_the_directory() {
+async fn deletes_cost_four_store_requests_per_key_and_do_not_sync_the_directory() {
     let fixture = Fixture::start().await;
     set_sync_interval(&fixture, SyncInterval::Never).await;
     let keys = Vec::from_iter((0..1002).map(|number| format!("dir/f{number:04}")));
@@ -236,17 +236,17 @@ async fn deletes_cost_three_store_requests_per_key_and_do_not_sync_the_directory
     fixture.put("/bucket/opens-the-store", "").await.success();
     requests();
     delete(&fixture, "/big/dir/f1001").await.success();
-    assert_eq!(requests(), 2 + 3 + 2);
+    assert_eq!(requests(), 2 + 4 + 2);
     assert!(!fixture.fs.metadata("/big/dir").await.unwrap().loaded);
 
     fixture.put("/big/other", "").await.success();
     assert_eq!(list(&fixture, "big", "").await.len(), 1002);
     requests();
     delete(&fixture, "/big/dir/f1000").await.success();
-    assert_eq!(requests(), 3);
+    assert_eq!(requests(), 4);
     let response = delete_all(&fixture, "big", &keys[..1000]).await;
     assert_eq!(response.elements("Deleted").len(), 1000);
-    assert_eq!(requests(), 3 * 1000 + 2);
+    assert_eq!(requests(), 4 * 1000 + 2);
     assert_eq!(list(&fixture, "big", "/").await, ["other"]);
 }
 

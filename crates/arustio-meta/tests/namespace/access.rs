@@ -4,13 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_meta::engine::record::Record as _;
 use arustio_meta::engine::{
     Batch, Durability, EngineKind, Family, KvEngine as _, KvEngineExt as _, Scan, key,
 };
 use arustio_meta::namespace::SyncAccess;
 use arustio_meta::namespace::limits::Limits;
+use arustio_types::meta::effect::Effect;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
-use arustio_types::{ErrorKind, InodeId, MountId};
+use arustio_types::{EffectId, ErrorKind, InodeId, MountId};
 
 use crate::counting_engine::{CountingEngine, ReadCounter};
 use crate::world::World;
@@ -98,6 +100,19 @@ fn world_with(caller: &str, is_a_mounted: bool) -> World {
         world.run_unchecked(&format!("u2 claim {pending_op}"));
     }
     world
+}
+
+/// Marks the effect `id` as held, which otherwise only a restore does.
+fn hold(world: &World, id: EffectId) {
+    let record_key = key::pending_op(id.get());
+    let stored = world.engine.get(Family::Effects, &record_key).unwrap();
+    let effect = Effect {
+        held: true,
+        ..Effect::decode(&stored.unwrap()).unwrap()
+    };
+    let mut batch = Batch::default();
+    batch.put(Family::Effects, record_key, effect.encode());
+    world.engine.write(batch, Durability::Synced).unwrap();
 }
 
 /// Returns every record that a denied command must leave unchanged.
@@ -196,6 +211,9 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             world.run_unchecked("u2 multipart activate /a/u 4");
             let command = world.parse_command(&format!("u2 {line}"));
             assert!(is_variant(&command), "{line}");
+            if let Command::DecideHeld { effect, .. } = &command {
+                hold(&world, *effect);
+            }
             let before = protected_records(&world);
             let outcome = world.send("u2", &command);
             world.check(line);

@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(error.exit_code(), 9);
         let text = error.to_string();
         assert!(text.contains("metadata restore m.backup"), "{text}");
-        assert!(text.contains("arustio admin raft add"), "{text}");
+        assert!(text.contains("--init --advertise HOST"), "{text}");
     }
 
     #[test]

@@ -275,7 +275,12 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let change = Change::Overwrite(cells);
-        self.record(Actor::Mount(mount), target, change, None, |id| {
+        // M19 protects a version of the bucket writer that this mount's last read has missed.
+        let has_bucket_writer = ["shared", "new"]
+            .iter()
+            .any(|name| target.name.starts_with(name));
+        let rejection = has_bucket_writer.then_some(Errno::STALE);
+        self.record(Actor::Mount(mount), target, change, rejection, |id| {
             self.write_whole(mount, target, &encode(id, cells))
         })
     }
