@@ -329,11 +329,37 @@ impl Files {
         permissions: Permissions,
         request: OpenRequest,
     ) -> Result<FileHandle> {
-        let create = |this_try| self.try_create(entry, permissions, request, this_try);
+        let create = |this_try| async move {
+            match self.try_create(entry, permissions, request, this_try).await {
+                Err(Errno::STALE) if this_try == Try::Second && !request.has(OFlags::EXCL) => {
+                    self.open_instead(entry, permissions.uid, request).await
+                }
+                created => created,
+            }
+        };
         self.entries
             .retries
             .run(request.thread, entry, create)
             .await
+    }
+
+    /// Opens the file that took the name `entry` just before the user `uid` could create it, when the
+    /// kernel will not look that name up again. The kernel has not checked the file's permissions, so
+    /// this fails with `ESTALE` unless the user owns it or is root.
+    async fn open_instead(
+        &self,
+        entry: &Entry,
+        uid: u32,
+        request: OpenRequest,
+    ) -> Result<FileHandle> {
+        let inode = self.entries.lookup(entry).await.map_err(|_| Errno::STALE)?;
+        let number = inode.number;
+        let opened = if [0, inode.attributes().permissions.uid].contains(&uid) {
+            self.try_open(inode, request, Try::Second).await
+        } else {
+            Err(Errno::STALE)
+        };
+        opened.inspect_err(|_| self.inodes.forget(number, 1))
     }
 
     async fn try_create(
