@@ -410,6 +410,14 @@ impl MountTable {
         Ok(mounted)
     }
 
+    /// Checks with the metadata service that `mount` exists and that this client may write to it. Fails
+    /// with `Stale` or `PermissionDenied` otherwise.
+    pub(crate) async fn confirm_write_access(&self, mount: MountId) -> Result<()> {
+        let cached = self.cached_entry(mount).map(|(_, mounted)| mounted);
+        self.fetch_mount(mount, cached).await?;
+        self.mounted_for_write(mount).await.map(drop)
+    }
+
     /// Returns whether `error`, from a sync that this client ran as a writer, means that its grant on
     /// `mount` has been reduced to read access. The caller then has a server run the sync.
     pub(crate) async fn became_reader(&self, mount: MountId, error: &FsError) -> bool {

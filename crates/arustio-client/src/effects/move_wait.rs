@@ -160,6 +160,18 @@ impl EffectRunner {
             pending.extend(effects);
             after = next;
         }
+        // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.
+        for mount in self.moves.mounts() {
+            match self.mounts.confirm_write_access(mount).await {
+                Ok(()) => {}
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Stale | ErrorKind::PermissionDenied) =>
+                {
+                    self.moves.set_unknown(mount, &error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
         self.moves.update(&known, &pending);
         Ok(pending)
     }

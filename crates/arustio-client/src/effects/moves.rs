@@ -22,8 +22,8 @@ struct Move {
     tree: Option<(EffectId, TreeRename)>,
     /// Reports of lost files up to this ID are older than the move, or were already noticed.
     last_report: EffectId,
-    /// A file that was lost during the move, until a waiting caller is notified.
-    lost: Option<FsPath>,
+    /// Why the move may not have reached the store, until a waiting caller is notified.
+    failure: Option<FsError>,
 }
 
 impl Moves {
@@ -40,7 +40,7 @@ impl Moves {
             effects: effects.iter().map(|effect| effect.id).collect(),
             tree,
             last_report: first.id,
-            lost: None,
+            failure: None,
         };
         self.0.lock().insert(first.id, added);
     }
@@ -65,7 +65,7 @@ impl Moves {
     }
 
     /// Returns the unfinished effects of the moves `awaited`. Fails once for each move that has lost
-    /// a file.
+    /// a file, or whose result is unknown.
     pub(super) fn remaining_effects(&self, awaited: &[EffectId]) -> Result<BTreeSet<EffectId>> {
         let mut moves = self.0.lock();
         let mut remaining = BTreeSet::new();
@@ -73,14 +73,35 @@ impl Moves {
             let Some(awaited) = moves.get_mut(id) else {
                 continue;
             };
-            if let Some(path) = awaited.lost.take() {
-                let message = "its object was replaced or deleted in the store before it could be \
-                               moved; write the file again (see `arustio fs pending`)";
-                return Err(FsError::on(ErrorKind::Conflict, &path, message));
+            if let Some(error) = awaited.failure.take() {
+                return Err(error);
             }
             remaining.extend(&awaited.effects);
         }
         Ok(remaining)
+    }
+
+    /// Returns the mounts that have unfinished moves.
+    pub(super) fn mounts(&self) -> BTreeSet<MountId> {
+        let moves = self.0.lock();
+        let unfinished = moves.values().filter(|it| !it.effects.is_empty());
+        unfinished.map(|it| it.mount).collect()
+    }
+
+    /// Stops tracking the moves in `mount`, whose effects this client can no longer list because of
+    /// `cause`.
+    pub(super) fn set_unknown(&self, mount: MountId, cause: &FsError) {
+        let message = format!(
+            "the objects of a rename may not have moved, because {}; check the store",
+            cause.message()
+        );
+        for it in self.0.lock().values_mut() {
+            if it.mount == mount && !it.effects.is_empty() {
+                it.effects.clear();
+                it.tree = None;
+                it.failure = Some(FsError::on(cause.kind(), &it.to, &message));
+            }
+        }
     }
 
     /// Applies a listing of all `pending` effects. `known` has the effects that had been added
@@ -108,10 +129,12 @@ impl Moves {
                     && new_path.starts_with(&it.to)
                 {
                     it.last_report = report.id;
-                    it.lost = Some(new_path.clone());
+                    let message = "its object was replaced or deleted in the store before it could \
+                                   be moved; write the file again (see `arustio fs pending`)";
+                    it.failure = Some(FsError::on(ErrorKind::Conflict, new_path, message));
                 }
             }
-            !it.effects.is_empty() || it.lost.is_some()
+            !it.effects.is_empty() || it.failure.is_some()
         });
     }
 }

@@ -27,6 +27,7 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns the store's error if it rejects a move, `Conflict` (once) if a file was lost, and
     /// `Timeout` if a move has made no progress for twice `pending_wait`. The move stays pending.
+    /// Returns `Stale` or `PermissionDenied` (once) if its mount or this client's grant was removed.
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()>;
 
     /// Returns whether the version `file` was written directly in the store, and not through

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use arustio_client::internal::FuseSupport as _;
 use arustio_client::{
-    CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest, OpenOptions,
-    RecoveryControl as _,
+    CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest, ObjectsMove,
+    OpenOptions, RecoveryControl as _, RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
@@ -318,4 +319,20 @@ async fn u8_a_shared_directory_is_not_bound_to_a_host() {
     let bound = fs.mount(MountRequest::new(p("/bound"), uri)).await;
     let error = bound.unwrap_err();
     assert!(error.to_string().contains("overlaps"), "N7: {error}");
+}
+
+#[tokio::test]
+async fn m18_a_move_that_a_forced_unmount_abandons_is_not_reported_as_finished() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/tmp", "weights").await.unwrap();
+    cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject));
+    let options = RenameOptions::new().objects(ObjectsMove::ByClient);
+    let from = p("/data/tmp");
+    let to = p("/data/model");
+    fs.rename_with(&from, &to, options).await.unwrap();
+    let operator = cluster.client().await;
+    operator.unmount(&p("/data"), true).await.unwrap();
+    assert_fails(fs.wait_for_moves(&to).await, ErrorKind::Stale);
+    fs.wait_for_moves(&to).await.unwrap();
+    assert_eq!(cluster.keys(), ["tmp"]);
 }
