@@ -59,6 +59,9 @@ _IGNORED_OPTIONS = frozenset(
 # latency of a store, and limits the upload buffers (64 MiB each at most) and local descriptors.
 _MAX_CONCURRENT_FILES = 32
 
+# How long Ctrl-C waits for each canceled copy to stop, in seconds. That normally takes 50 ms.
+_CANCELLATION_TIMEOUT = 1.0
+
 # In an object store, a path below a file is simply missing.
 _MISSING = (FileNotFoundError, NotADirectoryError)
 
@@ -66,7 +69,7 @@ _MISSING = (FileNotFoundError, NotADirectoryError)
 _NORMAL_ENDS = (StopIteration, StopAsyncIteration, GeneratorExit)
 
 # In a thread of `_run_concurrently`, `interrupted` is set after Ctrl-C. The set `files` is then
-# aborted, and `cancellation` stops a copy.
+# aborted, and `cancellation` stops a copy, during which the thread holds the lock `copying`.
 _worker = threading.local()
 
 # The file of each unfinished `_Writer`, with that writer and its compressor. These references keep
@@ -689,7 +692,9 @@ class ArustioFileSystem(AbstractFileSystem):
     def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
         (client, source), (target_client, target) = self._identity(path1), self._identity(path2)
         if client is target_client and autocommit:
-            client._connect().copy(source, target, getattr(_worker, "cancellation", Cancellation()))
+            connection = client._connect()
+            with getattr(_worker, "copying", contextlib.nullcontext()):
+                connection.copy(source, target, getattr(_worker, "cancellation", Cancellation()))
             return
         with self.open(path1) as reader, self.open(path2, "wb", autocommit=autocommit) as writer:
             shutil.copyfileobj(reader, writer, self.blocksize)
@@ -976,10 +981,11 @@ def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, 
     queue, errors, interrupted = deque(calls), list[BaseException](), threading.Event()
     cancellation = Cancellation()
     files: list[set[Any]] = [set() for _ in calls[:_MAX_CONCURRENT_FILES]]
+    locks = [threading.Lock() for _ in files]
 
-    def work(own_files: set[Any]) -> None:
+    def work(own_files: set[Any], copying: threading.Lock) -> None:
         _worker.interrupted, _worker.files = interrupted, own_files
-        _worker.cancellation = cancellation
+        _worker.cancellation, _worker.copying = cancellation, copying
         while not (errors or interrupted.is_set()):
             try:
                 arguments = queue.popleft()
@@ -991,7 +997,8 @@ def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, 
                 errors.append(error)
             own_files.clear()
 
-    threads = [threading.Thread(target=work, args=(own,), daemon=True) for own in files]
+    states = zip(files, locks, strict=True)
+    threads = [threading.Thread(target=work, args=own, daemon=True) for own in states]
     try:
         for thread in threads:
             thread.start()
@@ -1002,6 +1009,10 @@ def _run_concurrently(function: Callable[..., None], calls: Sequence[tuple[Any, 
         cancellation.cancel()
         for file in set().union(*files):
             file.__exit__(type(error), error, None)
+        # A copy that has not stopped yet could replace a file that the caller writes next.
+        for copying in locks:
+            if copying.acquire(timeout=_CANCELLATION_TIMEOUT):
+                copying.release()
         raise
     if errors:
         raise errors[0]
