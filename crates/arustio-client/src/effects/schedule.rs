@@ -511,9 +511,9 @@ impl EffectRunner {
     /// after a permanent error.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
-        // The service was told how long the request can remain in flight. Until that time has
-        // passed by its clock, this client's operations would mistake the work for another
-        // client's.
+        // The metadata service has recorded how long the request can remain in flight. Until that
+        // time has passed by its clock, this client's operations would mistake the work for
+        // another client's.
         let in_doubt_for =
             |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
         let in_doubt_for = work.in_doubt.map(in_doubt_for);
