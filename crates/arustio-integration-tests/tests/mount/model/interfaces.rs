@@ -41,8 +41,6 @@ const LARGE_FILE_BYTES: usize = 600 << 10;
 const COPY_DURATION: Duration = Duration::from_millis(40);
 /// After the first rounds, which run each disruption once, one round in this many has one.
 const ROUNDS_PER_DISRUPTION: usize = 10;
-/// The run continues with the next round after a violation, until it has found this many.
-const MAX_VIOLATIONS: usize = 10;
 /// The number of steps that a violation prints.
 const REPORTED_STEPS: usize = 20;
 
@@ -54,7 +52,6 @@ pub(super) fn run(run: &Run) -> Checked {
         .cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
     let mut actors = Actors::start(run);
     let mut seeds = StdRng::seed_from_u64(run.seed);
-    let mut violations = Vec::new();
     let mut remaining = run.target_ops;
     for number in 0.. {
         let mut round = Round {
@@ -75,17 +72,15 @@ pub(super) fn run(run: &Run) -> Checked {
         remaining = remaining.saturating_sub(operations.len() as u64);
         if let Err(violation) = round.run(&operations) {
             let steps = Vec::from(round.steps).join("\n    ");
-            violations.push(format!("{violation}\n  last steps:\n    {steps}"));
+            return Err(format!("{violation}\n  last steps:\n    {steps}"));
         }
-        if remaining == 0 || violations.len() == MAX_VIOLATIONS {
+        let elapsed = round.started.elapsed();
+        eprintln!("round {number} passed in {elapsed:.1?}; {remaining} operations remain");
+        if remaining == 0 {
             break;
         }
     }
-    if violations.is_empty() {
-        Ok(())
-    } else {
-        Err(violations.join("\nviolation: "))
-    }
+    Ok(())
 }
 
 /// Returns the disruption that ends the round `number`, if it has one.
@@ -291,7 +286,8 @@ impl<'a> Round<'a> {
                 return Err(format!("operations do not complete: {pending:?}"));
             }
             self.run.cluster.report_progress();
-            std::thread::sleep(COPY_DURATION / 4);
+            // A retry can be seconds away, and each listing is work for the server.
+            std::thread::sleep((COPY_DURATION + started.elapsed()) / 4);
         }
     }
 
