@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 
 use super::in_flight::RunningGuard;
 use super::origin::EffectOrigin;
-use super::runner::{Abandoned, EffectRunner, LARGE_REQUEST_DEADLINE, has_attempt_in_doubt};
+use super::runner::{
+    Abandoned, EffectRunner, LARGE_REQUEST_DEADLINE, UncertainPaths, has_attempt_in_doubt,
+};
 use super::step::delete::{self, DeleteSteps, ObjectDelete};
 use super::step::end::{End, Lost, Undo, rejected_error};
 use super::step::marker::{self, MarkerSteps};
@@ -59,6 +61,8 @@ pub(super) struct Assignment {
     pub(super) is_resumed: bool,
     /// The initial state for retrying failed store requests. Each step starts with a clone of it.
     pub(super) retry: StoreRetry,
+    /// The paths that the call syncs after its last effect.
+    pub(super) uncertain: UncertainPaths,
 }
 
 /// The execution of one effect.
@@ -388,14 +392,13 @@ impl EffectExecutor {
             }
             undone => undone?,
         };
-        let log = &self.runner.undo_log;
-        log.uncertain.lock().extend(undo.uncertain);
+        self.assignment.uncertain.lock().extend(undo.uncertain);
         if let Some(error) = undo.error {
             return Err(error.into());
         }
         if let Some(path) = undo.restored {
             (self.runner.waits.notice)(&format!("restored {path}: {}", undo.cause.message()));
-            log.restored.lock().push(path);
+            self.runner.undo_log.restored.lock().push(path);
         }
         Ok(())
     }

@@ -127,15 +127,18 @@ impl Abandoned {
     }
 }
 
-/// Collects the paths of undone effects.
+/// The paths of one call's undone effects whose objects another application may have created,
+/// replaced or deleted.
+pub(super) type UncertainPaths = Arc<Mutex<Vec<FsPath>>>;
+
+/// Collects the paths of the effects that an operator's request undoes.
 #[derive(Debug, Default)]
 pub(super) struct UndoLog {
     /// Held by an operator's request, so that the paths of concurrent requests are not mixed.
     pub(super) request: tokio::sync::Mutex<()>,
     /// The paths that the operator's request has restored.
     pub(super) restored: Mutex<Vec<FsPath>>,
-    /// The paths whose objects another application may have created, replaced or deleted.
-    pub(super) uncertain: Mutex<Vec<FsPath>>,
+    pub(super) uncertain: UncertainPaths,
 }
 
 /// Returns the bits of `content` that the writer chose. The metadata service sets the others.
@@ -299,8 +302,8 @@ impl EffectRunner {
 
     /// Syncs the paths of undone effects with the store. Call it after the last effect, because a sync
     /// skips every path in a large directory that is still being moved.
-    pub(super) async fn sync_uncertain(&self) {
-        let paths = std::mem::take(&mut *self.undo_log.uncertain.lock());
+    pub(super) async fn sync_uncertain(&self, paths: &UncertainPaths) {
+        let paths = std::mem::take(&mut *paths.lock());
         let sync = |path: FsPath| async move { self.ufs_sync.sync_restored(&path).await };
         futures::stream::iter(paths)
             .for_each_concurrent(SYNC_CONCURRENCY, sync)

@@ -78,9 +78,9 @@ impl EffectRunner {
         let started = self.mark_running(effects);
         cancellation::set_decided();
         let assignment = self.assignment(session, EffectOrigin::Caller);
-        let executed = self.execute_in_order(assignment, started).await;
+        let executed = self.execute_in_order(assignment.clone(), started).await;
         if executed.is_err() {
-            self.sync_uncertain().await;
+            self.sync_uncertain(&assignment.uncertain).await;
         }
         executed.map_err(FsError::after_change_applied)
     }
@@ -111,11 +111,18 @@ impl EffectRunner {
         } else {
             self.store_retry()
         };
+        // An operator's request takes over each of its effects separately.
+        let uncertain = if origin == EffectOrigin::Operator {
+            Arc::clone(&self.undo_log.uncertain)
+        } else {
+            Arc::default()
+        };
         Assignment {
             session,
             origin,
             is_resumed,
             retry,
+            uncertain,
         }
     }
 
@@ -254,7 +261,7 @@ impl EffectRunner {
             let for_children = Assignment {
                 is_resumed: false,
                 retry: self.store_retry(),
-                ..*assignment
+                ..assignment.clone()
             };
             let executed = self.execute_in_order(for_children, self.mark_running(effects));
             let executed = executed.await;

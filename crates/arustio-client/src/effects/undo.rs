@@ -30,7 +30,7 @@ impl EffectRunner {
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
-        self.sync_uncertain().await;
+        self.sync_uncertain(&self.undo_log.uncertain).await;
         let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,
