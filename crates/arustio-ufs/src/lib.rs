@@ -54,6 +54,6 @@ pub use ufs::{
     MAX_DELETES_PER_BATCH, MAX_REWRITE_BYTES, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
-    delete_many,
+    delete_many, delete_singly,
 };
 pub use upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};

@@ -459,12 +459,21 @@ async fn delete_batch_with_fallback<'a>(
         }
         Err(_) => {}
     }
+    delete_singly(ufs, stream::iter(batch).boxed(), deadline)
+}
+
+/// Deletes a stream of objects like [`delete_many`], but with one request for each.
+pub fn delete_singly<'a>(
+    ufs: &'a dyn UnderFileSystem,
+    requests: BoxStream<'a, DeleteRequest>,
+    deadline: Duration,
+) -> BoxStream<'a, DeleteResult> {
     let delete = move |request: DeleteRequest| async move {
         let options = UfsDeleteOptions::new(request.required.clone(), deadline);
         let result = ufs.delete(&request.key, options).await;
         DeleteResult { request, result }
     };
-    stream::iter(batch)
+    requests
         .map(delete)
         .buffer_unordered(SINGLE_DELETE_CONCURRENCY)
         .boxed()

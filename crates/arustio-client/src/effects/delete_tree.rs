@@ -12,6 +12,7 @@ use arustio_types::{
 };
 use arustio_ufs::{
     DeleteRequest, DeleteResult, MAX_DELETES_PER_BATCH, UfsDeleteOptions, UfsError, delete_many,
+    delete_singly,
 };
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -37,8 +38,6 @@ const MAX_TREE_PAGES_PER_BATCH: usize = 4;
 /// The maximum number of entries that one command restores. The metadata service resolves the whole
 /// path of each, and applies no other command in the meantime.
 const MAX_RESTORED_PER_COMMAND: usize = 64;
-/// The number of deletes that are retried concurrently after their batch got no response.
-const RETRY_CONCURRENCY: usize = 16;
 
 /// How deletes are sent.
 #[derive(Debug, Clone, Copy)]
@@ -296,17 +295,9 @@ impl EffectExecutor {
         let failed = Arc::new(AtomicBool::new(false));
         let requests = delete_requests(sources, Arc::clone(&failed));
         let ufs = &*self.mounted.ufs;
-        let delete = move |request: DeleteRequest| async move {
-            let options = UfsDeleteOptions::new(request.required.clone(), deadline);
-            let result = ufs.delete(&request.key, options).await;
-            DeleteResult { request, result }
-        };
         let mut results = match batching {
             Batching::Batches => delete_many(ufs, requests, deadline),
-            Batching::Singly => requests
-                .map(delete)
-                .buffer_unordered(RETRY_CONCURRENCY)
-                .boxed(),
+            Batching::Singly => delete_singly(ufs, requests, deadline),
         };
         let mut key_in_doubt = None;
         let mut to_retry = Vec::new();

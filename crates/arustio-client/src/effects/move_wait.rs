@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
-use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{EffectId, ErrorKind, FsPath};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -23,7 +21,6 @@ use super::runner::EffectRunner;
 use super::schedule::ClaimResult;
 use super::wait::POLL_BACKOFF;
 use crate::error::{FsError, Result};
-use crate::metadata::unexpected;
 
 /// How often the finished moves are dropped from memory if no caller waits for them.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -146,19 +143,9 @@ impl EffectRunner {
         // Intents are listed before effects, so this skips them.
         let mut after = Some(PendingOp::Effect(EffectId::new(0)));
         while after.is_some() {
-            let query = Query::Pending {
-                after,
-                limit: MAX_PAGE,
-            };
-            let response = self
-                .metadata
-                .checked_query(query, Consistency::Linearizable)
-                .await?;
-            let QueryResponse::Pending { effects, next, .. } = response else {
-                return Err(unexpected("listing pending operations", &response));
-            };
-            pending.extend(effects);
-            after = next;
+            let page = self.query_pending(after).await?;
+            pending.extend(page.effects);
+            after = page.next;
         }
         // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.
         for mount in self.moves.mounts() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON};
+use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
@@ -34,6 +35,14 @@ const MAX_RECOVERIES_PER_SCAN: usize = 16;
 /// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.
 pub(super) const TAKEOVER_CONCURRENCY: usize = 32;
+
+/// The fields of a [`QueryResponse::Pending`].
+pub(super) struct PendingRecords {
+    intents: Vec<Intent>,
+    pub(super) effects: Vec<Effect>,
+    now: u64,
+    pub(super) next: Option<PendingOp>,
+}
 
 /// The state that a recovery service keeps between scans for intents and effects: which operations
 /// it has seen, and when each may be retried.
@@ -414,29 +423,43 @@ impl EffectRunner {
         Ok(items)
     }
 
-    /// Returns one page of intents and effects, starting after the cursor `after`, and the cursor
-    /// for the next page if there is one.
-    pub(super) async fn pending_page(
-        &self,
-        after: Option<PendingOp>,
-    ) -> Result<(Vec<PendingOpEntry>, Option<PendingOp>)> {
+    /// Queries the records of the pending operations that follow the cursor `after`.
+    pub(super) async fn query_pending(&self, after: Option<PendingOp>) -> Result<PendingRecords> {
         let query = Query::Pending {
             after,
             limit: MAX_PAGE,
         };
         let response = self
             .metadata
-            .checked_query(query, Consistency::Linearizable)
-            .await?;
-        let QueryResponse::Pending {
+            .checked_query(query, Consistency::Linearizable);
+        match response.await? {
+            QueryResponse::Pending {
+                intents,
+                effects,
+                now,
+                next,
+            } => Ok(PendingRecords {
+                intents,
+                effects,
+                now,
+                next,
+            }),
+            other => Err(unexpected("listing pending operations", &other)),
+        }
+    }
+
+    /// Returns one page of intents and effects, starting after the cursor `after`, and the cursor
+    /// for the next page if there is one.
+    pub(super) async fn pending_page(
+        &self,
+        after: Option<PendingOp>,
+    ) -> Result<(Vec<PendingOpEntry>, Option<PendingOp>)> {
+        let PendingRecords {
             intents,
             effects,
             now,
             next,
-        } = response
-        else {
-            return Err(unexpected("listing pending operations", &response));
-        };
+        } = self.query_pending(after).await?;
         let mut items = Vec::new();
         let age = |since: u64| Duration::from_millis(now.saturating_sub(since));
         let time_until = |end: u64| Duration::from_millis(end.saturating_sub(now));

@@ -164,7 +164,8 @@ pub(crate) fn covering_path(
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
-    enclosing_tree_effect(txn, mount_ctx, path)
+    let trees = enclosing_tree_effects(txn, mount_ctx, path)?;
+    Ok(trees.first().map(|effect| PendingOp::Effect(effect.id)))
 }
 
 /// Returns the unfinished write on exactly this object key, if any.
@@ -196,26 +197,8 @@ pub(crate) fn effects_on_key(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Rea
 /// Returns `true` if an unfinished write or store operation may cover an entry of `dir`: one is
 /// pending under the directory, or the directory is part of a tree that is being deleted or moved.
 pub(crate) fn affects_dir(txn: &Txn<'_>, mount_ctx: &MountContext, dir: &FsPath) -> Read<bool> {
-    Ok(enclosing_tree_effect(txn, mount_ctx, dir)?.is_some()
+    Ok(!enclosing_tree_effects(txn, mount_ctx, dir)?.is_empty()
         || first_below(txn, mount_ctx, dir)?.is_some())
-}
-
-/// Returns the pending delete or move of a tree that contains `path` or is rooted at it, if any.
-pub(crate) fn enclosing_tree_effect(
-    txn: &Txn<'_>,
-    mount_ctx: &MountContext,
-    path: &FsPath,
-) -> Read<Option<PendingOp>> {
-    let key = mount_ctx.dir_key(path);
-    let mount = mount_ctx.id();
-    let key = key.as_str();
-    for (slash, _) in key.match_indices('/') {
-        let prefix = key::tree_ops_on_prefix(mount, &key[..=slash]);
-        if let Some(id) = first_id(txn, Family::Effects, &prefix)? {
-            return Ok(Some(PendingOp::Effect(EffectId::new(id))));
-        }
-    }
-    Ok(None)
 }
 
 /// Returns the pending deletes and moves of the trees that contain `path` or are rooted at it. There

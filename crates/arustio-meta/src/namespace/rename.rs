@@ -284,19 +284,13 @@ fn move_dir(
     target: &RenameTarget,
 ) -> Step<Vec<Effect>> {
     let effects = match &source.mount_ctx {
+        Some(mount_ctx) if target.queued => {
+            vec![large::begin(txn, ctx, request, source, mount_ctx, true)?]
+        }
         Some(mount_ctx) => {
             match entries_if_small(txn, source.id, ctx.limits.max_inline_move_entries)? {
-                Some(nodes) if !target.queued => {
-                    move_small_dir(txn, ctx, request, source, mount_ctx, nodes)?
-                }
-                _ => vec![large::begin(
-                    txn,
-                    ctx,
-                    request,
-                    source,
-                    mount_ctx,
-                    target.queued,
-                )?],
+                Some(nodes) => move_small_dir(txn, ctx, request, source, mount_ctx, nodes)?,
+                None => vec![large::begin(txn, ctx, request, source, mount_ctx, false)?],
             }
         }
         None => {
