@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
+use arustio_testkit::test_cluster::{eventually, with_timeout};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::MountCapabilities;
-use arustio_types::{Classify, ErrorKind, ObjectVersion, UfsKey, WriteId};
+use arustio_types::{Classify, ErrorKind, ObjectVersion, Source, UfsKey, WriteId};
 use arustio_ufs::probe::probe;
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
 use arustio_ufs::secrets::Secrets;
@@ -22,6 +23,8 @@ use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
+
+use crate::skip_time;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -677,6 +680,50 @@ async fn copy_handles_unusual_keys_and_sets_the_new_write_id() {
         .unwrap();
     let copied = ufs.head(&UfsKey::new("c d+e")).await.unwrap().unwrap();
     assert_eq!((copied.size, copied.write_id), (7, Some(WriteId::new(77))));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn u12_a_part_without_a_response_times_out_and_is_retried() {
+    let server = start(Profile::Aws).await;
+    let ufs = open(&server, "s3://bucket");
+    let version = put(&*ufs, "a", WriteMode::CreateOnly).await.unwrap();
+    let key = UfsKey::new("a");
+    let options = UfsUploadOptions {
+        copy_of: Some(Source { key, version }),
+        ..UfsUploadOptions::new(WriteId::new(6), DEADLINE)
+    };
+    let upload = ufs.begin_upload(&UfsKey::new("b"), options).await.unwrap();
+    let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPartCopy);
+    let hang = server.faults().add(hang.times(1));
+    let requests = || {
+        server
+            .stats()
+            .snapshot()
+            .requests(S3Operation::UploadPartCopy)
+    };
+    let mut copy = upload.copy_part(1, None, Duration::from_secs(3600));
+    // A part may take longer than the 50 s of a final request.
+    let wait = async {
+        eventually(async || {
+            (server.faults().hits(hang) == 1)
+                .then_some(())
+                .ok_or("not sent")
+        })
+        .await;
+        skip_time(Duration::from_secs(70)).await;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    };
+    tokio::select! {
+        copied = &mut copy => panic!("the part ended early: {copied:?}"),
+        () = wait => assert_eq!(requests(), 1),
+    }
+    skip_time(Duration::from_secs(50)).await;
+    assert!(with_timeout(copy).await.unwrap());
+    assert_eq!(requests(), 2);
+    let options = CompleteOptions::new(WriteMode::CreateOnly, DEADLINE);
+    upload.complete(options).await.unwrap();
+    assert_eq!(server.backdoor().get("bucket", "b").unwrap(), "mine");
     server.stop().await;
 }
 

@@ -1,15 +1,22 @@
 //! U4 and U12: renames of objects that the store copies in parts.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
 
-use arustio_client::{Client, ErrorKind, PendingKind};
+use arustio_admin::HealthStatus;
+use arustio_client::{Builder, Client, ErrorKind, PendingKind};
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, with_timeout};
 use bytes::Bytes;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
 };
+use crate::skip_time;
 
 pub(super) const PART_BYTES: u64 = 64 << 20;
 
@@ -50,6 +57,116 @@ async fn wait_for_progress(fs: &Client, copied: u64, size: u64) {
         }
     })
     .await;
+}
+
+/// A session TTL that outlasts all the time that a test skips.
+const LONG_SESSION_TTL: Duration = Duration::from_secs(3600);
+
+/// A move from `a` to `b` whose parts the store copies only when the test allows it.
+struct SteppedMove {
+    cluster: TestCluster,
+    fs: Client,
+    task: JoinHandle<()>,
+    copied: u64,
+}
+
+impl SteppedMove {
+    const SIZE: u64 = 5 * PART_BYTES;
+
+    async fn start() -> Self {
+        let (cluster, _) = TestCluster::mounted().await;
+        let fs = cluster
+            .client_with(|config| {
+                config.session_ttl = LONG_SESSION_TTL;
+                config.store_timeout = Some(HANG_TIMEOUT);
+            })
+            .await;
+        put_large(&cluster, "a", Self::SIZE);
+        cluster.fault(on_parts(FaultAction::SlowDown));
+        let mover = fs.clone();
+        let task = tokio::spawn(async move { mover.mv("/data/a", "/data/b").await.unwrap() });
+        wait_for_progress(&fs, 0, Self::SIZE).await;
+        Self {
+            cluster,
+            fs,
+            task,
+            copied: 0,
+        }
+    }
+
+    async fn copy_one_part(&mut self) {
+        self.cluster.s3.faults().clear();
+        self.cluster.fault(on_parts(FaultAction::SlowDown).skip(1));
+        self.copied += PART_BYTES;
+        wait_for_progress(&self.fs, self.copied, Self::SIZE).await;
+    }
+
+    async fn finish(&mut self) {
+        self.cluster.s3.faults().clear();
+        with_timeout(&mut self.task).await.unwrap();
+        assert_large(&self.cluster, "b", Self::SIZE);
+    }
+}
+
+#[tokio::test]
+async fn p2_a_command_outwaits_pending_wait_only_while_the_copy_makes_progress() {
+    const PENDING_WAIT: Duration = Duration::from_secs(90);
+    let mut moving = SteppedMove::start().await;
+    let mut config = moving.cluster.client_config();
+    config.session_ttl = LONG_SESSION_TTL;
+    config.pending_wait = PENDING_WAIT;
+    let is_waiting = Arc::new(Notify::new());
+    let notifier = Arc::clone(&is_waiting);
+    let builder = Builder::isolated()
+        .config(config)
+        .runtime(Handle::current());
+    let builder = builder.notice(Arc::new(move |_: &str| notifier.notify_one()));
+    let fs = builder.connect().await.unwrap();
+
+    let stall = async {
+        with_timeout(is_waiting.notified()).await;
+        skip_time(PENDING_WAIT).await;
+    };
+    let (written, ()) = tokio::join!(fs.write("/data/a", "next"), stall);
+    let error = written.unwrap_err();
+    assert!(
+        error.to_string().contains("still in progress after 90 s"),
+        "{error}"
+    );
+
+    let progress = async {
+        with_timeout(is_waiting.notified()).await;
+        for _ in 0..4 {
+            skip_time(PENDING_WAIT / 3).await;
+            moving.copy_one_part().await;
+        }
+        moving.finish().await;
+    };
+    let (written, ()) = tokio::join!(fs.write("/data/a", "next"), progress);
+    written.unwrap();
+    assert_eq!(moving.cluster.object("a").unwrap(), "next");
+}
+
+#[tokio::test]
+async fn o3_a_stalled_move_degrades_health_until_it_makes_progress() {
+    let mut moving = SteppedMove::start().await;
+    let admin = moving.cluster.admin();
+    let stalled = async || {
+        let overview = admin.overview().await.unwrap();
+        assert!(overview.summary.is_some(), "{overview:?}");
+        let mut reasons = overview.health.reasons.into_iter();
+        reasons
+            .find(|reason| reason.code == "move_stalled")
+            .map(|reason| reason.status)
+    };
+    for _ in 0..2 {
+        assert_eq!(stalled().await, None);
+        skip_time(Duration::from_secs(60)).await;
+    }
+    assert_eq!(stalled().await, Some(HealthStatus::Degraded));
+    moving.copy_one_part().await;
+    assert_eq!(stalled().await, None);
+    moving.finish().await;
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{TestCluster, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
+use crate::client::large_moves::{PART_BYTES, assert_large, on_parts, put_large};
 
 /// The numbers of files in a directory that is moved by one command, and in one that needs batches.
 const SIZES: [usize; 2] = [3, 300];
@@ -115,6 +116,28 @@ async fn p6_three_swaps_in_a_row_keep_every_version() {
             ("current", "3"),
         ];
         assert_bucket(&cluster, count, &versions);
+    }
+}
+
+#[tokio::test]
+async fn p6_three_swaps_of_large_files_with_slow_copies_leave_no_upload() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let size = |version: u64| (2 + version) * PART_BYTES;
+    for (version, dir) in (0..).zip(["current", "new-1", "new-2", "new-3"]) {
+        put_large(&cluster, &format!("{dir}/f"), size(version));
+    }
+    cluster.fault(on_parts(FaultAction::Delay(Duration::from_millis(100))));
+    for version in 1..=3 {
+        let old = format!("old-{}", version - 1);
+        let new = format!("new-{version}");
+        for (from, to) in [("current", &*old), (&new, "current")] {
+            rename(&fs, from, to, ObjectsMove::ByClient).await.unwrap();
+        }
+    }
+    fs.wait_until_no_pending_ops().await;
+    assert_eq!(cluster.keys().len(), 4);
+    for (version, dir) in (0..).zip(["old-0", "old-1", "old-2", "current"]) {
+        assert_large(&cluster, &format!("{dir}/f"), size(version));
     }
 }
 

@@ -6,7 +6,7 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
 
@@ -156,6 +156,38 @@ async fn u11_undo_restores_a_destination_that_was_not_replaced_as_private() {
         let size = fs.stat(&to, StatOptions::default()).await.unwrap().size;
         assert_eq!(size, cluster.object("d/s/f").unwrap().len() as u64);
     }
+}
+
+#[tokio::test]
+async fn u11_a_failed_call_syncs_its_own_paths_although_another_call_fails_first() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| config.store_timeout = Some(HANG_TIMEOUT))
+        .await;
+    for key in ["a/denied", "a/slow", "other"] {
+        cluster.put(key, "bytes");
+    }
+    for target in ["b/denied", "moved"] {
+        cluster.fault(deny(S3Operation::CopyObject).key_prefix(target));
+    }
+    let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+    let busy = cluster.fault(busy.key_prefix("b/slow"));
+    let cached_status =
+        async |path: &str| fs.stat(&p(path), StatOptions::new().stale_ok(true)).await;
+    let other_call = async {
+        cluster.wait_for_fault(busy).await;
+        eventually(|| cached_status("/data/a/denied")).await;
+        assert_fails(
+            fs.mv("/data/other", "/data/moved").await,
+            ErrorKind::PermissionDenied,
+        );
+        cluster.put("b/denied", "external");
+        cluster.s3.faults().clear();
+    };
+    let (moved, ()) = tokio::join!(fs.mv("/data/a", "/data/b"), other_call);
+    assert_fails(moved, ErrorKind::PermissionDenied);
+    cluster.fault(FaultRule::new(FaultAction::Deny));
+    assert_eq!(cached_status("/data/b/denied").await.unwrap().size, 8);
 }
 
 #[tokio::test]
