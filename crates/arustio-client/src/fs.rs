@@ -131,10 +131,10 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Copies a file or a symbolic link. The copy appears atomically, like any write.
     ///
-    /// The source is first checked against its store. Within a mount, the store copies the data
-    /// itself if it can. Otherwise the data passes through this process. The copy keeps the HTTP
-    /// headers, user metadata and tags, where both stores have them. A new file gets the permission
-    /// bits of the source (guarantee U12).
+    /// The source is first checked against its store. Within a mount or an S3 bucket, the store
+    /// copies the data itself if it can. Otherwise the data passes through this process. The copy keeps
+    /// the HTTP headers, user metadata and tags, where both stores have them. A new file gets the
+    /// permission bits of the source (guarantee U12).
     ///
     /// # Errors
     /// Fails like [`open_with`](Self::open_with) for `from`, and like

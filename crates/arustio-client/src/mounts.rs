@@ -8,6 +8,7 @@
 //! Only administrators get a mount's secrets. [`issued`] holds the credential of other writers, and
 //! [`presigned`] the URLs of readers.
 
+pub(crate) mod copy_route;
 mod issued;
 mod presigned;
 
@@ -23,7 +24,7 @@ use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{Classify, ErrorKind, FsPath, MountId, Source, UfsKey};
 use arustio_ufs::key::{directory_key, file_key};
 use arustio_ufs::read_signer::ReadSigner;
-use arustio_ufs::registry::{COMMIT_OPTION, Environment, OpenRequest, UfsRegistry};
+use arustio_ufs::registry::{COMMIT_OPTION, Environment, OpenRequest, OpenedUfs, UfsRegistry};
 use arustio_ufs::secrets::Secrets;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use arustio_ufs::{ObjectTags, UfsError, UnderFileSystem};
@@ -32,6 +33,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::copy_route::Bucket;
 use self::issued::IssuedSecrets;
 use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
@@ -92,6 +94,8 @@ pub(crate) struct OpenedMount {
     pub(crate) upload_budget: OnceLock<Budget>,
     /// Limits the copies within this store.
     pub(crate) copy_limits: CopyLimits,
+    /// The bucket that contains the store, if that is in S3.
+    bucket: Option<Bucket>,
     secrets: SecretOptions,
     mode: StoreAccessMode,
     /// The credential of a writer who is not an administrator.
@@ -269,12 +273,12 @@ impl MountTable {
     pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let mut request = request.clone();
         request.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
-        self.open_store(&request).map_err(FsError::caused_by)
+        Ok(self.open_store(&request).map_err(FsError::caused_by)?.ufs)
     }
 
-    fn open_store(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
+    fn open_store(&self, request: &OpenRequest) -> Result<OpenedUfs, UfsError> {
         let mapped_request = self.with_mapped_endpoint(request);
-        Ok(self.registry.open(mapped_request.as_ref())?.ufs)
+        self.registry.open(mapped_request.as_ref())
     }
 
     /// Returns `request` with its endpoint replaced according to `ufs.endpoint_map`. The result is
@@ -377,8 +381,10 @@ impl MountTable {
             // Local directories and public buckets need no signature.
             StoreAccessMode::Reader => {}
         }
+        let opened = self.open_store(&request).map_err(FsError::from_store)?;
         Ok(OpenedMount {
-            ufs: self.open_store(&request).map_err(FsError::from_store)?,
+            ufs: opened.ufs,
+            bucket: Bucket::new(&request.uri, opened.unprefixed),
             entry,
             usage,
             round_trip: Mutex::default(),

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, Source, UfsKey, WriteId};
+use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, Source, WriteId};
 use arustio_ufs::{
     AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
     ObjectTags, Result, Support, UfsCopyOptions, UfsError, UfsReadOptions, UfsUploadOptions,
-    Upload, UploadId, WriteMode, Written,
+    UnderFileSystem, Upload, UploadId, WriteMode, Written,
 };
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use crate::error::FsError;
 use crate::metadata::session::SentRequest;
 use crate::mounts::OpenedMount;
+use crate::mounts::copy_route::CopyRoute;
 use crate::runtime::copy_limits::{BUFFER_BYTES, WindowShare};
 use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, StoreRetry};
 
@@ -44,15 +45,25 @@ const PART_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// What to copy, and where.
 #[derive(Debug)]
 pub(crate) struct CopyRequest {
-    pub(crate) source: Source,
+    pub(crate) route: CopyRoute,
+    pub(crate) purpose: CopyPurpose,
     /// The size of the source in bytes, according to the namespace. It only selects the method.
     pub(crate) size: u64,
-    pub(crate) target: UfsKey,
     pub(crate) write_id: WriteId,
     /// The headers of the copy, or `None` for those of the source.
     pub(crate) headers: Option<Arc<ObjectHeaders>>,
     /// The tags of the copy, or `None` for those of the source.
     pub(crate) tags: Option<ObjectTags>,
+}
+
+/// The operation that needs a copy. It matters only for a small object in a store that ignores
+/// preconditions on copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyPurpose {
+    /// The store copies the object into an upload with one part.
+    FileCopy,
+    /// The client reads and writes the object, so that the file keeps its ETag.
+    Rename,
 }
 
 /// The state of a copy in parts. It is reported before the first part, and after parts have finished.
@@ -141,7 +152,7 @@ impl StoreCopy {
     pub(crate) async fn commit(&self, mode: WriteMode, deadline: Duration) -> Result<Written> {
         if !self.is_staged() {
             return Err(UfsError::Failed {
-                at: self.mounted.ufs.describe().location(&self.request.target),
+                at: self.ufs().describe().location(&self.request.route.target),
                 what: "the store did not finish the copy in time".to_owned(),
             });
         }
@@ -199,6 +210,10 @@ impl StoreCopy {
         aborted.is_ok()
     }
 
+    fn ufs(&self) -> &dyn UnderFileSystem {
+        &*self.request.route.ufs
+    }
+
     /// Stages the copy. Returns `false` if the store turns out not to copy parts.
     async fn try_stage(&self, report: &ProgressReporter<'_>) -> Result<bool> {
         let mut size = self.request.size;
@@ -224,7 +239,7 @@ impl StoreCopy {
             .copy_limits
             .lacks_part_copy
             .load(Ordering::Relaxed);
-        let mut capabilities = self.mounted.ufs.capabilities();
+        let mut capabilities = self.ufs().capabilities();
         if is_known || state.lacks_part_copy {
             let fits_one_request = size <= capabilities.max_write;
             capabilities.large_copy = if fits_one_request {
@@ -233,33 +248,42 @@ impl StoreCopy {
                 LargeCopy::ThroughClient
             };
         }
-        select_method(&capabilities, size, state.was_too_slow)
+        select_method(
+            &capabilities,
+            self.request.purpose,
+            size,
+            state.was_too_slow,
+        )
     }
 
     async fn head_source(&self) -> Result<ObjectEntry> {
-        let Source { key, version } = &self.request.source;
-        let found = self.mounted.ufs.head(key).await?;
+        let Source { key, version } = &self.request.route.source;
+        let found = self.ufs().head(key).await?;
         let found = found.filter(|found| found.version == *version);
         found.ok_or_else(|| UfsError::Stale {
-            at: self.mounted.ufs.describe().location(key),
+            at: self.ufs().describe().location(key),
         })
     }
 
     async fn copy_with_one_request(&self, mode: WriteMode, deadline: Duration) -> Result<Written> {
-        let CopyRequest {
+        let CopyRoute {
+            ufs,
             source,
             target,
-            write_id,
-            ..
-        } = &self.request;
+        } = &self.request.route;
         let options = UfsCopyOptions {
             headers: self.request.headers.clone(),
             tags: self.request.tags.clone(),
-            ..UfsCopyOptions::new(source.version.clone(), mode, *write_id, deadline)
+            ..UfsCopyOptions::new(
+                source.version.clone(),
+                mode,
+                self.request.write_id,
+                deadline,
+            )
         };
         let share = self.state.lock().share.take();
         let started = Instant::now();
-        let copied = self.mounted.ufs.copy(&source.key, target, options).await;
+        let copied = ufs.copy(&source.key, target, options).await;
         let mut state = self.state.lock();
         match &copied {
             Ok(_) => {
@@ -313,9 +337,9 @@ impl StoreCopy {
         report: &ProgressReporter<'_>,
     ) -> Result<bool> {
         let size = source.size;
-        let max_parts = self.mounted.ufs.capabilities().max_parts;
+        let max_parts = self.ufs().capabilities().max_parts;
         let Some(part_bytes) = part_bytes(method, size, max_parts) else {
-            let at = self.mounted.ufs.describe().location(&source.key);
+            let at = self.ufs().describe().location(&source.key);
             let what = format!(
                 "an object of {size} bytes is too large to be copied through a client; use the \
                  store's own tools"
@@ -368,15 +392,14 @@ impl StoreCopy {
         let options = UfsUploadOptions {
             headers: request.headers.clone().or(source.headers),
             tags: request.tags.clone(),
-            copy_of: Some(request.source.clone()),
+            copy_of: Some(request.route.source.clone()),
             ..UfsUploadOptions::new(request.write_id, SMALL_REQUEST_DEADLINE)
         };
         let sent = SentRequest::now(options.deadline);
         let earlier = self.state.lock().lost_start.replace(sent);
         let started = self
-            .mounted
-            .ufs
-            .begin_upload(&request.target, options)
+            .ufs()
+            .begin_upload(&request.route.target, options)
             .await;
         let mut state = self.state.lock();
         let is_lost = started.as_ref().is_err_and(UfsError::in_doubt);
@@ -422,13 +445,13 @@ impl StoreCopy {
             return upload.copy_part(number, range, PART_DEADLINE).await;
         }
         let _permit = self.mounted.copy_limits.buffers.acquire(part.bytes()).await;
-        let Source { key, version } = &self.request.source;
+        let Source { key, version } = &self.request.route.source;
         let options = UfsReadOptions {
             range: Some(part.range.clone()),
             required: Some(version.clone()),
             ..UfsReadOptions::default()
         };
-        let read = self.mounted.ufs.read(key, options).await?;
+        let read = self.ufs().read(key, options).await?;
         let chunks: Vec<_> = read.body.try_collect().await?;
         upload
             .put_part(number, chunks.into(), PART_DEADLINE)
@@ -455,13 +478,22 @@ impl Part<'_> {
 
 /// Returns how to copy an object of `size` bytes. `was_too_slow` means that one request has missed its
 /// deadline.
-fn select_method(capabilities: &Capabilities, size: u64, was_too_slow: bool) -> Method {
+fn select_method(
+    capabilities: &Capabilities,
+    purpose: CopyPurpose,
+    size: u64,
+    was_too_slow: bool,
+) -> Method {
     let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
+    let put_is_safer = capabilities.complete_if != Support::Atomic
+        && [capabilities.create_only, capabilities.replace_if].contains(&Support::Atomic);
+    let rewrites = put_is_safer || purpose == CopyPurpose::Rename;
     let (max_bytes, in_parts) = match capabilities.large_copy {
         LargeCopy::Parts if enforces_both => (SERVER_PART_BYTES, Method::ServerParts),
+        LargeCopy::Parts if rewrites => (MAX_REWRITE_BYTES, Method::ServerParts),
         // The completion of an upload enforces the precondition on the target.
-        LargeCopy::Parts => (MAX_REWRITE_BYTES, Method::ServerParts),
+        LargeCopy::Parts => (0, Method::ServerParts),
         LargeCopy::Whole => (u64::MAX, Method::ClientParts),
         LargeCopy::ThroughClient => (MAX_CLIENT_STEP_BYTES, Method::ClientParts),
     };
@@ -504,15 +536,32 @@ mod tests {
     }
 
     #[test]
+    fn w2_a_small_copy_is_not_an_upload_if_only_a_put_enforces_preconditions() {
+        let select = |complete_if| {
+            let store = Capabilities {
+                complete_if,
+                copy_target_if: Support::Checked,
+                large_copy: LargeCopy::Parts,
+                ..Capabilities::full()
+            };
+            select_method(&store, CopyPurpose::FileCopy, 1, false)
+        };
+        assert_eq!(select(Support::Atomic), Method::ServerParts);
+        assert_eq!(select(Support::Checked), Method::OneRequest);
+    }
+
+    #[test]
     fn every_store_copies_in_parts_after_a_missed_deadline() {
         for large_copy in [LargeCopy::Parts, LargeCopy::Whole, LargeCopy::ThroughClient] {
             let store = Capabilities {
                 large_copy,
                 ..Capabilities::full()
             };
-            assert_eq!(select_method(&store, 1, false), Method::OneRequest);
-            assert_ne!(select_method(&store, 1, true), Method::OneRequest);
-            assert_eq!(select_method(&store, 0, true), Method::OneRequest);
+            let select =
+                |size, was_too_slow| select_method(&store, CopyPurpose::Rename, size, was_too_slow);
+            assert_eq!(select(1, false), Method::OneRequest);
+            assert_ne!(select(1, true), Method::OneRequest);
+            assert_eq!(select(0, true), Method::OneRequest);
         }
     }
 }

@@ -25,6 +25,8 @@ pub use crate::provider::{COMMIT_OPTION, Environment, OpenRequest, UfsProvider};
 pub struct OpenedUfs {
     /// The store, with keys relative to the path of its URI.
     pub ufs: Arc<dyn UnderFileSystem>,
+    /// The same store without the key prefix of its URI, such as the whole bucket.
+    pub unprefixed: Arc<dyn UnderFileSystem>,
     /// The store's request and byte counters. Every retry is counted.
     pub metrics: Arc<UfsMetrics>,
 }
@@ -137,8 +139,13 @@ impl UfsRegistry {
             Scheme::File | Scheme::HuggingFace | Scheme::Https => String::new(),
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem => request.uri.key_prefix(),
         };
-        let ufs = Rooted::wrap(Arc::new(managed), &prefix);
-        Ok(OpenedUfs { ufs, metrics })
+        let unprefixed: Arc<dyn UnderFileSystem> = Arc::new(managed);
+        let ufs = Rooted::wrap(Arc::clone(&unprefixed), &prefix);
+        Ok(OpenedUfs {
+            ufs,
+            unprefixed,
+            metrics,
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Copies one file, for every front end (U12, ADR 0084).
 //!
-//! A copy is a write. Within a mount, the store supplies its data. Between mounts, or if the store
-//! does not permit that, the client reads the source through the cache.
+//! A copy is a write. Within a mount or an S3 bucket, the store supplies its data. Otherwise, or if
+//! the store does not permit that, the client reads the source through the cache.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::fs::{
     Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, OpenOptions,
     Precondition, ReadStats, StatOptions,
 };
-use crate::write::copy::{CopySource, ProgressSink};
+use crate::write::copy::ProgressSink;
 use crate::write::writer::Writer;
 
 /// The number of versions that a copy tries, if each is replaced or moved before it has been copied.
@@ -179,19 +179,12 @@ impl FileCopy<'_> {
         let mounted = writer.mounted()?;
         let tags = self.options.tags.clone();
         mounted.check_tags(self.to, tags.as_ref())?;
-        let is_same_mount = source.mount == Some(mounted.id());
-        if let Some(object) = source
-            .source
-            .clone()
-            .filter(|_| is_same_mount && !self.must_stream)
+        let write = &self.client.services.write;
+        let key = writer.key()?;
+        if !self.must_stream
+            && let Some(source) = write.copy_source(source, &mounted, key, self.options).await
         {
             self.used_store = true;
-            let source = CopySource {
-                object,
-                size: source.size,
-                keep_headers: self.options.headers.is_none(),
-                tags,
-            };
             writer.copy_from(source, Arc::clone(&self.progress)).await?;
             return Ok(ReadStats::default());
         }

@@ -29,10 +29,11 @@ use super::step::rename::{self, ObjectMove, RenameSteps};
 use crate::error::{FsError, Result};
 use crate::metadata::session::SentRequest;
 use crate::metadata::unexpected;
+use crate::mounts::copy_route::CopyRoute;
 use crate::mounts::{OpenedMount, path_of};
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
-use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
+use crate::store_copy::{CopyProgress, CopyPurpose, CopyRequest, StoreCopy};
 
 /// Why the execution of an effect stopped early.
 #[derive(Debug, derive_more::From)]
@@ -124,12 +125,16 @@ impl EffectExecutor {
             has_real_directories: self.has_real_directories(),
         };
         let request = CopyRequest {
-            source: Source {
-                key: from.clone(),
-                version: version.clone(),
+            route: CopyRoute {
+                ufs: Arc::clone(&self.mounted.ufs),
+                source: Source {
+                    key: from.clone(),
+                    version: version.clone(),
+                },
+                target: to.clone(),
             },
+            purpose: CopyPurpose::Rename,
             size: progress.size,
-            target: to.clone(),
             write_id: *write_id,
             headers: None,
             tags: None,

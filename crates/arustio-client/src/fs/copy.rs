@@ -57,7 +57,7 @@ setters!(FileCopyOptions {
 pub struct Copied {
     /// The status of the copy.
     pub status: FileStatus,
-    /// The bytes that the client read, which are none for a copy within a mount. `ufs_requests`
+    /// The bytes that the client read, which are none if the store copied them. `ufs_requests`
     /// also counts the requests that wrote the copy.
     pub read: ReadStats,
 }

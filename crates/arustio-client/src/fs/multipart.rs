@@ -63,7 +63,7 @@ pub trait MultipartControl: Send + Sync {
     ) -> Result<PartInfo>;
 
     /// Has the store copy `range` of the file version in `source` into part `number`, like
-    /// [`upload_part`](Self::upload_part). Returns `None` if the file is in another mount, or if the
+    /// [`upload_part`](Self::upload_part). Returns `None` if the file is in another bucket, or if the
     /// store cannot or may not copy parts. The caller then has to upload the data.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Writes whose data the store copies from another object of the same mount (U12).
+//! Writes whose data the store copies from another of its objects (U12).
 //!
 //! The intent is recorded before the copy starts, and the upload's ID before its first part, so
 //! recovery treats a copy like any other write (W3).
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{ErrorKind, FsPath, Source};
+use arustio_types::{ErrorKind, FsPath, UfsKey};
 use arustio_ufs::{AbortOptions, ObjectTags, PartCopy, PartInfo, UfsError, UploadId};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -17,8 +17,11 @@ use super::commit::CommitOutcome;
 use super::{PendingWrite, WritePath};
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
+use crate::fs::FileCopyOptions;
+use crate::mounts::OpenedMount;
+use crate::mounts::copy_route::CopyRoute;
 use crate::runtime::store_retry::StoreRetry;
-use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
+use crate::store_copy::{CopyProgress, CopyPurpose, CopyRequest, StoreCopy};
 
 /// How many times a copy is staged: for one request, in parts, and again if its upload was aborted.
 const MAX_STAGINGS: usize = 3;
@@ -29,13 +32,13 @@ pub(crate) type ProgressSink = Arc<dyn Fn(u64) + Send + Sync>;
 /// The object from which a write takes its data.
 #[derive(Debug)]
 pub(crate) struct CopySource {
-    pub(crate) object: Source,
+    route: CopyRoute,
     /// The size of the object in bytes.
-    pub(crate) size: u64,
+    pub(super) size: u64,
     /// Whether the copy gets the headers that the object has in the store, not those of the write.
-    pub(crate) keep_headers: bool,
+    keep_headers: bool,
     /// The tags of the copy, or `None` for those of the object.
-    pub(crate) tags: Option<ObjectTags>,
+    tags: Option<ObjectTags>,
 }
 
 /// The copy that supplies the data of one write.
@@ -59,9 +62,9 @@ impl WriteCopy {
         progress: ProgressSink,
     ) -> Self {
         let request = CopyRequest {
-            source: source.object,
+            route: source.route,
+            purpose: CopyPurpose::FileCopy,
             size: source.size,
-            target: write.grant.key.clone(),
             write_id: write.write_id,
             headers: write.headers.clone().filter(|_| !source.keep_headers),
             tags: source.tags,
@@ -155,6 +158,27 @@ impl WriteCopy {
 }
 
 impl WritePath {
+    /// Returns the source from which the store can copy `file` to the key `target`, if it can.
+    pub(crate) async fn copy_source(
+        &self,
+        file: &FileStatus,
+        destination: &OpenedMount,
+        target: UfsKey,
+        options: &FileCopyOptions,
+    ) -> Option<CopySource> {
+        let mounts = &self.mounts;
+        let route = mounts.copy_route(file, destination, target).await?;
+        let mount = file.mount?;
+        // A read grant does not cover tags, so the copy must not reveal them.
+        let hides_tags = mount != destination.id() && mounts.mounted(mount).await.ok()?.is_reader();
+        Some(CopySource {
+            route,
+            size: file.size,
+            keep_headers: options.headers.is_none(),
+            tags: options.tags.clone().or(hides_tags.then(ObjectTags::new)),
+        })
+    }
+
     /// Returns the tags of the object that the store has for `file` now. It does not update the
     /// namespace, so that a later revalidation still notices a replacement.
     pub(crate) async fn source_tags(&self, file: &FileStatus) -> Result<ObjectTags> {
@@ -188,23 +212,24 @@ impl WritePath {
         range: Range<u64>,
     ) -> Result<Option<PartInfo>> {
         let upload = self.open_upload(path, id).await?;
-        let object = source.source.clone();
-        let object = object.filter(|_| source.mount == Some(upload.mount) && !range.is_empty());
-        let (Some(object), Some(store_id)) = (object, upload.store_id.as_deref()) else {
+        let Some(store_id) = upload.store_id.as_deref().filter(|_| !range.is_empty()) else {
             return Ok(None);
         };
         let mounted = self.mounts.mounted_for_write(upload.mount).await?;
         let key = mounted.file_key(&upload.path)?;
+        let Some(route) = self.mounts.copy_route(source, &mounted, key).await else {
+            return Ok(None);
+        };
         let part = PartCopy {
             number,
-            source: object,
+            source: route.source,
             is_whole: range == (0..source.size),
             range,
             deadline: PART_DEADLINE,
         };
-        let stored = match mounted
+        let stored = match route
             .ufs
-            .copy_part(&key, &UploadId::new(store_id), part)
+            .copy_part(&route.target, &UploadId::new(store_id), part)
             .await
         {
             Ok(stored) => stored,

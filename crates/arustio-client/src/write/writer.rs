@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
-use arustio_types::{ContentId, ErrorKind, FsPath};
+use arustio_types::{ContentId, ErrorKind, FsPath, UfsKey};
 use arustio_ufs::{AbortOptions, CompleteOptions, ObjectTags, Payload, UfsWriteOptions, Written};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -187,6 +187,12 @@ impl Writer {
     pub(crate) fn mounted(&self) -> Result<Arc<OpenedMount>> {
         let write = self.write.upgrade().ok_or_else(client_closed)?;
         Ok(Arc::clone(&write.mounted))
+    }
+
+    /// Returns the key of the new object.
+    pub(crate) fn key(&self) -> Result<UfsKey> {
+        let write = self.write.upgrade().ok_or_else(client_closed)?;
+        Ok(write.grant.key.clone())
     }
 
     /// Sets the tags of the new object. Call it once, before any data is written.

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client::{
-    CacheControl as _, CopyCallback, ErrorKind, FileCopyOptions, FileSystem as _, LoadOptions,
-    MountControl as _, MountRequest,
+    CacheControl as _, Client, CopyCallback, ErrorKind, FileCopyOptions, FileSystem as _,
+    LoadOptions, MountControl as _, MountRequest, MultipartControl as _, Precondition,
+    UploadOptions,
 };
+use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
+use arustio_types::access::Access;
 use futures::StreamExt as _;
 
 use crate::client::clients::{
@@ -17,6 +20,30 @@ use crate::client::clients::{
 };
 use crate::client::headers::{attributes, stored};
 use crate::client::large_moves::{PART_BYTES, assert_large, on_parts, put_large};
+
+/// Mounts the prefixes `one` and `two` of the bucket at `/one` and `/two`.
+async fn two_mounts(profile: Profile) -> (TestCluster, Client) {
+    let cluster = TestCluster::start_with(profile, |_| ()).await;
+    let fs = cluster.client().await;
+    for name in ["one", "two"] {
+        let uri = format!("s3://{BUCKET}/{name}");
+        cluster.mount(&fs, &format!("/{name}"), &uri).await.unwrap();
+    }
+    cluster.s3.stats().reset();
+    (cluster, fs)
+}
+
+#[track_caller]
+fn assert_no_data_was_transferred(cluster: &TestCluster) {
+    let stats = cluster.s3.stats().snapshot();
+    for operation in [
+        S3Operation::GetObject,
+        S3Operation::PutObject,
+        S3Operation::UploadPart,
+    ] {
+        assert_eq!(stats.requests(operation), 0, "{operation:?}");
+    }
+}
 
 async fn wait_for_parts(cluster: &TestCluster, count: usize) {
     eventually(async || match &cluster.bucket().uploads(BUCKET)[..] {
@@ -30,7 +57,7 @@ async fn wait_for_parts(cluster: &TestCluster, count: usize) {
 async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        for size in [1 << 20, 100_000_000_000] {
+        for size in [1000, 1 << 20, 100_000_000_000] {
             put_large(&cluster, "a", size);
             let total = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&total);
@@ -45,22 +72,124 @@ async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
             assert_eq!(copied.status.size, size);
             assert_eq!(total.load(Ordering::Relaxed), size);
             assert_large(&cluster, &key, size);
-            let stats = cluster.s3.stats().snapshot();
-            assert_eq!(stats.requests(S3Operation::GetObject), 0);
+            assert_no_data_was_transferred(&cluster);
             assert_eq!(fs.pending_ops().await, []);
         }
     }
 }
 
 #[tokio::test]
+async fn u12_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
+    for profile in PROFILES {
+        let (cluster, fs) = two_mounts(profile).await;
+        for size in [1000, 3 * PART_BYTES] {
+            put_large(&cluster, "one/a", size);
+            fs.copy("/one/a", "/two/b").await.unwrap();
+            assert_large(&cluster, "two/b", size);
+        }
+        let source = fs.metadata("/one/a").await.unwrap();
+        let path = p("/two/c");
+        let upload = fs.create_upload(&path, UploadOptions::new()).await.unwrap();
+        let part = fs
+            .copy_part(&path, &upload.id, 1, &source, 0..PART_BYTES)
+            .await;
+        assert_eq!(part.unwrap().unwrap().size, PART_BYTES);
+        assert_eq!(cluster.keys(), ["one/a", "two/b"]);
+        assert_no_data_was_transferred(&cluster);
+    }
+}
+
+#[tokio::test]
+async fn u12_a_bucket_with_the_same_name_at_another_endpoint_is_another_store() {
+    let (cluster, fs) = two_mounts(Profile::Aws).await;
+    let other = TestCluster::start().await;
+    let uri = format!("s3://{BUCKET}/three");
+    other.mount(&fs, "/three", &uri).await.unwrap();
+    cluster
+        .bucket()
+        .put_with_attributes(BUCKET, "one/a", "bytes", attributes());
+    other.put("one/a", "bytes");
+    fs.copy("/one/a", "/three/b").await.unwrap();
+    assert_eq!(stored(&other, "three/b"), attributes());
+}
+
+#[tokio::test]
+async fn u12_a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_tags() {
+    for profile in PROFILES {
+        let (cluster, admin) = two_mounts(profile).await;
+        cluster
+            .bucket()
+            .put_with_attributes(BUCKET, "one/a", "secret", attributes());
+        // Without STS, a writer gets the mount's credentials, which can read the whole bucket.
+        let token = cluster.add_user("ann", false, &[]).await;
+        cluster.grant("ann", "/two", Access::Write).await;
+        let fs = cluster.connect_as(&token).await;
+        assert_fails(fs.copy("/one/a", "/two/b").await, ErrorKind::NotFound);
+        let version = Arc::new(admin.metadata("/one/a").await.unwrap());
+        let options = FileCopyOptions::new().version(version);
+        let copied = fs.copy_with(&p("/one/a"), &p("/two/b"), options).await;
+        assert_fails(copied, ErrorKind::Stale);
+        assert_eq!(cluster.keys(), ["one/a"]);
+
+        cluster.grant("ann", "/one", Access::Read).await;
+        let fs = cluster.connect_as(&token).await;
+        fs.copy("/one/a", "/two/b").await.unwrap();
+        assert_eq!(cluster.object("two/b").unwrap(), "secret");
+        let mut untagged = attributes();
+        untagged.tags.clear();
+        assert_eq!(stored(&cluster, "two/b"), untagged);
+        assert_no_data_was_transferred(&cluster);
+    }
+}
+
+#[tokio::test]
+async fn w2_a_small_copy_spares_an_object_that_appears_before_its_final_request() {
+    for key in ["one/b", "two/b"] {
+        let (cluster, fs) = two_mounts(Profile::Minio).await;
+        cluster.put("one/a", "copied");
+        let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CompleteMultipartUpload);
+        let busy = cluster.fault(busy);
+        let write = async {
+            cluster.wait_for_fault(busy).await;
+            cluster.put(key, "external");
+            cluster.s3.faults().clear();
+        };
+        let from = p("/one/a");
+        let to = p(&format!("/{key}"));
+        let options = FileCopyOptions::new().precondition(Precondition::Absent);
+        let (copied, ()) = tokio::join!(fs.copy_with(&from, &to, options), write);
+        assert_fails(copied, ErrorKind::AlreadyExists);
+        assert_eq!(cluster.object(key).unwrap(), "external");
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    }
+}
+
+#[tokio::test]
+async fn u12_an_archived_object_is_named_whichever_request_copies_it() {
+    let (cluster, fs) = two_mounts(Profile::Aws).await;
+    for size in [1000, 2 * PART_BYTES] {
+        put_large(&cluster, "one/a", size);
+        cluster.bucket().archive(BUCKET, "one/a");
+        for result in [
+            fs.copy("/one/a", "/one/b").await.map(drop),
+            fs.copy("/one/a", "/two/b").await.map(drop),
+            fs.mv("/one/a", "/one/b").await,
+        ] {
+            let error = assert_fails(result, ErrorKind::PermissionDenied).to_string();
+            assert!(
+                error.contains("one/a") && error.contains("is archived"),
+                "{error}"
+            );
+        }
+        assert_eq!(cluster.keys(), ["one/a"]);
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    }
+}
+
+#[tokio::test]
 async fn u12_a_copy_keeps_headers_metadata_and_tags_within_and_between_mounts() {
     for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
-        let cluster = TestCluster::start_with(profile, |_| ()).await;
-        let fs = cluster.client().await;
-        for name in ["one", "two"] {
-            let uri = format!("s3://{BUCKET}/{name}");
-            cluster.mount(&fs, &format!("/{name}"), &uri).await.unwrap();
-        }
+        let (cluster, fs) = two_mounts(profile).await;
         for bytes in [String::new(), "x".to_owned(), multipart_content()] {
             let bucket = cluster.bucket();
             bucket.put_with_attributes(BUCKET, "one/a", bytes.clone(), attributes());
@@ -197,5 +326,40 @@ async fn u12_a_copy_that_cannot_read_the_data_or_the_tags_names_the_cause() {
         assert_eq!(cluster.keys(), ["cold", "tagged"]);
         assert_eq!(bucket.uploads(BUCKET), []);
         assert_eq!(fs.pending_ops().await, []);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
+async fn u12_minio_copies_between_mounts_unless_the_credential_is_limited_to_one() {
+    let data = tempfile::tempdir().unwrap();
+    let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
+    let (_minio, endpoint) = minio.await.unwrap();
+    let cluster = TestCluster::start().await;
+    let admin = cluster.client().await;
+    let token = cluster.add_user("ann", false, &[]).await;
+    for path in ["/one", "/two"] {
+        let request = MountRequest::new(p(path), format!("s3://{BUCKET}{path}"))
+            .option("endpoint", endpoint.as_str())
+            .option("access_key_id", ACCESS_KEY)
+            .option("secret_access_key", SECRET_KEY);
+        // MinIO accepts connections before it is ready.
+        eventually(async || admin.mount(request.clone()).await).await;
+        cluster.grant("ann", path, Access::Write).await;
+    }
+    admin.write("/one/a", "bytes").await.unwrap();
+    let ann = cluster.connect_as(&token).await;
+    for (fs, to, bytes_read) in [
+        (&admin, "/two/b", 0),
+        (&ann, "/two/c", 5),
+        (&ann, "/two/d", 5),
+        (&ann, "/one/e", 0),
+    ] {
+        let copied = fs
+            .copy_with(&p("/one/a"), &p(to), FileCopyOptions::new())
+            .await;
+        let read = copied.unwrap().read;
+        assert_eq!(read.ufs_bytes + read.cache_bytes, bytes_read, "{to}");
+        assert_eq!(admin.read_to_string(to).await.unwrap(), "bytes");
     }
 }
