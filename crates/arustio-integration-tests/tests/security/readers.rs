@@ -232,6 +232,9 @@ async fn a11_an_earlier_version_is_signed_only_with_its_id_and_etag_in_the_same_
     for (etag, id) in [
         (etag, None),
         (etag, Some("null")),
+        (etag, Some("00000000-0000-0000-0000-000000000000")),
+        (etag, Some("urn:uuid:00000000-0000-0000-0000-000000000000")),
+        (etag, Some("1798586969123456")),
         ("*", id),
         ("a\",\"b", id),
     ] {
@@ -240,6 +243,12 @@ async fn a11_an_earlier_version_is_signed_only_with_its_id_and_etag_in_the_same_
         stated.version.version_id = id.map(str::to_owned);
         raw.sign_read(mount, stated).await.unwrap_err();
     }
+    // The store's response would reveal the ETag of the version `null`.
+    admin.write("/data/live", "new").await.unwrap();
+    let (_, mut live) = object_of(&admin, "/data/live").await;
+    live.version.version_id = Some("null".to_owned());
+    raw.sign_read(mount, live).await.unwrap_err();
+
     let store = tempfile::tempdir().unwrap();
     let nested = MountRequest::new(p("/data/dir"), format!("file://{}", store.path().display()));
     admin.mount(nested).await.unwrap();
