@@ -124,13 +124,16 @@ impl Publisher {
             .collect()
     }
 
-    /// Uploads and commits the appends that `append.delay` has deferred, and logs the local files
-    /// with unsaved data that remain. Files that are still open may be incomplete, so they are not
-    /// uploaded.
+    /// Uploads and commits the appends that `append.delay` has deferred, waits for the uploads of
+    /// closed files, and logs the local files with unsaved data that remain. Files that are still
+    /// open may be incomplete, so they are not uploaded.
     pub(crate) async fn shut_down(&self) {
         self.is_exiting.store(true, Ordering::SeqCst);
         let _logged = self.publish_delayed().await;
         for inode in self.inodes.written() {
+            // `RELEASE` holds this lock while it publishes the writes of a memory mapping. No
+            // application waits for that, so none would receive an error.
+            let _open = inode.open_lock.lock().await;
             self.report_abandoned(&inode, "the file was still open when the mount stopped");
         }
         self.update_health();

@@ -4,13 +4,15 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::fixture::{Cluster, MountOptions, assert_errno, write};
 use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
+use crate::syscalls::{close, fill_after_close};
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
@@ -92,5 +94,25 @@ fn m21_ctrl_c_unmounts_and_so_does_sigterm_on_request() {
             assert!(mount.wait_for_exit().success());
             assert!(!arustio_fuse::is_mounted(&mount.dir).unwrap());
         }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m21_a_stopping_mount_finishes_the_upload_of_an_unmapped_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mut mount = cluster.mount("mount");
+        let mut file = File::create_new(mount.path("array")).unwrap();
+        file.write_all(b"0000").unwrap();
+        // Closing the client waits for a commit in flight, so delay the request that precedes it.
+        let delay = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
+        fill_after_close(file, b'1', || {
+            cluster.s3.faults().add(delay.on(S3Operation::HeadObject));
+        })
+        .unwrap();
+        mount.signal(Signal::TERM);
+        assert!(mount.wait_for_exit().success());
+        assert_eq!(cluster.text("array"), "1111");
     });
 }

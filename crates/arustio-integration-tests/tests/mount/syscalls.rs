@@ -64,3 +64,19 @@ pub(crate) fn with_mapping(
         Ok(munmap(address, length)?)
     }
 }
+
+/// Maps a file that the mount has staged locally, closes it, and calls `after_close`. Then fills the
+/// mapping with `byte` and removes it without `msync`.
+pub(crate) fn fill_after_close(file: File, byte: u8, after_close: impl FnOnce()) -> io::Result<()> {
+    let length = usize::try_from(file.metadata()?.len()).unwrap();
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    let flags = MapFlags::SHARED | MapFlags::POPULATE;
+    // SAFETY: the write covers exactly the new mapping, to which no reference exists.
+    unsafe {
+        let address = mmap(std::ptr::null_mut(), length, protection, flags, &file, 0)?;
+        close(file)?;
+        after_close();
+        address.cast::<u8>().write_bytes(byte, length);
+        Ok(munmap(address, length)?)
+    }
+}
