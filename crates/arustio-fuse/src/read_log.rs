@@ -19,13 +19,28 @@ const RECENT_READ: Duration = Duration::from_secs(60);
 /// a whole tree before it deletes any file.
 const GENERATION_FILES: usize = 450_000;
 
+/// The number of rejections that fail one system call, because the kernel retries it once.
+const REJECTIONS_PER_CALL: u8 = 2;
+
+/// An operation that destroys a file's contents. Each fails separately after a stale read, because
+/// programs fall back from one to another: `shutil.move` rewrites a file that it cannot rename over.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Destruction {
+    Delete,
+    RenameOver,
+    Truncate,
+}
+
 /// A version of a file, and when an application last had it open for reading.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LastRead {
     pub(crate) id: FileId,
     at: Timestamp,
-    /// Whether one request has already been rejected because of this read.
-    was_rejected: bool,
+    /// The number of requests that were rejected because of this read, by [`Destruction`].
+    rejections: [u8; 3],
+    /// Whether the read has missed a direct write, and the file was renamed afterward. The status of
+    /// a renamed file does not show who wrote it.
+    pub(crate) is_known_stale: bool,
 }
 
 impl LastRead {
@@ -64,17 +79,33 @@ impl Generations {
 impl ReadLog {
     /// Records that an application has opened the version `id` of `entry` for reading.
     pub(crate) fn record_open(&self, entry: &NameKey, id: FileId, now: Timestamp) {
+        let read = LastRead {
+            id,
+            at: now,
+            rejections: [0; 3],
+            is_known_stale: false,
+        };
+        self.insert(entry, read);
+    }
+
+    /// Records that the file at `from` is now at `to`. A `stale` read of it applies to the new name.
+    pub(crate) fn record_rename(&self, from: &NameKey, to: &NameKey, stale: Option<LastRead>) {
+        self.remove(from);
+        self.remove(to);
+        if let Some(mut read) = stale {
+            read.rejections = [0; 3];
+            read.is_known_stale = true;
+            self.insert(to, read);
+        }
+    }
+
+    fn insert(&self, entry: &NameKey, read: LastRead) {
         let hash = self.hasher.hash_one(entry);
         let mut generations = self.generations.lock();
         if generations.newer.len() >= GENERATION_FILES {
             generations.older = std::mem::take(&mut generations.newer);
         }
         generations.older.remove(&hash);
-        let read = LastRead {
-            id,
-            at: now,
-            was_rejected: false,
-        };
         generations.newer.insert(hash, read);
     }
 
@@ -92,15 +123,26 @@ impl ReadLog {
         self.generations.lock().get_mut(hash).copied()
     }
 
-    /// Records that a request has failed with `ESTALE` because of the last read of `entry`. The
-    /// kernel retries the request once, so the application sees one error for two rejections. The
-    /// second one removes the read.
-    pub(crate) fn record_rejection(&self, entry: &NameKey) {
-        let hash = self.hasher.hash_one(entry);
-        let mut generations = self.generations.lock();
-        match generations.get_mut(hash) {
-            Some(read) if !read.was_rejected => read.was_rejected = true,
-            _ => generations.remove(hash),
+    /// Returns the last read of `entry`. If `operation` has already failed because of that read, the
+    /// application is repeating it, so this removes the read instead.
+    pub(crate) fn get_unless_repeated(
+        &self,
+        entry: &NameKey,
+        operation: Destruction,
+    ) -> Option<LastRead> {
+        let read = self.get(entry)?;
+        if read.rejections[operation as usize] >= REJECTIONS_PER_CALL {
+            self.remove(entry);
+            return None;
+        }
+        Some(read)
+    }
+
+    /// Records that `operation` has failed with `ESTALE` because of the last read of `entry`.
+    pub(crate) fn record_rejection(&self, entry: &NameKey, operation: Destruction) {
+        if let Some(read) = self.generations.lock().get_mut(self.hasher.hash_one(entry)) {
+            let rejections = &mut read.rejections[operation as usize];
+            *rejections = rejections.saturating_add(1);
         }
     }
 

@@ -9,7 +9,7 @@ use arustio_types::meta::{FileStatus, Guard};
 
 use super::Namespace;
 use crate::inode::Entry;
-use crate::read_log::LastRead;
+use crate::read_log::{Destruction, LastRead};
 
 impl Namespace {
     /// Runs `request`, which deletes or replaces the file at `entry`, unless this mount's last read
@@ -17,6 +17,7 @@ impl Namespace {
     pub(crate) async fn unless_read_is_stale<T, F>(
         &self,
         entry: &Entry,
+        operation: Destruction,
         path: &FsPath,
         guards: Vec<Guard>,
         request: impl Fn(Vec<Guard>) -> F,
@@ -24,7 +25,7 @@ impl Namespace {
     where
         F: Future<Output = Result<T, FsError>>,
     {
-        let Some(read) = self.reads.get(&entry.key()) else {
+        let Some(read) = self.reads.get_unless_repeated(&entry.key(), operation) else {
             return request(guards).await;
         };
         let retry = self.retry();
@@ -45,7 +46,8 @@ impl Namespace {
                 Err(error) if error.kind() == ErrorKind::NotFound => return request(guards).await,
                 current => current?,
             };
-            self.reject_if_stale(entry, read, &current).await?;
+            self.reject_if_stale(entry, operation, read, &current)
+                .await?;
             if current.id == id || retry.is_expired() {
                 return Err(error);
             }
@@ -53,16 +55,30 @@ impl Namespace {
         }
     }
 
-    /// Fails if this mount's last read of `entry` was stale. Otherwise returns that read, if there is
-    /// one, in which case this has checked the store.
+    /// Fails a truncation if this mount's last read of `entry` was stale. Otherwise returns that read,
+    /// if there is one, in which case this has checked the store.
     pub(crate) async fn check_last_read(&self, entry: &Entry) -> Result<Option<LastRead>, FsError> {
-        let Some(read) = self.reads.get(&entry.key()) else {
+        let operation = Destruction::Truncate;
+        let Some(read) = self.reads.get_unless_repeated(&entry.key(), operation) else {
             return Ok(None);
         };
         if let Some(current) = self.stat(entry, true).await? {
-            self.reject_if_stale(entry, read, &current).await?;
+            self.reject_if_stale(entry, operation, read, &current)
+                .await?;
         }
         Ok(Some(read))
+    }
+
+    /// Returns this mount's last read of `entry` if it was stale. Checks the store only if there was
+    /// a read.
+    pub(crate) async fn stale_read(&self, entry: &Entry) -> Result<Option<LastRead>, FsError> {
+        if let Some(read) = self.reads.get(&entry.key())
+            && let Some(current) = self.stat(entry, true).await?
+            && self.is_stale(read, &current).await?
+        {
+            return Ok(Some(read));
+        }
+        Ok(None)
     }
 
     /// Returns whether `current` was written directly in the store, and `read` has missed it.
@@ -75,19 +91,20 @@ impl Namespace {
             return Ok(false);
         }
         let is_written_directly = || self.support.is_written_directly(current);
-        self.retry().run(is_written_directly).await
+        Ok(read.is_known_stale || self.retry().run(is_written_directly).await?)
     }
 
     async fn reject_if_stale(
         &self,
         entry: &Entry,
+        operation: Destruction,
         read: LastRead,
         current: &FileStatus,
     ) -> Result<(), FsError> {
         if !self.is_stale(read, current).await? {
             return Ok(());
         }
-        self.reads.record_rejection(&entry.key());
+        self.reads.record_rejection(&entry.key(), operation);
         Err(changed_since_read().at(&current.path))
     }
 }

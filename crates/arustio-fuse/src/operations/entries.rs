@@ -20,6 +20,7 @@ use crate::locks::NameLocks;
 use crate::namespace::{IfPruned, Namespace};
 use crate::operations::rotation::{KernelRetries, Try};
 use crate::publish::Publisher;
+use crate::read_log::Destruction;
 use crate::recovery::Recovery;
 
 /// The FUSE operations on directory entries, such as lookup, `mkdir`, `unlink` and `rename`.
@@ -321,7 +322,7 @@ impl Entries {
                 self.namespace.fs.delete(&path, options)
             };
             self.namespace
-                .unless_read_is_stale(entry, &path, guards, request)
+                .unless_read_is_stale(entry, Destruction::Delete, &path, guards, request)
                 .await
         };
         let deleted = self.namespace.at(entry, delete).await;
@@ -406,6 +407,8 @@ impl Entries {
         if let Some(target) = target.as_deref().filter(|_| replace) {
             self.contents.preserve(target).await;
         }
+        // Editors rename a file to a backup, write it again, and then delete the backup (M19).
+        let stale_read = self.namespace.stale_read(from).await.map_err(errno::log)?;
         let directory = source.filter(|source| source.kind == Kind::Directory);
         let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {
             this_try.check_path(from)?;
@@ -427,7 +430,7 @@ impl Entries {
             };
             if replace {
                 self.namespace
-                    .unless_read_is_stale(to, &new, guards, request)
+                    .unless_read_is_stale(to, Destruction::RenameOver, &new, guards, request)
                     .await?;
             } else {
                 request(guards).await?;
@@ -448,8 +451,8 @@ impl Entries {
             _ => errno::log(error),
         })?;
         self.inodes.renamed(from, to, path);
-        self.namespace.reads.remove(&from.key());
-        self.namespace.reads.remove(&to.key());
+        let reads = &self.namespace.reads;
+        reads.record_rename(&from.key(), &to.key(), stale_read);
         if let Some(target) = target {
             self.contents.cache.evict(target.version().as_deref());
         }

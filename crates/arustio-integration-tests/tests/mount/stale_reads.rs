@@ -101,13 +101,21 @@ fn m19_sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
-        for script in ["sed -i s/old/edited/ d/f", "mv d/f ../file", "mv d ../tree"] {
+        // `shutil.move` and `cp -f` fall back to another operation after any error.
+        let fallbacks = "cp d/f new; mv new d/f || cp -f new d/f";
+        for script in [
+            "sed -i s/old/edited/ d/f",
+            "mv d/f ../file",
+            "mv d ../tree",
+            fallbacks,
+        ] {
             mount.shell("mkdir -p d; echo old > d/f; cat d/*");
             cluster.put("d/f", "corrected");
             let mut command = Command::new("bash");
             command.args(["-c", script]).current_dir(&mount.dir);
             assert!(!command.output().unwrap().status.success(), "{script}");
             assert_eq!(cluster.text("d/f"), "corrected", "{script}");
+            assert_eq!(read(mount.path("d/f")), "corrected", "{script}");
         }
     });
 }
@@ -158,5 +166,30 @@ fn m19_a_read_adds_no_store_request_to_a_delete() {
                 .requests(S3Operation::HeadObject)
         });
         assert_eq!(heads[0], heads[1]);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
+    isolated(|| {
+        let cluster = start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let save = || {
+            here.shell("mv f backup; echo edited > f; sync .");
+            fs::remove_file(here.path("backup"))
+        };
+        here.shell("echo old > f; cat f");
+        cluster.put("f", "corrected");
+        assert_errno(save(), Errno::STALE);
+        assert_eq!(cluster.text("backup"), "corrected");
+        fs::remove_file(here.path("backup")).unwrap();
+
+        here.shell("cat f");
+        save().unwrap();
+        here.shell("cat f");
+        write(other.path("f"), "another host's").unwrap();
+        save().unwrap();
     });
 }

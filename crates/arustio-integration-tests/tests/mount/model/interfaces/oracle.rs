@@ -61,6 +61,10 @@ impl Oracle {
 
     /// Records the rename of a file or directory, which always moves the current versions.
     pub(super) fn rename(&mut self, from: &str, to: &str) {
+        // A stale read follows its file (M19).
+        if self.was_replaced(from) {
+            self.replaced.insert(to.to_owned());
+        }
         for path in self.files_under(from).into_iter().chain([from.to_owned()]) {
             if let Some(file) = self.files.remove(&path) {
                 self.write(&path.replacen(from, to, 1), file.current);
