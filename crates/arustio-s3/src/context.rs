@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::account::Account;
 use crate::budget::{Budget, Reservation};
+use crate::cached_reads::CachedReads;
 use crate::incoming::IncomingBody;
 use crate::operation::Operation;
 use crate::payload::Payload;
@@ -41,6 +42,7 @@ pub struct S3Peer {
 pub(crate) struct Resources {
     pub(crate) upload_budget: Budget,
     pub(crate) read_budget: Budget,
+    pub(crate) cached_reads: CachedReads,
     /// The tasks that abort the uploads of failed and canceled requests.
     pub(crate) cleanup: TaskTracker,
 }

@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 use crate::account::Accounts;
 use crate::auth::{Hooks, unknown_key};
 use crate::budget::Budget;
+use crate::cached_reads::CachedReads;
 use crate::context::{DataStream, Exchange, Resources, S3Peer};
 use crate::incoming::IncomingBody;
 use crate::names::BucketDomains;
@@ -72,6 +73,7 @@ impl Endpoint {
             service.set_host(BucketDomains(settings.domains));
         }
         let resources = Resources {
+            cached_reads: CachedReads::default(),
             upload_budget: Budget::new(settings.upload_buffer),
             read_budget: Budget::new(settings.read_buffer),
             cleanup: TaskTracker::new(),

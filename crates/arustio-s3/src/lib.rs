@@ -13,6 +13,7 @@ mod account;
 mod accounts;
 mod auth;
 mod budget;
+mod cached_reads;
 mod checksum;
 mod chunked;
 mod conditions;

@@ -67,8 +67,8 @@ operations! {
     bucket::list_buckets(context.account, ListBucketsInput) -> ListBucketsOutput;
     copy::copy_object(context, CopyObjectInput) -> CopyObjectOutput;
     copy::upload_part_copy(context, UploadPartCopyInput) -> UploadPartCopyOutput;
-    delete::delete_object(context.account, DeleteObjectInput) -> DeleteObjectOutput;
-    delete::delete_objects(context.account, DeleteObjectsInput) -> DeleteObjectsOutput;
+    delete::delete_object(context, DeleteObjectInput) -> DeleteObjectOutput;
+    delete::delete_objects(context, DeleteObjectsInput) -> DeleteObjectsOutput;
     get::get_object_tagging(context, GetObjectTaggingInput) -> GetObjectTaggingOutput;
     list::list_object_versions(context.account, ListObjectVersionsInput)
         -> ListObjectVersionsOutput;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use crate::error::Result;
 
-/// The operations that only the FUSE mount uses.
+/// The operations that only the FUSE mount and the S3 endpoint use.
 ///
 /// # Contract
 ///

@@ -1,8 +1,8 @@
-//! S9: reading an object that another program has replaced in the store.
+//! S9 and S10: reading and deleting an object that another program has replaced in the store.
 
-use arustio_client::CacheControl as _;
+use arustio_client::{CacheControl as _, MountControl as _, SyncOptions};
 use arustio_fake_s3::S3Operation;
-use arustio_testkit::test_cluster::{BUCKET, eventually};
+use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
 
 use crate::s3_endpoint::fixture::Fixture;
@@ -151,5 +151,34 @@ async fn s9_a_head_that_fetches_the_headers_sends_no_second_request() {
         user.head(name).await.success();
         let stats = s3.cluster.s3.stats().snapshot();
         assert_eq!(stats.total().requests, 1, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn s10_a_delete_fails_once_after_a_stale_download() {
+    let s3 = Fixture::start().await;
+    let [(_, user), _] = User::both(&s3).await;
+    let delete = async |name: &str| {
+        let request = s3.request("DELETE", &format!("/bucket/{name}"));
+        request.send().await.status
+    };
+    for name in ["stale", "synced", "read-again", "written"] {
+        user.put(name, b'a', 1);
+        s3.fs.sync(&p("/bucket"), SyncOptions::new()).await.unwrap();
+        user.cache(name, "", 1).await;
+        user.put(name, b'b', 1);
+        assert_eq!(user.get(name, "").await.body, "a", "{name}");
+        if name != "stale" {
+            s3.fs.sync(&p("/bucket"), SyncOptions::new()).await.unwrap();
+        }
+        match name {
+            "read-again" => assert_eq!(user.get(name, "").await.body, "b"),
+            "written" => s3.fs.write("/bucket/written", "c").await.unwrap(),
+            _ => {
+                assert_eq!(delete(name).await, 412, "{name}");
+                assert_eq!(s3.fs.read(format!("/bucket/{name}")).await.unwrap(), b"b");
+            }
+        }
+        assert_eq!(delete(name).await, 204, "{name}");
     }
 }

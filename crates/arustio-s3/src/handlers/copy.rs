@@ -237,6 +237,8 @@ async fn find_source(context: &Context, source: &CopySource) -> S3Result<Arc<Fil
     if Conditions::for_copy_source(&context.headers).evaluate(&status) != Evaluation::Passed {
         return Err(precondition_failed());
     }
+    let cached_reads = &context.exchange.resources.cached_reads;
+    cached_reads.remove(&context.account.user, &status.path);
     Ok(Arc::new(status))
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use arustio_client::internal::FuseSupport as _;
 use arustio_client::{
     Client, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath, Guard, Result, StatOptions,
 };
@@ -15,7 +16,7 @@ use s3s::dto::{
 };
 use s3s::{S3Result, s3_error};
 
-use crate::account::Account;
+use crate::context::Context;
 use crate::error::{from_fs, is_missing};
 use crate::handlers::bucket;
 use crate::{names, object};
@@ -27,11 +28,19 @@ const CONCURRENCY: usize = 32;
 /// The number of attempts to delete a key that other clients keep replacing.
 const MAX_ATTEMPTS: usize = 16;
 
+/// The result of deleting a file.
+enum Deletion {
+    /// The file is gone. `existed` is `true` if there was one, in the store or only in the namespace.
+    Done { existed: bool },
+    /// The file was left alone, because the user's last read has missed its version (S10).
+    ReadWasStale,
+}
+
 pub(crate) async fn delete_object(
-    account: &Account,
+    context: &Context,
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
-    let bucket = bucket::require(account, &input.bucket).await?.path;
+    let bucket = bucket::require(&context.account, &input.bucket).await?.path;
     let object = ObjectIdentifier {
         key: input.key,
         version_id: input.version_id,
@@ -42,17 +51,17 @@ pub(crate) async fn delete_object(
     if has_condition(&object) || input.if_match.is_some_and(|condition| !condition.is_any()) {
         return Err(conditions_not_implemented());
     }
-    if let Some(dir) = delete_key(&account.client, &bucket, &object).await? {
-        prune(&account.client, &bucket, dir).await;
+    if let Some(dir) = delete_key(context, &bucket, &object).await? {
+        prune(context.client(), &bucket, dir).await;
     }
     Ok(DeleteObjectOutput::default())
 }
 
 pub(crate) async fn delete_objects(
-    account: &Account,
+    context: &Context,
     input: DeleteObjectsInput,
 ) -> S3Result<DeleteObjectsOutput> {
-    let client = &account.client;
+    let client = context.client();
     let objects = input.delete.objects;
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
@@ -61,8 +70,8 @@ pub(crate) async fn delete_objects(
     if objects.iter().any(has_condition) {
         return Err(conditions_not_implemented());
     }
-    let bucket = &bucket::require(account, &input.bucket).await?.path;
-    let delete = |object| async move { (delete_key(client, bucket, &object).await, object) };
+    let bucket = &bucket::require(&context.account, &input.bucket).await?.path;
+    let delete = |object| async move { (delete_key(context, bucket, &object).await, object) };
     let results = stream::iter(objects).map(delete).buffered(CONCURRENCY);
     let mut deleted = Vec::new();
     let mut errors = Vec::new();
@@ -105,20 +114,33 @@ fn conditions_not_implemented() -> s3s::S3Error {
     s3_error!(NotImplemented, "conditional deletes are not supported")
 }
 
+fn changed_since_read() -> s3s::S3Error {
+    s3_error!(
+        PreconditionFailed,
+        "the object was changed directly in the store since the cached version that you have read, \
+         and was not deleted; read it again, or repeat the delete to discard that change"
+    )
+}
+
 /// Deletes one key. Returns the directory that this may have left empty, or `None` if the key did
 /// not exist. As in S3, that is not an error.
 async fn delete_key(
-    client: &Client,
+    context: &Context,
     bucket: &FsPath,
     object: &ObjectIdentifier,
 ) -> S3Result<Option<FsPath>> {
     object::check_version_id(object.version_id.as_deref())?;
     let path = names::object_path(bucket.name().unwrap_or_default(), &object.key)?;
     let deleted = if object.key.ends_with('/') {
-        delete_marker(client, &path).await.map(|()| Some(path))
+        delete_marker(context.client(), &path)
+            .await
+            .map(|()| Some(path))
     } else {
-        let existed = delete_file(client, &path).await;
-        existed.map(|existed| path.parent().filter(|_| existed))
+        match delete_file(context, &path).await {
+            Ok(Deletion::Done { existed }) => Ok(path.parent().filter(|_| existed)),
+            Ok(Deletion::ReadWasStale) => return Err(changed_since_read()),
+            Err(error) => Err(error),
+        }
     };
     match deleted {
         Err(error) if is_missing(&error) => Ok(None),
@@ -138,9 +160,11 @@ async fn delete_marker(client: &Client, path: &FsPath) -> Result<()> {
     client.delete_marker(path).await
 }
 
-/// Deletes the file at `path`, but never a directory. Returns whether there was a file, in the store
-/// or only in the namespace.
-async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
+/// Deletes the file at `path`, but never a directory.
+async fn delete_file(context: &Context, path: &FsPath) -> Result<Deletion> {
+    let client = context.client();
+    let user = &context.account.user;
+    let cached_reads = &context.exchange.resources.cached_reads;
     // A delete checks the store itself, so an outdated status only costs another attempt.
     let mut options = StatOptions::new().stale_ok(true);
     let mut existed = false;
@@ -148,6 +172,11 @@ async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
         let is_current = options.refresh;
         match client.stat(path, options).await {
             Ok(file) if !file.is_dir() => {
+                if cached_reads.has_missed(user, &file) && client.is_written_directly(&file).await?
+                {
+                    cached_reads.remove(user, path);
+                    return Ok(Deletion::ReadWasStale);
+                }
                 existed = true;
                 let path = file.path;
                 let id = file.id;
@@ -158,16 +187,23 @@ async fn delete_file(client: &Client, path: &FsPath) -> Result<bool> {
                 match client.delete(&path, guarded).await {
                     // The file was replaced or removed, possibly long ago and only in the store.
                     Err(error) if error.kind() == ErrorKind::Moved => {}
-                    deleted => return deleted.map(|_| true),
+                    Err(error) => return Err(error),
+                    Ok(_) => {
+                        cached_reads.remove(user, &path);
+                        return Ok(Deletion::Done { existed });
+                    }
                 }
             }
             Err(error) if !is_missing(&error) => return Err(error),
             _ if !is_current => {}
-            Ok(dir) => return client.confirm_no_hidden_file(&dir).await.map(|()| existed),
+            Ok(dir) => {
+                client.confirm_no_hidden_file(&dir).await?;
+                return Ok(Deletion::Done { existed });
+            }
             Err(error) => {
                 // The object of an earlier, failed delete can still be in the store.
                 if error.kind() != ErrorKind::NotFound || client.confirm_absent(path).await? {
-                    return Ok(existed);
+                    return Ok(Deletion::Done { existed });
                 }
             }
         }

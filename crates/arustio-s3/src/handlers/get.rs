@@ -172,8 +172,12 @@ pub(crate) async fn get_object(
     let mut headers = object.selection;
     let mut cache = "hit";
     if let Some((reader, data)) = object.data {
+        let cached_reads = &context.exchange.resources.cached_reads;
         if reader.stats().ufs_requests > 0 {
             cache = "miss";
+            cached_reads.remove(&context.account.user, &object.status.path);
+        } else {
+            cached_reads.record(&context.account.user, &object.status);
         }
         context.exchange.reader.get_or_init(|| reader);
         *context.exchange.data.lock() = Some(data.into_stream());

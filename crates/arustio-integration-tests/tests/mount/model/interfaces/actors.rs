@@ -128,7 +128,13 @@ impl Actors {
     pub(super) fn delete(&self, via: Interface, path: &str) -> io::Result<()> {
         match via {
             Interface::Mount(index) => fs::remove_file(self.local(index, path)),
-            Interface::S3 => self.call(self.s3.delete(&Path::from(path))),
+            Interface::S3 => match self.call(self.s3.delete(&Path::from(path))) {
+                // S10 corresponds to M19.
+                Err(error) if error.to_string().contains("PreconditionFailed") => {
+                    Err(rustix::io::Errno::STALE.into())
+                }
+                deleted => deleted,
+            },
             Interface::Library => self.call(self.library.remove_file(absolute(path))),
         }
     }

@@ -1,0 +1,59 @@
+//! Remembers the versions that users have read without a request to the store (S10).
+//!
+//! Such a read can be as old as `sync.interval`, while a delete applies to the version that the store
+//! has now. `aws s3 mv` to a local disk would download the old bytes and delete the new ones.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use arustio_client::{FileStatus, FsPath};
+use arustio_types::{FileId, SystemClock, Timestamp, WallClock as _};
+use lru::LruCache;
+use parking_lot::Mutex;
+
+/// The number of reads that are remembered, in about 8 MiB. S3 clients delete each object soon after
+/// they have downloaded it.
+const MAX_READS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
+/// How far the store's clock may be ahead.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+
+/// The version and time of the latest reads, by the hash of their user and path.
+#[derive(Debug)]
+pub(crate) struct CachedReads {
+    reads: Mutex<LruCache<u64, (FileId, Timestamp)>>,
+    hasher: RandomState,
+}
+
+impl Default for CachedReads {
+    fn default() -> Self {
+        Self {
+            reads: Mutex::new(LruCache::sparse(MAX_READS)),
+            hasher: RandomState::new(),
+        }
+    }
+}
+
+impl CachedReads {
+    /// Records that `user` has read the version `file` from the cache.
+    pub(crate) fn record(&self, user: &str, file: &FileStatus) {
+        let key = self.key(user, &file.path);
+        self.reads.lock().put(key, (file.id, SystemClock.now()));
+    }
+
+    /// Removes the last read of `path` by `user`.
+    pub(crate) fn remove(&self, user: &str, path: &FsPath) {
+        self.reads.lock().pop(&self.key(user, path));
+    }
+
+    /// Returns whether `user` has last read another version, when `current` may already have existed.
+    pub(crate) fn has_missed(&self, user: &str, current: &FileStatus) -> bool {
+        let key = self.key(user, &current.path);
+        let read = self.reads.lock().peek(&key).copied();
+        read.is_some_and(|(id, at)| id != current.id && current.modified <= at.plus(MAX_CLOCK_SKEW))
+    }
+
+    fn key(&self, user: &str, path: &FsPath) -> u64 {
+        self.hasher.hash_one((user, path.as_str()))
+    }
+}
