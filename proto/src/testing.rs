@@ -299,10 +299,15 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
         millis().prop_map(SyncInterval::Every),
     ];
     let settings = (millis(), millis(), any::<bool>());
-    (interval, of(millis()), of(inode()), settings).prop_map(|(interval, age, dir, settings)| {
+    let ages = (of(millis()), of(millis()), of(millis()), any::<bool>());
+    (interval, ages, of(inode()), settings).prop_map(|(interval, ages, dir, settings)| {
+        let (age, listing_age, extended_interval, refresh_ahead) = ages;
         let (names_ttl, append_delay, read_only) = settings;
         Freshness {
             interval,
+            extended_interval,
+            refresh_ahead,
+            listing_age,
             age,
             dir,
             names_ttl,

@@ -51,7 +51,7 @@ pub struct HealthReason {
     pub status: HealthStatus,
     /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
     /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
-    /// `store_errors`, `operations_failing`, `move_stalled` or `publish_failed`.
+    /// `store_errors`, `store_outage`, `operations_failing`, `move_stalled` or `publish_failed`.
     pub code: &'static str,
     /// What is wrong. It may contain paths and control characters.
     pub message: String,
@@ -274,6 +274,18 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
         let fix = "check the store; if the client has exited, run with access to the store: \
                    arustio fs pending --settle";
         reasons.push(degraded("move_stalled", message, fix));
+    }
+    if summary.clients_serving_expired > 0 {
+        let clients = match summary.clients_serving_expired {
+            1 => "1 client serves".to_owned(),
+            count => format!("{count} clients serve"),
+        };
+        let message = format!("{clients} expired metadata, because a store does not respond");
+        reasons.push(degraded(
+            "store_outage",
+            message,
+            "find the store with: arustio admin doctor",
+        ));
     }
     reasons.extend(summary.failed_publishes.iter().map(publish_reason));
     reasons

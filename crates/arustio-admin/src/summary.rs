@@ -41,6 +41,8 @@ pub struct ClusterSummary {
     pub failing_pending: u64,
     /// The number of pending moves that have made no progress for two minutes.
     pub stalled_moves: u64,
+    /// The number of clients that serve expired metadata, because a store does not respond.
+    pub clients_serving_expired: u64,
     /// Up to 10 FUSE mounts that have failed to publish files.
     pub failed_publishes: Vec<PublishFailure>,
     /// Whether there are more pending operations than `pending` counts.
@@ -268,6 +270,7 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         pending: response.pending,
         failing_pending: response.failing_pending,
         stalled_moves: response.stalled_moves,
+        clients_serving_expired: response.clients_serving_expired,
         failed_publishes: response.failed_publishes.into_iter().map(failure).collect(),
         has_more_pending: response.pending_more,
         is_disk_full: response.disk_full,

@@ -487,7 +487,7 @@ pub enum FsCommand {
     /// Everything under the path inherits them.
     #[command(alias = "setConf")]
     #[command(after_help = examples(&[
-        "arustio fs set-conf /data/train names.ttl=1h sync.interval=never",
+        "arustio fs set-conf /data/train names.ttl=1h",
         "arustio fs set-conf --unset names.ttl /data/train",
     ]))]
     SetConf {

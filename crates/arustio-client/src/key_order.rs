@@ -12,9 +12,10 @@ use std::future::ready;
 use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
+use arustio_types::meta::store_access::ListingHint;
 use arustio_types::path::MAX_NAME;
 use arustio_types::{ErrorKind, FsPath};
-use futures::stream::{self, BoxStream, Fuse};
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -30,10 +31,6 @@ const LOOKAHEAD: usize = 16;
 const MAX_PREFETCHES: usize = 32;
 /// The number of entries that are read when a directory is opened.
 const FIRST_ENTRIES: usize = 256;
-/// The number of subdirectories that a walk enters before [`KeyQuery::sync_tree`] applies.
-const DIRECTORIES_BEFORE_TREE_SYNC: usize = 4;
-/// The number of entries by which a tree sync advances at a time, which is one page in S3.
-const TREE_SYNC_STEP: usize = 1000;
 
 /// Selects the keys of a listing. An empty string means that a parameter is not set.
 #[derive(Debug, Clone, Copy, Default)]
@@ -48,10 +45,6 @@ pub struct KeyQuery<'a> {
     pub elapsed: Duration,
     /// Whether to omit directory markers, which can take a store request to find.
     pub skip_markers: bool,
-    /// Whether to also sync the whole tree under the prefix, by one page for each subdirectory that is
-    /// entered. Once that is complete, the others need no store request. The walk thus takes about
-    /// twice as many requests as the cheaper of the two ways (the ski rental strategy).
-    pub sync_tree: bool,
 }
 
 impl KeyQuery<'_> {
@@ -96,7 +89,7 @@ struct OpenDir {
 }
 
 impl OpenDir {
-    /// Opens the directory `status` for the entries whose names start with `name_prefix` and that
+    /// Opens the directory `status` for the entries whose names have the prefix in `hint` and that
     /// are, or may contain, keys after `after`. Both are relative to the directory. Metadata that
     /// was fresh at `started` is not synced again.
     async fn open(
@@ -104,20 +97,30 @@ impl OpenDir {
         started: Instant,
         key: String,
         status: FileStatus,
-        name_prefix: String,
+        hint: ListingHint,
         after: String,
         skip_markers: bool,
     ) -> Result<Self> {
         let path = status.path.clone();
+        let name_prefix = hint.name_prefix.clone();
+        let mut options = ListOptions {
+            hint,
+            ..ListOptions::new()
+        };
+        // A longer prefix matches no name.
+        options
+            .hint
+            .name_prefix
+            .truncate(name_prefix.floor_char_boundary(MAX_NAME));
         let after_name = after.split('/').next().unwrap_or_default();
         let first_name = after_name.max(&name_prefix).to_owned();
         let mut earlier = Vec::new();
         let may_return_marker = first_name.is_empty() && !key.is_empty() && !skip_markers;
         if !first_name.is_empty() {
-            load(&client, &path, started).await?;
+            load(&client, &path, options.clone().elapsed(started.elapsed())).await?;
             earlier = earlier_directories(&client, &path, after_name, &name_prefix).await?;
         }
-        let options = ListOptions::new()
+        let options = options
             .start_after(name_before(&first_name))
             .elapsed(started.elapsed());
         // If a file has replaced the directory, the listing returns that file.
@@ -190,10 +193,6 @@ pub struct KeyWalk<'a> {
     position: String,
     /// The top directory and the mount points that the walk has entered.
     roots: Vec<FileStatus>,
-    /// The number of subdirectories that the walk has entered.
-    entered: usize,
-    /// The recursive listing that syncs the tree of the top directory, once it has started.
-    tree_sync: Option<Fuse<BoxStream<'static, Result<FileStatus>>>>,
     /// Whether a directory was missing, which may be because the whole bucket is.
     pub saw_missing_directory: bool,
 }
@@ -212,8 +211,6 @@ impl<'a> KeyWalk<'a> {
             started: now.checked_sub(query.elapsed).unwrap_or(now),
             position: query.after.to_owned(),
             roots: Vec::new(),
-            entered: 0,
-            tree_sync: None,
             saw_missing_directory: false,
         };
         let name_start = query.prefix.rfind('/').map_or(0, |slash| slash + 1);
@@ -226,18 +223,12 @@ impl<'a> KeyWalk<'a> {
         match top.zip(walk.start_within(key)) {
             Some((status, after)) => {
                 walk.roots.push(status.clone());
-                if query.after.is_empty() {
-                    // One page covers a small tree. The sync of a larger one must not stay paused,
-                    // because it holds the lock that the listing of the top directory needs.
-                    walk.advance_tree_sync().await;
-                    walk.tree_sync.take_if(|entries| !entries.is_done());
-                }
                 let opened = OpenDir::open(
                     client.clone(),
                     walk.started,
                     key.to_owned(),
                     status,
-                    name_prefix.into(),
+                    walk.hint(name_prefix),
                     after,
                     query.skip_markers,
                 );
@@ -295,10 +286,6 @@ impl<'a> KeyWalk<'a> {
             if let Some(task) = task {
                 self.roots
                     .extend(entry.status.mount_point.then_some(entry.status));
-                self.entered += 1;
-                if self.entered > DIRECTORIES_BEFORE_TREE_SYNC {
-                    self.advance_tree_sync().await;
-                }
                 self.prefetch();
                 self.enter(task.await)?;
             }
@@ -325,17 +312,13 @@ impl<'a> KeyWalk<'a> {
         Ok(())
     }
 
-    /// Advances the sync of the top directory's tree by one page, for [`KeyQuery::sync_tree`].
-    async fn advance_tree_sync(&mut self) {
-        let Some(top) = self.roots.first().filter(|_| self.query.sync_tree) else {
-            return;
-        };
-        let options = ListOptions::new().recursive(true);
-        let options = options.elapsed(self.started.elapsed());
-        let start = || self.client.list(&top.path, options).fuse();
-        let entries = self.tree_sync.get_or_insert_with(start);
-        // If an error matters, the walk's own listing reports it.
-        entries.take(TREE_SYNC_STEP).count().await;
+    /// Returns the context of a listing of the names that start with `name_prefix`.
+    fn hint(&self, name_prefix: &str) -> ListingHint {
+        let top = self.roots.first().filter(|_| self.query.delimiter != "/");
+        ListingHint {
+            walk_depth: top.map(|top| top.path.depth()),
+            name_prefix: name_prefix.to_owned(),
+        }
     }
 
     fn enter(&mut self, opened: Result<OpenDir>) -> Result<()> {
@@ -377,7 +360,7 @@ impl<'a> KeyWalk<'a> {
             self.started,
             entry.key.clone(),
             entry.status.clone(),
-            String::new(),
+            self.hint(""),
             after,
             self.query.skip_markers,
         );
@@ -403,16 +386,15 @@ impl<'a> KeyWalk<'a> {
     }
 }
 
-/// Syncs the whole directory with its store if its metadata has expired.
+/// Syncs all entries of `dir` that `options` selects, if their metadata has expired.
 ///
 /// A sync starts at the directory's first key, and does not count if the listing is dropped. Without
 /// this, every page of a large directory would list the store from the start again. The sync
 /// continues if the request is canceled, so that a client that times out succeeds on a retry. It
 /// ends when the client is closed.
-async fn load(client: &Client, dir: &FsPath, started: Instant) -> Result<()> {
+async fn load(client: &Client, dir: &FsPath, options: ListOptions) -> Result<()> {
     let last_name = char::MAX.to_string();
-    let options = ListOptions::new().start_after(last_name);
-    let entries = client.list(dir, options.elapsed(started.elapsed()));
+    let entries = client.list(dir, options.start_after(last_name));
     let (sender, synced) = oneshot::channel();
     client.tasks().background(async move {
         let _ = sender.send(entries.try_for_each(|_| ready(Ok(()))).await);

@@ -146,7 +146,6 @@ impl NamespaceOps {
         let mut synced_by_peer = None;
         let mut blocker_checked = false;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
-            let generation = self.ufs_sync.generation();
             let response = match self.metadata.query_status(path, guards, headers).await {
                 Err(error)
                     if !blocker_checked
@@ -162,29 +161,34 @@ impl NamespaceOps {
                     if refreshed {
                         return Ok(status);
                     }
-                    let outcome = self.ufs_sync.refresh_with(&status, force, check).await;
-                    if outcome.map_err(unguarded)? == SyncOutcome::Unchanged {
+                    let is_outdated = if force {
+                        let outcome = self.ufs_sync.refresh_with(&status, true, check).await;
+                        outcome.map(|outcome| outcome != SyncOutcome::Unchanged)
+                    } else {
+                        self.ufs_sync.revalidate(&status, check).await
+                    };
+                    if !is_outdated.map_err(unguarded)? {
                         return Ok(status);
                     }
                     refreshed = true;
                 }
                 QueryResponse::Absent(absent) => {
                     let missing = absent.dir.join(&absent.name)?;
-                    let outcome = self
-                        .ufs_sync
-                        .sync_missing(&absent, generation, force && !refreshed)
-                        .await;
-                    match outcome.map_err(unguarded)? {
+                    let outcome = if force && !refreshed {
+                        self.ufs_sync.sync_missing(&absent, true).await.map(Some)
+                    } else {
+                        self.ufs_sync.revalidate_missing(&absent).await
+                    };
+                    match outcome.map_err(unguarded)?.ok_or_else(|| not_found(path))? {
                         SyncOutcome::Updated => {}
                         SyncOutcome::SyncedByPeer if synced_by_peer.as_ref() != Some(&missing) => {
                             synced_by_peer = Some(missing);
                             continue;
                         }
                         SyncOutcome::Unchanged | SyncOutcome::SyncedByPeer => {
-                            // If the store was checked, it was checked by path. The directory may
+                            // The store was checked by path. The directory may
                             // have moved away before that, together with the missing object.
                             if !guards.is_empty()
-                                && self.ufs_sync.generation() != generation
                                 && let QueryResponse::Status(status) =
                                     self.metadata.query_status(path, guards, headers).await?
                             {
@@ -270,9 +274,9 @@ impl NamespaceOps {
             path: status.path.clone(),
             id: status.id,
         }];
-        let outcome = self.ufs_sync.refresh(&status, false).await;
+        let outcome = self.ufs_sync.revalidate(&status, HeaderCheck::Skip).await;
         match outcome.map_err(|error| error.unguarded(&guard)) {
-            Ok(SyncOutcome::Unchanged) => Ok(status),
+            Ok(false) => Ok(status),
             Err(error) if error.kind() != ErrorKind::Moved => Err(error),
             Ok(_) | Err(_) => self.metadata.locate(directory).await,
         }

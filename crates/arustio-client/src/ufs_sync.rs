@@ -10,25 +10,29 @@
 //! - [`listing`] lists a directory or a tree page by page, and [`open_dir`] merges each of its
 //!   directories.
 //! - [`tree`] loads everything under a directory.
-//! - [`bulk_lookup`] lists a directory instead of probing many of its entries.
+//! - [`revalidate`] decides whether a lookup or a listing has to check the store.
+//! - [`neighbors`] lists a key range or a directory instead of probing many entries.
+//! - [`outage`] detects that a store does not respond.
 //! - [`free_path`] proves that a file can be created at a path.
 //! - [`order`] converts between key order and name order.
-//! - [`freshness`] caches what was synced recently.
+//! - [`new_paths`] remembers the directories that this client is populating.
 //! - [`report`] finds keys that are not valid paths (U3).
 //! - [`links`] finds the symbolic links among listed files, and fetches their headers.
 //! - [`delegated`] has a server do all this for a client with only a read grant.
 
-mod bulk_lookup;
 mod delegated;
 mod free_path;
-mod freshness;
 pub(crate) mod links;
 pub(crate) mod listing;
 mod lock;
+mod neighbors;
+mod new_paths;
 mod open_dir;
 pub(crate) mod order;
+mod outage;
 pub(crate) mod probe;
 pub(crate) mod report;
+pub(crate) mod revalidate;
 pub(crate) mod tree;
 
 use std::sync::Arc;
@@ -37,13 +41,13 @@ use std::time::Duration;
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeReport};
 use arustio_types::meta::query::Absent;
-use arustio_types::meta::setting::SyncInterval;
-use arustio_types::meta::status::Persistence;
+use arustio_types::meta::status::{Persistence, is_within};
 use arustio_types::meta::store_access::RefreshScope;
-use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncLookup, SyncPlan, SyncTarget};
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, ObjectHeaders};
 use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
@@ -54,14 +58,15 @@ use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
-use freshness::FreshnessCache;
 use links::LinkChecks;
 pub(crate) use lock::SyncLock;
+use neighbors::ScanLimits;
+use new_paths::NewPaths;
+use outage::StoreChecks;
 use probe::ProbeResult;
 
-/// How long to wait for another client's sync lock (the right to refresh a path from the store)
-/// before syncing without the lock.
-const SYNC_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of revalidations that one client runs in the background.
+const MAX_BACKGROUND_SYNCS: usize = 8;
 /// A maximum age that accepts metadata of any age.
 const UNLIMITED_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -72,7 +77,10 @@ pub(crate) struct UfsSync {
     sessions: Sessions,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    freshness: FreshnessCache,
+    new_paths: NewPaths,
+    scan_limits: ScanLimits,
+    store_checks: StoreChecks,
+    background_syncs: Arc<Semaphore>,
     link_checks: LinkChecks,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
@@ -135,10 +143,27 @@ pub(crate) enum HeaderCheck {
     Record,
 }
 
-/// The directory that contains an entry to sync.
-struct ParentDir<'a> {
-    path: &'a FsPath,
-    inode: InodeId,
+/// How one entry is checked against the store.
+#[derive(Debug, Clone, Copy)]
+struct EntryCheck {
+    /// The age at which an earlier sync suffices. Zero forces the check.
+    max_age: Duration,
+    headers: HeaderCheck,
+    /// Whether an object at the entry's key suffices, without a `LIST` for a directory that hides it.
+    accepts_object: bool,
+    /// Whether to wait for another client's sync, instead of relying on it.
+    waits: bool,
+}
+
+impl EntryCheck {
+    fn new(max_age: Duration, headers: HeaderCheck) -> Self {
+        Self {
+            max_age,
+            headers,
+            accepts_object: false,
+            waits: true,
+        }
+    }
 }
 
 impl UfsSync {
@@ -160,37 +185,26 @@ impl UfsSync {
             tasks,
             entropy,
             config,
-            freshness: FreshnessCache::default(),
+            new_paths: NewPaths::default(),
+            scan_limits: ScanLimits::default(),
+            store_checks: StoreChecks::default(),
+            background_syncs: Arc::new(Semaphore::new(MAX_BACKGROUND_SYNCS)),
             link_checks: LinkChecks::default(),
         }
     }
 
-    /// Returns a counter that increases whenever this client records a sync. A caller compares two
-    /// values to determine whether a sync may have outdated its query.
-    pub(crate) fn generation(&self) -> u64 {
-        self.freshness.generation()
-    }
-
-    /// Drops all records of recent syncs and all cached settings. Call it after a change of
-    /// settings or mounts.
+    /// Drops what this client has cached about recent syncs. Call it after a change of settings or
+    /// mounts.
     pub(crate) fn invalidate_all(&self) {
-        self.freshness.clear();
-    }
-
-    /// Returns whether this client has listed the store directory `prefix` completely within
-    /// `max_age`.
-    pub(crate) fn listed_within(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
-        self.freshness.listed_within(mount, prefix, max_age)
+        self.new_paths.clear();
     }
 
     /// Returns whether a sync of the file `status` has started within `max_age`.
-    pub(crate) fn synced_within(&self, status: &FileStatus, max_age: Duration) -> bool {
-        let age = status.freshness.and_then(|freshness| freshness.age);
-        let object = status.mount.zip(status.source.as_ref());
-        age.is_some_and(|age| age < max_age)
-            || object.is_some_and(|(mount, source)| {
-                (self.freshness).synced_within(mount, source.key.as_str(), max_age)
-            })
+    pub(crate) fn synced_within(status: &FileStatus, max_age: Duration) -> bool {
+        is_within(
+            status.freshness.and_then(|freshness| freshness.age),
+            max_age,
+        )
     }
 
     /// Counts a lookup of `path` that has to distinguish symbolic links from files.
@@ -213,15 +227,20 @@ impl UfsSync {
         force: bool,
         check: HeaderCheck,
     ) -> Result<SyncOutcome> {
-        let (Some(mount), Some(name), Some(parent)) =
-            (status.mount, status.path.name(), status.path.parent())
-        else {
+        let max_age = match status.freshness.filter(|_| !force) {
+            Some(freshness) if freshness.is_fresh() => return Ok(SyncOutcome::Unchanged),
+            freshness => freshness.and_then(|it| it.max_age()).unwrap_or_default(),
+        };
+        self.sync_known(status, EntryCheck::new(max_age, check))
+            .await
+    }
+
+    /// Checks an entry that the namespace has against the store, or has a server do that.
+    async fn sync_known(&self, status: &FileStatus, check: EntryCheck) -> Result<SyncOutcome> {
+        let (Some(mount), Some(parent)) = (status.mount, status.path.parent()) else {
             return Ok(SyncOutcome::Unchanged);
         };
         if status.mount_point || status.persistence != Persistence::Persisted {
-            return Ok(SyncOutcome::Unchanged);
-        }
-        if !force && status.freshness.is_some_and(|known| known.is_fresh()) {
             return Ok(SyncOutcome::Unchanged);
         }
         let mounted = self.mounts.mounted(mount).await?;
@@ -238,38 +257,24 @@ impl UfsSync {
         {
             return Ok(SyncOutcome::Unchanged);
         }
-        let max_age = if force {
-            Duration::ZERO
-        } else {
-            match self.max_age_of_entry(status).await? {
-                Some(age) => age,
-                None => return Ok(SyncOutcome::Unchanged),
-            }
-        };
         if !mounted.is_reader() {
-            if self.freshness.synced_within(mount, key.as_str(), max_age) {
-                return Ok(SyncOutcome::Unchanged);
-            }
             let Some(dir) = self.parent_inode(status, &parent).await? else {
                 return Ok(SyncOutcome::Updated);
             };
-            let synced = self.sync_name_or_dir(
-                &mounted,
-                ParentDir {
-                    path: &parent,
-                    inode: dir,
-                },
-                name,
-                Some(status),
-                max_age,
-                check,
-            );
+            let kind = if status.is_dir() {
+                LookupKind::Directory
+            } else {
+                LookupKind::File
+            };
+            let lookup = self.lookup(&mounted, &status.path, kind, check.max_age);
+            let synced = self.sync_entry(&mounted, dir, lookup, Some(status), check);
             match synced.await {
                 Err(error) if self.mounts.became_reader(mount, &error).await => {}
                 result => return result,
             }
         }
-        let scope = match check {
+        let force = check.max_age.is_zero();
+        let scope = match check.headers {
             HeaderCheck::Record if !force => RefreshScope::Headers,
             _ => entry_scope(force),
         };
@@ -305,9 +310,8 @@ impl UfsSync {
     /// the same.
     pub(crate) async fn sync_restored(&self, path: &FsPath) {
         let sync = async {
-            let generation = self.generation();
             match self.metadata.query_stat(path).await? {
-                QueryResponse::Absent(absent) => self.sync_missing(&absent, generation, true).await,
+                QueryResponse::Absent(absent) => self.sync_missing(&absent, true).await,
                 QueryResponse::Status(file) if !file.is_dir() => self.check_version(&file).await,
                 _ => Ok(SyncOutcome::Unchanged),
             }
@@ -318,12 +322,10 @@ impl UfsSync {
     }
 
     /// Checks the store for the first missing component of a path, and adds it to the namespace if
-    /// it exists. `generation` is [`FreshnessCache::generation`] from before the namespace was
-    /// queried.
+    /// it exists.
     pub(crate) fn sync_missing<'a>(
         &'a self,
         absent: &'a Absent,
-        generation: u64,
         force: bool,
     ) -> BoxFuture<'a, Result<SyncOutcome>> {
         Box::pin(async move {
@@ -331,7 +333,6 @@ impl UfsSync {
                 return Ok(SyncOutcome::Unchanged);
             };
             let path = absent.dir.join(&absent.name)?;
-            self.freshness.record_missing(&path, absent);
             let max_age = if force {
                 Duration::ZERO
             } else {
@@ -342,35 +343,12 @@ impl UfsSync {
             if mounted.is_reader() {
                 return self.delegate_missing(mount, &path, force).await;
             }
-            let key = mounted.file_key(&path)?;
-            if self.freshness.synced_within(mount, key.as_str(), max_age) {
-                // Another task may have added the entry while the response that it is missing was in
-                // flight.
-                return Ok(if self.freshness.generation() == generation {
-                    SyncOutcome::Unchanged
-                } else {
-                    SyncOutcome::SyncedByPeer
-                });
-            }
-            let prefix = mounted.directory_key(&absent.dir)?;
-            if self
-                .freshness
-                .is_being_filled(mount, prefix.as_str(), max_age)
-            {
-                return Ok(SyncOutcome::Unchanged);
-            }
-            let dir = ParentDir {
-                path: &absent.dir,
-                inode: absent.dir_inode,
+            let lookup = SyncLookup {
+                unloaded_since: absent.unloaded_since,
+                ..self.lookup(&mounted, &path, LookupKind::Missing, max_age)
             };
-            let synced = self.sync_name_or_dir(
-                &mounted,
-                dir,
-                &absent.name,
-                None,
-                max_age,
-                HeaderCheck::Skip,
-            );
+            let check = EntryCheck::new(max_age, HeaderCheck::Skip);
+            let synced = self.sync_entry(&mounted, absent.dir_inode, lookup, None, check);
             match synced.await {
                 Err(error) if self.mounts.became_reader(mount, &error).await => {}
                 result => return result,
@@ -394,45 +372,45 @@ impl UfsSync {
         })
     }
 
-    /// Syncs the entry `name` of a directory with the store, or the whole directory if that is
-    /// cheaper. `known` is the namespace's status of the entry, if any. Does nothing if another
-    /// client has synced it within `max_age`.
-    fn sync_name_or_dir<'a>(
+    /// Syncs the entry of `lookup`, which is in the directory `dir`, together with its neighbors if
+    /// the leader finds that cheaper. `known` is the namespace's status of the entry, if any.
+    fn sync_entry<'a>(
         &'a self,
         mounted: &'a OpenedMount,
-        dir: ParentDir<'a>,
-        name: &'a str,
+        dir: InodeId,
+        lookup: SyncLookup,
         known: Option<&'a FileStatus>,
-        max_age: Duration,
-        check: HeaderCheck,
+        mut check: EntryCheck,
     ) -> BoxFuture<'a, Result<SyncOutcome>> {
         Box::pin(async move {
-            if let Some(outcome) = self
-                .list_dir_if_cheaper(mounted, dir.path, dir.inode, max_age)
-                .await?
-            {
-                return Ok(outcome);
-            }
-            let target = SyncTarget {
-                dir: dir.inode,
-                name: Some(name.to_owned()),
+            let (Some(parent), Some(name)) = (lookup.path.parent(), lookup.path.name()) else {
+                return Ok(SyncOutcome::Unchanged);
             };
-            let Some(lock) = self.acquire_lock(target, max_age).await? else {
+            let target = SyncTarget::entry(dir, name);
+            let Some(lock) = self
+                .lock_or_list_neighbors(mounted, target, &lookup, check, 1)
+                .await?
+            else {
                 return Ok(SyncOutcome::SyncedByPeer);
             };
+            check.accepts_object |= lock.plan == SyncPlan::Object && known.is_none();
             let target_dir = SyncDir {
-                path: dir.path.clone(),
-                inode: dir.inode,
+                path: parent,
+                inode: dir,
                 mount: mounted.id(),
                 seen: lock.seen,
                 status: None,
                 restamp: false,
             };
-            let result =
-                self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at, check);
-            let result = result.await;
-            let is_current = matches!(&result, Ok(synced) if synced.is_current);
-            lock.release(is_current).await;
+            let result = self
+                .probe_and_merge(mounted, &target_dir, name, known, check)
+                .await;
+            let completion = result.as_ref().map(|synced| SyncCompletion {
+                complete: synced.is_current,
+                keys: 0,
+                found_directory: matches!(synced.found, ProbeResult::Directory(_)),
+            });
+            lock.release_with(completion.unwrap_or_default()).await;
             let synced = result?;
             if synced.needs_tree_removal {
                 self.remove_stale_tree(&target_dir, name).await?;
@@ -496,15 +474,13 @@ impl UfsSync {
             QueryResponse::Status(status) => (self.resolve_dir(dir).await?, Some(status)),
             _ => (self.resolve_dir(dir).await?, None),
         };
-        let started = Instant::now();
         let mounted = self.mounts.mounted_for_write(target_dir.mount).await?;
         let synced = self.probe_and_merge(
             &mounted,
             &target_dir,
             name,
             known.as_ref(),
-            started,
-            HeaderCheck::Skip,
+            EntryCheck::new(Duration::ZERO, HeaderCheck::Skip),
         );
         let synced = synced.await?;
         Ok((target_dir, synced))
@@ -552,95 +528,6 @@ impl UfsSync {
         }
     }
 
-    /// Waits for the sync lock, which lets one client at a time refresh `target` from the store.
-    /// Returns `None` if a client has synced it within `max_age`, so that no sync is needed.
-    pub(crate) async fn acquire_lock(
-        &self,
-        target: SyncTarget,
-        max_age: Duration,
-    ) -> Result<Option<SyncLock>> {
-        self.acquire_lock_timeout(target, max_age, SYNC_LOCK_TIMEOUT)
-            .await
-    }
-
-    /// Waits up to `max_wait` for the sync lock, which lets one client at a time refresh `target`
-    /// from the store. After that, returns a [`SyncLock`] that holds no lock, so that the caller
-    /// syncs concurrently with the holder. Returns `None` if a client has synced `target` within
-    /// `max_age`.
-    fn acquire_lock_timeout(
-        &self,
-        target: SyncTarget,
-        max_age: Duration,
-        max_wait: Duration,
-    ) -> BoxFuture<'_, Result<Option<SyncLock>>> {
-        Box::pin(async move {
-            let started = Instant::now();
-            loop {
-                let request = SyncRequest {
-                    target: target.clone(),
-                    max_age: (max_age < UNLIMITED_AGE).then_some(max_age),
-                    keep: None,
-                    paused: false,
-                };
-                let requested_at = Instant::now();
-                let result = self.metadata.begin_sync(request).await;
-                if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
-                    // A write grant has been reduced or revoked since its mount was opened.
-                    self.mounts.invalidate_all();
-                }
-                match result? {
-                    SyncLockResult::Fresh { .. } => return Ok(None),
-                    SyncLockResult::Acquired { ticket, seen } => {
-                        let metadata = Arc::clone(&self.metadata);
-                        let guard =
-                            lock::SyncLockGuard::new(metadata, self.tasks.clone(), target, ticket);
-                        return Ok(Some(SyncLock {
-                            seen,
-                            requested_at,
-                            guard: Some(guard),
-                        }));
-                    }
-                    SyncLockResult::Busy { .. } if started.elapsed() >= max_wait => {
-                        return Ok(Some(SyncLock {
-                            requested_at: Instant::now(),
-                            seen: self.metadata.applied_index().await?,
-                            guard: None,
-                        }));
-                    }
-                    SyncLockResult::Busy { retry_in } => {
-                        let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
-                        let _phase = crate::telemetry::timing::waiting();
-                        tokio::time::sleep(self.entropy.jitter(wait)).await;
-                    }
-                }
-            }
-        })
-    }
-
-    /// Returns the maximum age of metadata at `path`, from its `sync.interval`. `None` means no
-    /// limit.
-    pub(crate) async fn max_age(&self, path: &FsPath) -> Result<Option<Duration>> {
-        let interval = match self.freshness.interval(path) {
-            Some(interval) => interval,
-            None => {
-                let conf = self.metadata.path_conf(path).await?;
-                let interval = conf.effective.effective_sync_interval();
-                self.freshness.record_interval(path, interval);
-                interval
-            }
-        };
-        Ok(interval_to_max_age(interval))
-    }
-
-    /// Returns the maximum age of an existing entry's metadata, using the interval in `status` if
-    /// it has one. `None` means no limit.
-    async fn max_age_of_entry(&self, status: &FileStatus) -> Result<Option<Duration>> {
-        match status.freshness {
-            Some(known) => Ok(interval_to_max_age(known.interval)),
-            None => self.max_age(&status.path).await,
-        }
-    }
-
     /// Returns the headers that the namespace has recorded for `known`, if `check` needs them.
     async fn recorded_headers(
         &self,
@@ -662,32 +549,29 @@ impl UfsSync {
     }
 
     /// Probes the store for the entry `name`, and updates the namespace if the result differs from
-    /// `known`, the namespace's status of that entry. `started` is when the sync began.
+    /// `known`, the namespace's status of that entry.
     fn probe_and_merge<'a>(
         &'a self,
         mounted: &'a OpenedMount,
         target_dir: &'a SyncDir,
         name: &'a str,
         mut known: Option<&'a FileStatus>,
-        started: Instant,
-        check: HeaderCheck,
+        check: EntryCheck,
     ) -> BoxFuture<'a, Result<NameSyncResult>> {
         Box::pin(async move {
             let path = target_dir.path.join(name)?;
-            let key = match known {
-                Some(status) if status.is_dir() => mounted.directory_key(&path)?,
-                _ => mounted.file_key(&path)?,
-            };
+            let started = Instant::now();
             let mut target_dir = target_dir.clone();
             let mut merged = false;
             loop {
-                let recorded = self.recorded_headers(known, check);
-                let (found, recorded) = tokio::join!(self.probe(mounted, &path), recorded);
+                let recorded = self.recorded_headers(known, check.headers);
+                let probe = self.probe(mounted, &path, check.accepts_object);
+                let (found, recorded) = tokio::join!(probe, recorded);
                 let found = found?;
                 let recorded = recorded?;
                 let has_new_headers = match (found.headers(), recorded) {
                     (Some(stored), Some(recorded)) => !recorded.matches_stored(stored),
-                    (Some(_), None) => check == HeaderCheck::Record,
+                    (Some(_), None) => check.headers == HeaderCheck::Record,
                     (None, _) => false,
                 };
                 let unchanged = known.filter(|status| status.is_dir() || !has_new_headers);
@@ -712,15 +596,9 @@ impl UfsSync {
                 // else.
                 let skipped = !report.skipped.is_empty() && report.removed == 0;
                 let is_current = !skipped && !report.moved_on && !needs_tree_removal;
-                if is_current {
-                    self.freshness
-                        .record_key(target_dir.mount, key.as_str(), started);
-                }
                 if is_current && found == ProbeResult::Missing {
-                    let prefix = mounted.directory_key(&path)?;
-                    let prefix = prefix.as_str();
-                    self.freshness
-                        .record_empty_prefix(target_dir.mount, prefix, started);
+                    self.new_paths
+                        .record_empty(target_dir.mount, &path, started);
                 }
                 return Ok(NameSyncResult {
                     found,
@@ -743,15 +621,7 @@ fn entry_scope(force: bool) -> RefreshScope {
 
 /// Returns how long the response `absent` may be trusted without checking the store.
 fn max_age_of_absence(absent: &Absent) -> Duration {
-    interval_to_max_age(absent.interval).unwrap_or(UNLIMITED_AGE)
-}
-
-/// Converts a sync interval to a maximum metadata age. `None` means no limit.
-fn interval_to_max_age(interval: SyncInterval) -> Option<Duration> {
-    match interval {
-        SyncInterval::Every(age) => Some(age),
-        SyncInterval::Never => None,
-    }
+    absent.interval.max_age().unwrap_or(UNLIMITED_AGE)
 }
 
 /// Returns the error for a sync of a path that is no longer inside a mount.

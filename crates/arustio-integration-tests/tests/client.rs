@@ -12,6 +12,7 @@ mod copies;
 mod deep_trees;
 mod errors;
 mod fake_blocks;
+mod freshness;
 mod headers;
 mod identity;
 mod in_doubt;

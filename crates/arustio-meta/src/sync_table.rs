@@ -1,5 +1,5 @@
-//! Sync locks and last-sync times: which client may sync a directory or entry with its store, and
-//! when it was last synced (L4, R3).
+//! Sync locks and last-sync times: when each entry, directory and key range was last checked
+//! against its store, and which client checks what next (L4, R3, ADR 0088).
 //!
 //! This is soft state on one metadata server. It is bounded and not replicated, and losing it costs
 //! an extra request to the store but never causes a wrong response. Syncs are single-flight: one
@@ -14,20 +14,36 @@
 //! release another client's lock on the current leader.
 //!
 //! The caller supplies the time: a monotonic clock for ages, and a wall clock for display.
+//!
+//! - `locks` grants the locks, and holds the records of entries and directories.
+//! - `ranges` holds the records of key ranges.
+//! - `demand` measures how a mount is being read.
+//! - `ages` finds the records that cover a path.
+//! - `plan` decides whether a client checks one entry or lists its neighbors too.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+mod ages;
+mod demand;
+mod locks;
+mod plan;
+mod ranges;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod workload_tests;
+
+use std::collections::HashMap;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
-use arustio_types::{InodeId, LogIndex, Timestamp};
-use lru::LruCache;
+use arustio_types::meta::status::is_within;
+use arustio_types::meta::sync::{
+    LookupKind, PathRange, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
+};
+use arustio_types::{InodeId, LogIndex, MountId, Timestamp};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 
-/// The number of directories that are recorded per acquisition of the table's mutex.
-const MAX_DIRS_PER_BATCH: usize = 1_024;
+use demand::{Demand, Misses, ScanBudget, WorkingSet};
+use locks::{Lock, Locks};
+use ranges::{MIN_FULL_RANGE_KEYS, Ranges};
 
 /// The capacity and timeouts of a [`SyncTable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +51,9 @@ pub struct SyncLimits {
     /// The maximum number of directories and entries in the table. The least recently used are
     /// evicted.
     pub max_entries: usize,
+    /// The maximum memory for the key ranges of all mounts, in bytes. A range of 1,000 keys takes
+    /// about 500 bytes. The oldest ranges of the mount that has the most are evicted.
+    pub max_range_bytes: usize,
     /// How long a sync lock (one client's exclusive right to refresh a path from the object store)
     /// stays valid if its holder does not renew it.
     pub lock_timeout: Duration,
@@ -46,7 +65,8 @@ pub struct SyncLimits {
 impl Default for SyncLimits {
     fn default() -> Self {
         Self {
-            max_entries: 1 << 17,
+            max_entries: 1 << 16,
+            max_range_bytes: 24 << 20,
             lock_timeout: Duration::from_secs(5),
             retry_delay: Duration::from_millis(20),
         }
@@ -72,30 +92,55 @@ pub struct SyncTable {
 
 #[derive(Debug)]
 struct Inner {
-    /// The lock and last sync time of each tracked directory or entry, ordered so that a directory
-    /// and its entries are adjacent.
-    entries: BTreeMap<SyncTarget, Entry>,
-    /// The tracked directories and entries ordered by last use, for LRU eviction.
-    lru: LruCache<SyncTarget, ()>,
-    tickets: HashMap<u64, SyncTarget>,
-    rng: StdRng,
+    locks: Locks,
+    mounts: HashMap<MountId, MountState>,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Entry {
-    last_sync: Option<SyncTime>,
-    lock: Option<SyncLock>,
+/// The listed key ranges of one mount, and the demand for its metadata.
+#[derive(Debug, Default)]
+struct MountState {
+    ranges: Ranges,
+    misses: Misses,
+    budget: ScanBudget,
+    working_set: WorkingSet,
+    /// The ranges that are being listed, with the tickets of their locks.
+    scans: Vec<(u64, PathRange)>,
+    /// Whether the store cannot list ranges, so that directories take their role.
+    lists_by_directory: bool,
 }
 
+/// A completed sync of an entry, a directory or a key range.
 #[derive(Debug, Clone, Copy)]
-struct SyncLock {
-    ticket: u64,
+struct Record {
     started: SyncTime,
-    /// The monotonic time at which the holder last acquired or renewed the lock.
-    renewed_at: Duration,
-    /// Whether the lock's holder has paused its work. A paused holder loses the lock as soon as
-    /// another client requests it.
-    paused: bool,
+    /// When the sync was reported. A query that started earlier may not reflect it.
+    reported_at: Duration,
+    /// The applied log index at that time.
+    applied: LogIndex,
+    ticket: u64,
+    keys: usize,
+    demand: Demand,
+}
+
+impl Record {
+    fn new(lock: &Lock, applied: LogIndex, now: SyncTime) -> Self {
+        Self {
+            started: lock.started,
+            reported_at: now.elapsed,
+            applied,
+            ticket: lock.ticket,
+            keys: 0,
+            demand: Demand::default(),
+        }
+    }
+
+    fn age(&self, now: Duration) -> Duration {
+        now.saturating_sub(self.started.elapsed)
+    }
+
+    fn is_fresh(&self, max_age: Option<Duration>, now: Duration) -> bool {
+        max_age.is_none_or(|max_age| is_within(Some(self.age(now)), max_age))
+    }
 }
 
 impl SyncTable {
@@ -105,77 +150,80 @@ impl SyncTable {
         Self {
             limits,
             inner: Mutex::new(Inner {
-                entries: BTreeMap::new(),
-                lru: LruCache::unbounded(),
-                tickets: HashMap::new(),
-                rng: StdRng::seed_from_u64(seed),
+                locks: Locks::new(limits, seed),
+                mounts: HashMap::new(),
             }),
         }
     }
 
-    /// Acquires the sync lock (the exclusive right to refresh a directory or entry from the store)
-    /// for the request's target, or renews it if the request has the holder's ticket. Returns
-    /// without the lock if the last sync is recent enough or another client holds it.
+    /// Acquires the sync lock for the request's target, which is in `mount`, or renews it if the
+    /// request has the holder's ticket. Returns without the lock if the last sync is recent enough
+    /// or another client is syncing the target.
     ///
     /// `applied` is the log index that this server has applied. The holder passes it as `seen` with
     /// its store listing, so that later changes are not overwritten.
     pub fn acquire(
         &self,
+        mount: MountId,
         request: &SyncRequest,
         applied: LogIndex,
         now: SyncTime,
     ) -> SyncLockResult {
         let mut inner = self.inner.lock();
-        if let Some(ticket) = request.keep {
-            return inner.renew(request, ticket, applied, now);
-        }
-        if let Some(last_sync) = inner.last_sync(&request.target) {
-            let age = now.elapsed.saturating_sub(last_sync.elapsed);
-            // `max_age` is inclusive, but zero forces a sync even within the same clock tick.
-            let fresh = request
-                .max_age
-                .is_none_or(|max| !max.is_zero() && age <= max);
-            if fresh {
-                inner.touch(&request.target);
-                return SyncLockResult::Fresh {
-                    checked_at: last_sync.wall,
-                };
-            }
-        }
-        let lock = inner.entries.get(&request.target).and_then(|e| e.lock);
-        if let Some(lock) = lock {
-            let since_renewal = now.elapsed.saturating_sub(lock.renewed_at);
-            if since_renewal < self.limits.lock_timeout && !lock.paused {
-                let remaining = self.limits.lock_timeout - since_renewal;
-                return SyncLockResult::Busy {
-                    retry_in: remaining.min(self.limits.retry_delay),
-                };
-            }
-            inner.tickets.remove(&lock.ticket);
-        }
-        let ticket = inner.grant(&request.target, now);
-        inner.evict(self.limits.max_entries);
-        SyncLockResult::Acquired {
-            ticket,
-            seen: applied,
+        let granted = if let Some(ticket) = request.keep {
+            let is_renewed = inner.renew(request, ticket, applied, now);
+            inner.evict_ranges(self.limits.max_range_bytes);
+            is_renewed.then_some((ticket, SyncPlan::Target))
+        } else if let Some(record) = inner.fresh_record(mount, request, now.elapsed) {
+            return SyncLockResult::Fresh {
+                checked_at: record.started.wall,
+            };
+        } else {
+            inner.grant(mount, request, now)
+        };
+        match granted {
+            Some((ticket, plan)) => SyncLockResult::Acquired {
+                ticket,
+                seen: applied,
+                plan,
+            },
+            None => SyncLockResult::Busy {
+                retry_in: self.limits.retry_delay,
+            },
         }
     }
 
-    /// Releases the sync lock (the exclusive right to refresh a path from the store) that `ticket`
-    /// identifies. If `succeeded` is `true`, records the start time of the refresh as the path's
-    /// last sync time. Does nothing if the lock has passed to another client.
-    pub fn finish(&self, ticket: u64, succeeded: bool) {
-        let mut inner = self.inner.lock();
-        let Some(target) = inner.tickets.remove(&ticket) else {
+    /// Releases the sync lock that `ticket` identifies, and records the start of a complete sync as
+    /// its target's last sync time. Does nothing if the lock has passed to another client.
+    pub fn finish(
+        &self,
+        ticket: u64,
+        completion: &SyncCompletion,
+        applied: LogIndex,
+        now: SyncTime,
+    ) {
+        let Inner { locks, mounts } = &mut *self.inner.lock();
+        let Some((lock, entry)) = locks.release(ticket) else {
             return;
         };
-        if let Some(entry) = inner.entries.get_mut(&target)
-            && let Some(lock) = entry.lock.filter(|lock| lock.ticket == ticket)
-        {
-            entry.lock = None;
-            if succeeded {
-                entry.last_sync = Some(lock.started);
-            }
+        if completion.complete {
+            entry.record_sync(Record {
+                keys: completion.keys,
+                ..Record::new(&lock, applied, now)
+            });
+        }
+        let Some(lookup) = lock
+            .lookup
+            .filter(|it| it.unit.is_some() && !lock.is_for_neighbors)
+        else {
+            return;
+        };
+        let misses = &mut mounts.entry(lock.mount).or_default().misses;
+        let is_small = completion.complete && completion.keys < MIN_FULL_RANGE_KEYS;
+        if completion.found_directory {
+            misses.remove(lookup.path.as_str());
+        } else if lookup.kind == LookupKind::Listing && is_small {
+            misses.add(&PathRange::under(&lookup.path).from, now.elapsed);
         }
     }
 
@@ -183,401 +231,95 @@ impl SyncTable {
     pub fn locked_dir(&self, ticket: u64) -> Option<InodeId> {
         self.inner
             .lock()
-            .tickets
-            .get(&ticket)
+            .locks
+            .target_of(ticket)
             .map(|target| target.dir)
-    }
-
-    /// Marks the subdirectories in `below` as refreshed from the object store by a recursive sync,
-    /// as if each had been synced individually. `ticket` identifies the lock of that sync. Must be
-    /// called before [`Self::finish`].
-    pub fn record_synced_subdirs(&self, ticket: u64, below: &[InodeId]) {
-        // Release the mutex between batches, so that other requests do not wait long.
-        for batch in below.chunks(MAX_DIRS_PER_BATCH) {
-            let mut inner = self.inner.lock();
-            let Some(started) = inner.held_lock(ticket).map(|lock| lock.started) else {
-                return;
-            };
-            for dir in batch {
-                inner.record_dir_sync(*dir, started);
-            }
-            inner.evict(self.limits.max_entries);
-        }
-    }
-
-    /// Returns when the entry `name` in `dir` was last refreshed from the object store, either
-    /// individually or as part of the whole directory. If `name` is `None`, returns when the
-    /// directory was last refreshed. The time is the start of the refresh, or `None` if no refresh
-    /// is recorded.
-    pub fn checked_at(&self, dir: InodeId, name: Option<&str>) -> Option<Timestamp> {
-        let name = name.map(str::to_owned);
-        let last_sync = self.inner.lock().last_sync(&SyncTarget { dir, name });
-        last_sync.map(|last_sync| last_sync.wall)
-    }
-
-    /// Returns the start time of the last sync that covered `name` in `dir`, and its age at `now`.
-    /// Returns `None` if no sync is recorded.
-    pub fn last_sync_and_age(
-        &self,
-        dir: InodeId,
-        name: &str,
-        now: SyncTime,
-    ) -> Option<(Timestamp, Duration)> {
-        let name = Some(name.to_owned());
-        let target = SyncTarget { dir, name };
-        let mut inner = self.inner.lock();
-        let last_sync = inner.last_sync(&target)?;
-        // Count this as a use for LRU eviction, because the client that gets this result need not
-        // request the lock.
-        inner.touch(&target);
-        let age = now.elapsed.saturating_sub(last_sync.elapsed);
-        Some((last_sync.wall, age))
-    }
-
-    /// Returns `true` if the table tracks any individual entry of `dir`. If it returns `false`, the
-    /// directory's own last sync time applies to all its entries.
-    pub fn has_child_entries(&self, dir: InodeId) -> bool {
-        let dir_target = SyncTarget { dir, name: None };
-        let inner = self.inner.lock();
-        let after_dir = (Bound::Excluded(dir_target), Bound::Unbounded);
-        let next = inner.entries.range(after_dir).next();
-        next.is_some_and(|(next, _)| next.dir == dir)
-    }
-
-    /// Removes the last sync time and the lock of `target`, for example after a command has changed
-    /// its entries.
-    pub fn invalidate(&self, target: &SyncTarget) {
-        self.inner.lock().remove(target);
-    }
-
-    /// Returns the number of directories and entries in the table.
-    pub fn len(&self) -> usize {
-        self.inner.lock().entries.len()
-    }
-
-    /// Returns `true` if the table is empty.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
     }
 }
 
 impl Inner {
-    /// Returns the start time of the last sync that covered `target`. A sync of a whole directory
-    /// covers each of its entries.
-    fn last_sync(&self, target: &SyncTarget) -> Option<SyncTime> {
-        let dir = target.dir;
-        let name = None;
-        let syncs = [&SyncTarget { dir, name }, target];
-        let syncs = syncs
-            .into_iter()
-            .filter_map(|sync_target| self.entries.get(sync_target)?.last_sync);
-        syncs.max_by_key(|last_sync| last_sync.elapsed)
-    }
-
-    /// Returns the lock that `ticket` holds, or `None` if it was released or has passed to another
-    /// client.
-    fn held_lock(&self, ticket: u64) -> Option<SyncLock> {
-        let entry = self.entries.get(self.tickets.get(&ticket)?)?;
-        entry.lock.filter(|lock| lock.ticket == ticket)
-    }
-
-    /// Records a sync of all of `dir` that began at `started`, unless a newer sync is already
-    /// recorded.
-    fn record_dir_sync(&mut self, dir: InodeId, started: SyncTime) {
-        let target = SyncTarget { dir, name: None };
-        let entry = self.entries.entry(target.clone()).or_default();
-        let newer = entry
-            .last_sync
-            .filter(|known| known.elapsed > started.elapsed);
-        entry.last_sync = newer.or(Some(started));
-        self.touch(&target);
-    }
-
-    fn touch(&mut self, target: &SyncTarget) {
-        if self.entries.contains_key(target) {
-            self.lru.put(target.clone(), ());
+    /// Grants a lock for `request`, and returns its ticket and plan. Returns `None` if the caller
+    /// has to wait for another client.
+    fn grant(
+        &mut self,
+        mount: MountId,
+        request: &SyncRequest,
+        now: SyncTime,
+    ) -> Option<(u64, SyncPlan)> {
+        if self.locks.holder(&request.target, now.elapsed).is_some() {
+            return None;
         }
+        let plan = self.plan(mount, request, now.elapsed)?;
+        let target = match plan {
+            SyncPlan::Directory { .. } => SyncTarget::directory(request.target.dir),
+            SyncPlan::Target | SyncPlan::Object | SyncPlan::Range { .. } => request.target.clone(),
+        };
+        let lock = self.locks.grant(&target, mount, now);
+        lock.lookup.clone_from(&request.lookup);
+        lock.is_for_neighbors = !matches!(plan, SyncPlan::Target | SyncPlan::Object);
+        if let SyncPlan::Range { range, .. } = &plan {
+            let state = self.mounts.entry(mount).or_default();
+            state.scans.push((lock.ticket, range.clone()));
+        }
+        Some((lock.ticket, plan))
     }
 
-    fn grant(&mut self, target: &SyncTarget, now: SyncTime) -> u64 {
-        let ticket = self.rng.random();
-        let entry = self.entries.entry(target.clone()).or_default();
-        entry.lock = Some(SyncLock {
-            ticket,
-            started: now,
-            renewed_at: now.elapsed,
-            paused: false,
-        });
-        self.tickets.insert(ticket, target.clone());
-        self.touch(target);
-        ticket
-    }
-
-    /// Renews the lock that `ticket` holds for refreshing a path from the store. Returns `Busy` if
-    /// the caller no longer holds it, or if a newer sync has covered the path.
+    /// Renews the lock that `ticket` holds, and records its progress. Returns `false` if the caller
+    /// no longer holds it, or if newer syncs have covered the directory that it lists.
     fn renew(
         &mut self,
         request: &SyncRequest,
         ticket: u64,
-        seen: LogIndex,
+        applied: LogIndex,
         now: SyncTime,
-    ) -> SyncLockResult {
-        let last_sync = self.last_sync(&request.target);
-        let lock = self
-            .entries
-            .get_mut(&request.target)
-            .and_then(|entry| entry.lock.as_mut());
+    ) -> bool {
+        let dir = request.target.dir;
+        let Some(lock) = self.locks.held_in(dir, ticket) else {
+            return false;
+        };
+        let record = Record::new(lock, applied, now);
+        let ranges = &mut self.mounts.entry(lock.mount).or_default().ranges;
         // A recursive sync of a parent overtakes the holder without taking its lock.
-        let is_newest =
-            |lock: &SyncLock| last_sync.is_none_or(|synced| synced.elapsed <= lock.started.elapsed);
-        match lock.filter(|lock| lock.ticket == ticket && is_newest(lock)) {
-            Some(lock) => {
-                lock.renewed_at = now.elapsed;
-                lock.paused = request.paused;
-                SyncLockResult::Acquired { ticket, seen }
+        let is_newer = |other: &Record| {
+            other.ticket != ticket && other.started.elapsed > record.started.elapsed
+        };
+        if let Some(lookup) = lock
+            .lookup
+            .as_ref()
+            .filter(|it| it.kind == LookupKind::Listing)
+            && ranges.oldest_under(&lookup.path, is_newer).is_ok()
+        {
+            return false;
+        }
+        lock.renewed_at = now.elapsed;
+        lock.paused = request.paused;
+        for listed in &request.progress.ranges {
+            let mut record = Record {
+                keys: listed.keys,
+                ..record
+            };
+            let delay = listed.delay.min(record.age(now.elapsed));
+            record.started.elapsed += delay;
+            record.started.wall = record.started.wall.plus(delay);
+            ranges.insert(&listed.range, record);
+        }
+        if let Some(children) = &request.progress.children {
+            let entry = self.locks.entry(&SyncTarget::directory(dir));
+            entry.partial_listing = Some(Box::new((children.clone(), record)));
+        }
+        true
+    }
+
+    fn evict_ranges(&mut self, max_bytes: usize) {
+        while self.range_bytes() > max_bytes {
+            let all = self.mounts.values_mut().map(|state| &mut state.ranges);
+            if let Some(largest) = all.max_by_key(|ranges| ranges.bytes()) {
+                largest.evict_oldest();
             }
-            None => SyncLockResult::Busy {
-                retry_in: Duration::ZERO,
-            },
         }
     }
 
-    fn evict(&mut self, limit: usize) {
-        while self.entries.len() > limit.max(1) {
-            let Some((oldest, ())) = self.lru.pop_lru() else {
-                return;
-            };
-            self.remove(&oldest);
-        }
-    }
-
-    fn remove(&mut self, target: &SyncTarget) {
-        if let Some(entry) = self.entries.remove(target) {
-            self.lru.pop(target);
-            if let Some(lock) = entry.lock {
-                self.tickets.remove(&lock.ticket);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(millis: u64) -> SyncTime {
-        SyncTime {
-            elapsed: Duration::from_millis(millis),
-            wall: Timestamp::from_millis(1_000_000 + i64::try_from(millis).unwrap()),
-        }
-    }
-
-    fn request(dir: u64, name: Option<&str>, max_age: Option<u64>) -> SyncRequest {
-        SyncRequest {
-            target: SyncTarget {
-                dir: InodeId::new(dir),
-                name: name.map(str::to_owned),
-            },
-            max_age: max_age.map(Duration::from_millis),
-            keep: None,
-            paused: false,
-        }
-    }
-
-    fn ticket(lock: &SyncLockResult) -> u64 {
-        match lock {
-            SyncLockResult::Acquired { ticket, .. } => *ticket,
-            other => panic!("expected to acquire the lock, got {other:?}"),
-        }
-    }
-
-    #[test]
-    fn l4_a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire = |keep, paused| {
-            let request = SyncRequest {
-                keep,
-                paused,
-                ..request(5, None, Some(60_000))
-            };
-            table.acquire(&request, LogIndex::new(9), at(0))
-        };
-        let first = ticket(&acquire(None, false));
-        acquire(Some(first), true);
-        acquire(Some(first), false);
-        assert!(matches!(acquire(None, false), SyncLockResult::Busy { .. }));
-
-        acquire(Some(first), true);
-        let second = ticket(&acquire(None, false));
-        table.finish(first, true);
-        assert!(matches!(acquire(None, false), SyncLockResult::Busy { .. }));
-
-        acquire(Some(second), true);
-        table.finish(second, true);
-        assert!(matches!(acquire(None, false), SyncLockResult::Fresh { .. }));
-    }
-
-    #[test]
-    fn l2_a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire = |dir, keep, now| {
-            let request = SyncRequest {
-                keep,
-                ..request(dir, None, Some(0))
-            };
-            table.acquire(&request, LogIndex::new(9), at(now))
-        };
-        let child = ticket(&acquire(5, None, 0));
-        let parent = ticket(&acquire(4, None, 10));
-        assert_eq!(ticket(&acquire(5, Some(child), 20)), child);
-        table.record_synced_subdirs(parent, &[InodeId::new(5)]);
-        assert!(matches!(
-            acquire(5, Some(child), 30),
-            SyncLockResult::Busy { .. }
-        ));
-    }
-
-    #[test]
-    fn l4_one_client_syncs_and_the_others_wait_for_its_result() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire =
-            |now| table.acquire(&request(5, None, Some(60_000)), LogIndex::new(9), at(now));
-        let first = acquire(0);
-        assert!(matches!(first, SyncLockResult::Acquired { seen, .. } if seen == LogIndex::new(9)));
-        assert!(matches!(acquire(1), SyncLockResult::Busy { .. }));
-        table.finish(ticket(&first), true);
-        assert!(
-            matches!(acquire(2), SyncLockResult::Fresh { checked_at } if checked_at == at(0).wall)
-        );
-        assert!(matches!(acquire(60_001), SyncLockResult::Acquired { .. }));
-    }
-
-    #[test]
-    fn l4_a_failed_or_timed_out_sync_releases_the_lock() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire =
-            |now| table.acquire(&request(5, Some("a"), Some(1)), LogIndex::new(1), at(now));
-        let first = acquire(0);
-        table.finish(ticket(&first), false);
-        let second = acquire(1);
-        assert!(matches!(acquire(5_000), SyncLockResult::Busy { .. }));
-        let third = acquire(5_001);
-        table.finish(ticket(&second), true);
-        assert!(matches!(acquire(5_002), SyncLockResult::Busy { .. }));
-        table.finish(ticket(&third), true);
-        assert_eq!(
-            table.checked_at(InodeId::new(5), Some("a")),
-            Some(at(5_001).wall)
-        );
-    }
-
-    #[test]
-    fn l4_a_lock_is_held_as_long_as_its_holder_renews_it() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire = |now| table.acquire(&request(5, None, Some(1)), LogIndex::new(1), at(now));
-        let renew = |held_ticket, now| {
-            let request = SyncRequest {
-                keep: Some(held_ticket),
-                ..request(5, None, Some(0))
-            };
-            table.acquire(&request, LogIndex::new(1), at(now))
-        };
-        let first = ticket(&acquire(0));
-        for now in [4_000, 8_000, 12_000] {
-            assert!(matches!(renew(first, now), SyncLockResult::Acquired { .. }));
-        }
-        assert!(matches!(acquire(16_999), SyncLockResult::Busy { .. }));
-        let second = ticket(&acquire(17_000));
-        assert!(matches!(renew(first, 17_001), SyncLockResult::Busy { .. }));
-        assert!(matches!(acquire(21_999), SyncLockResult::Busy { .. }));
-        assert!(matches!(
-            renew(second, 21_999),
-            SyncLockResult::Acquired { .. }
-        ));
-    }
-
-    #[test]
-    fn l4_a_ticket_from_the_previous_leader_releases_no_other_lock() {
-        let [before, now] = [1, 2].map(|seed| SyncTable::new(SyncLimits::default(), seed));
-        let acquire = |table: &SyncTable, moment| {
-            table.acquire(&request(5, None, Some(1)), LogIndex::new(1), at(moment))
-        };
-        let late = acquire(&before, 0);
-        let current = acquire(&now, 1);
-        now.finish(ticket(&late), true);
-        assert!(matches!(acquire(&now, 2), SyncLockResult::Busy { .. }));
-        assert_eq!(now.checked_at(InodeId::new(5), None), None);
-        now.finish(ticket(&current), true);
-        assert_eq!(now.checked_at(InodeId::new(5), None), Some(at(1).wall));
-    }
-
-    #[test]
-    fn r3_a_listing_syncs_every_entry_and_max_age_zero_forces_a_sync() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let listing = table.acquire(&request(5, None, None), LogIndex::new(1), at(0));
-        table.finish(ticket(&listing), true);
-        let age = |now| Some(table.last_sync_and_age(InodeId::new(5), "a", at(now))?.1);
-        assert_eq!(age(10), Some(Duration::from_millis(10)));
-        assert_eq!(table.last_sync_and_age(InodeId::new(6), "a", at(10)), None);
-        let acquire_name =
-            |max| table.acquire(&request(5, Some("a"), max), LogIndex::new(1), at(10));
-        assert!(matches!(
-            acquire_name(Some(10)),
-            SyncLockResult::Fresh { .. }
-        ));
-        assert!(matches!(acquire_name(None), SyncLockResult::Fresh { .. }));
-        assert!(matches!(
-            acquire_name(Some(0)),
-            SyncLockResult::Acquired { .. }
-        ));
-        assert_eq!(
-            table.checked_at(InodeId::new(5), Some("b")),
-            Some(at(0).wall)
-        );
-        assert_eq!(table.checked_at(InodeId::new(6), None), None);
-        assert!(
-            table.has_child_entries(InodeId::new(5)),
-            "a lock was granted for one of its entries"
-        );
-        assert!(!table.has_child_entries(InodeId::new(4)));
-    }
-
-    #[test]
-    fn l4_a_recursive_sync_counts_as_a_sync_of_each_subdirectory() {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let acquire =
-            |dir, now| table.acquire(&request(dir, None, Some(100)), LogIndex::new(1), at(now));
-        let newer = ticket(&acquire(7, 20));
-        table.finish(newer, true);
-        let tree = ticket(&acquire(5, 10));
-        table.record_synced_subdirs(tree, &[6, 7].map(InodeId::new));
-        table.finish(tree, true);
-        let last_sync = |dir| table.checked_at(InodeId::new(dir), None);
-        assert_eq!(
-            [5, 6, 7].map(last_sync),
-            [10, 10, 20].map(|n| Some(at(n).wall))
-        );
-        assert!(matches!(acquire(6, 110), SyncLockResult::Fresh { .. }));
-        assert!(matches!(acquire(6, 111), SyncLockResult::Acquired { .. }));
-        table.record_synced_subdirs(tree, &[InodeId::new(8)]);
-        assert_eq!(last_sync(8), None, "the lock was already released");
-    }
-
-    #[test]
-    fn least_recently_used_entries_are_evicted() {
-        let limits = SyncLimits {
-            max_entries: 3,
-            ..SyncLimits::default()
-        };
-        let table = SyncTable::new(limits, 1);
-        for dir in 0..10 {
-            let lock = table.acquire(&request(dir, None, None), LogIndex::new(1), at(dir));
-            table.finish(ticket(&lock), true);
-        }
-        assert_eq!(table.len(), 3);
-        assert_eq!(table.checked_at(InodeId::new(0), None), None);
-        assert!(table.checked_at(InodeId::new(9), None).is_some());
-        table.invalidate(&request(9, None, None).target);
-        assert_eq!(table.checked_at(InodeId::new(9), None), None);
+    fn range_bytes(&self) -> usize {
+        self.mounts.values().map(|state| state.ranges.bytes()).sum()
     }
 }

@@ -126,6 +126,15 @@ impl fmt::Display for KeyFault {
     }
 }
 
+/// Returns a `start-after` value that sorts before `key`, with as few keys as possible between the
+/// two. Returns `None` if `key` is empty or ends in NUL.
+pub fn just_before(key: &str) -> Option<UfsKey> {
+    let last = key.chars().next_back()?;
+    let rest = &key[..key.len() - last.len_utf8()];
+    let before = (0..u32::from(last)).rev().find_map(char::from_u32)?;
+    Some(UfsKey::new(&format!("{rest}{before}{}", char::MAX)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

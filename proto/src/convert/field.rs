@@ -130,6 +130,11 @@ pub(super) fn whole_millis(value: Duration) -> u64 {
     u64::try_from(millis).unwrap_or(u64::MAX)
 }
 
+/// Returns `value` in microseconds, rounded up.
+pub(super) fn whole_micros(value: Duration) -> u64 {
+    u64::try_from(value.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX)
+}
+
 pub(super) fn millis(value: Duration) -> Option<common::Millis> {
     Some(value.into())
 }

@@ -11,7 +11,7 @@ use arustio_types::headers::MAX_METADATA_ENTRIES;
 use arustio_types::meta::command::MAX_PROOFS;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
-use arustio_types::meta::sync::MAX_SYNCED_SUBDIRS;
+use arustio_types::meta::sync::MAX_REPORTED_RANGES;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use super::command::MAX_FREED_INODES;
@@ -54,7 +54,7 @@ fn max_elements(name: &str) -> usize {
         "proofs" => MAX_PROOFS,
         "entries" => MAX_MERGE_ENTRIES,
         "inodes" | "rejected" => MAX_FREED_INODES,
-        "below" => MAX_SYNCED_SUBDIRS,
+        "listed_ranges" => MAX_REPORTED_RANGES,
         _ => DEFAULT_MAX_ELEMENTS,
     }
 }

@@ -1,5 +1,7 @@
 //! Protobuf conversions for query responses.
 
+use std::time::Duration;
+
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_UNLOADED, UsagePart};
@@ -8,7 +10,7 @@ use arustio_types::{ClusterId, ContentId, FsPath, Incarnation, InodeId, LogIndex
 use super::ConvertError;
 use super::field::{
     MAX_LIST_LEN, MAX_TEXT_LEN, bits, block_size, check_length, list, message, messages, optional,
-    optional_path, path, required, required_bits, text,
+    optional_path, path, required, required_bits, text, whole_micros,
 };
 use crate::meta::v1 as wire;
 
@@ -171,6 +173,8 @@ impl From<&Absent> for wire::Absent {
             name: absent.name.clone(),
             position: absent.position.get(),
             interval: Some((&absent.interval).into()),
+            age_micros: absent.age.map(whole_micros),
+            unloaded_since: absent.unloaded_since.map(LogIndex::get),
         }
     }
 }
@@ -185,6 +189,8 @@ impl TryFrom<wire::Absent> for Absent {
             name: text(absent.name, MAX_TEXT_LEN, "absent.name")?,
             position: LogIndex::new(absent.position),
             interval: message(absent.interval, "absent.interval")?,
+            age: absent.age_micros.map(Duration::from_micros),
+            unloaded_since: absent.unloaded_since.map(LogIndex::new),
         })
     }
 }

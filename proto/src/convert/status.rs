@@ -13,7 +13,7 @@ use arustio_types::{
 use super::ConvertError;
 use super::field::{
     MAX_TEXT_LEN, bits, block_size, check_length, enum_from_code, error_kind, key, message,
-    optional, optional_path, path, target, text, timestamp, version, whole_millis,
+    optional, optional_path, path, target, text, timestamp, version, whole_micros, whole_millis,
 };
 use super::headers::decode_headers;
 use crate::meta::v1 as wire;
@@ -148,7 +148,10 @@ impl From<&Freshness> for wire::Freshness {
         Self {
             interval: Some((&freshness.interval).into()),
             // Round up, so that cached metadata never appears fresher than it is.
-            age: freshness.age.map(whole_millis),
+            age_micros: freshness.age.map(whole_micros),
+            listing_age_micros: freshness.listing_age.map(whole_micros),
+            extended_interval_millis: freshness.extended_interval.map(whole_millis),
+            refresh_ahead: freshness.refresh_ahead,
             dir: freshness.dir.map(InodeId::get),
             names_ttl: u64::try_from(freshness.names_ttl.as_millis()).unwrap_or(u64::MAX),
             append_delay: u64::try_from(freshness.append_delay.as_millis()).unwrap_or(u64::MAX),
@@ -162,7 +165,12 @@ impl TryFrom<wire::Freshness> for Freshness {
     fn try_from(freshness: wire::Freshness) -> Result<Self, ConvertError> {
         Ok(Self {
             interval: message(freshness.interval, "freshness.interval")?,
-            age: freshness.age.map(Duration::from_millis),
+            age: freshness.age_micros.map(Duration::from_micros),
+            listing_age: freshness.listing_age_micros.map(Duration::from_micros),
+            extended_interval: freshness
+                .extended_interval_millis
+                .map(Duration::from_millis),
+            refresh_ahead: freshness.refresh_ahead,
             dir: freshness.dir.map(InodeId::new),
             names_ttl: Duration::from_millis(freshness.names_ttl),
             append_delay: Duration::from_millis(freshness.append_delay),

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{
-    IssuedCredential, PresignedRead, RefreshReport, RefreshRequest, RefreshScope, StoreAccessMode,
-    WriteAccess,
+    IssuedCredential, ListingHint, PresignedRead, RefreshReport, RefreshRequest, RefreshScope,
+    StoreAccessMode, WriteAccess,
 };
+use arustio_types::path::MAX_NAME;
 use arustio_types::{MountId, Source};
 
-use super::field::{check_length, enum_from_code, message, path, required, text, whole_millis};
+use super::field::{
+    check_length, enum_from_code, limit, message, path, required, text, whole_millis, wire_limit,
+};
 use super::{ConvertError, MAX_REQUESTS_PER_BATCH};
 use crate::meta::v1 as wire;
 
@@ -111,6 +114,8 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
         };
         Self {
             id: request.id,
+            walk_depth: request.hint.walk_depth.map(wire_limit),
+            name_prefix: request.hint.name_prefix.clone(),
             mount: request.mount.get(),
             path: request.path.as_str().to_owned(),
             scope: Some(scope),
@@ -133,6 +138,10 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
         };
         Ok(Self {
             id: request.id,
+            hint: ListingHint {
+                walk_depth: request.walk_depth.map(limit),
+                name_prefix: text(request.name_prefix, MAX_NAME, "refresh.name_prefix")?,
+            },
             mount: MountId::new(request.mount),
             path: path(&request.path, "refresh.path")?,
             scope,

@@ -2,9 +2,13 @@
 
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
+use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart};
 use arustio_types::meta::status::{Content, Derivation, FileStatus};
-use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::sync::{
+    ListedRange, LookupKind, PathRange, SyncLockResult, SyncLookup, SyncPlan, SyncProgress,
+    SyncRequest, SyncTarget, SyncUnit,
+};
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ClusterId, Incarnation, UfsKey};
 use proptest::collection::vec;
@@ -123,6 +127,8 @@ fn namespace_response() -> impl Strategy<Value = QueryResponse> {
     let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
         |(dir, dir_inode, mount, name, position, conf)| Absent {
             interval: conf.effective_sync_interval(),
+            age: conf.names_ttl,
+            unloaded_since: mount.map(|_| position),
             dir,
             dir_inode,
             mount,
@@ -222,13 +228,19 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
         of(duration()),
         of(any::<u64>()),
         any::<bool>(),
+        of(sync_lookup()),
+        sync_progress(),
     )
-        .prop_map(|(dir, name, max_age, keep, paused)| SyncRequest {
-            paused,
-            keep,
-            target: SyncTarget { dir, name },
-            max_age,
-        })
+        .prop_map(
+            |(dir, name, max_age, keep, paused, lookup, progress)| SyncRequest {
+                lookup,
+                progress,
+                paused,
+                keep,
+                target: SyncTarget { dir, name },
+                max_age,
+            },
+        )
 }
 
 /// Generates an arbitrary response to a request for a sync lock (the exclusive right to refresh a
@@ -236,8 +248,48 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
 pub fn sync_lock_result() -> impl Strategy<Value = SyncLockResult> {
     prop_oneof![
         timestamp().prop_map(|checked_at| SyncLockResult::Fresh { checked_at }),
-        (any::<u64>(), index())
-            .prop_map(|(ticket, seen)| SyncLockResult::Acquired { ticket, seen }),
+        (any::<u64>(), index(), sync_plan())
+            .prop_map(|(ticket, seen, plan)| SyncLockResult::Acquired { ticket, seen, plan }),
         duration().prop_map(|retry_in| SyncLockResult::Busy { retry_in }),
+    ]
+}
+
+fn sync_lookup() -> impl Strategy<Value = SyncLookup> {
+    let kind = prop_oneof![
+        Just(LookupKind::File),
+        Just(LookupKind::Directory),
+        Just(LookupKind::Missing),
+        Just(LookupKind::Listing)
+    ];
+    let unit = prop_oneof![Just(SyncUnit::Directory), Just(SyncUnit::Range)];
+    (path(), kind, of(index()), of(unit), of(0..100_usize)).prop_map(
+        |(path, kind, unloaded_since, unit, walk_depth)| SyncLookup {
+            path,
+            kind,
+            unloaded_since,
+            unit,
+            walk_depth,
+        },
+    )
+}
+
+fn path_range() -> impl Strategy<Value = PathRange> {
+    (path(), NAME, NAME).prop_map(|(root, from, to)| PathRange { root, from, to })
+}
+
+fn sync_progress() -> impl Strategy<Value = SyncProgress> {
+    let listed = (path_range(), 0..5_000_usize, duration())
+        .prop_map(|(range, keys, delay)| ListedRange { range, keys, delay });
+    let children = (NAME, of(NAME)).prop_map(|(from, to)| KeyRange { from, to });
+    (vec(listed, 0..3), of(children))
+        .prop_map(|(ranges, children)| SyncProgress { ranges, children })
+}
+
+fn sync_plan() -> impl Strategy<Value = SyncPlan> {
+    prop_oneof![
+        Just(SyncPlan::Target),
+        Just(SyncPlan::Object),
+        (0..100_usize).prop_map(|max_pages| SyncPlan::Directory { max_pages }),
+        (path_range(), NAME).prop_map(|(range, key)| SyncPlan::Range { range, key }),
     ]
 }

@@ -42,7 +42,7 @@ pub(super) fn health(reason: &HealthReason) -> DoctorFinding {
         "metadata_unreachable" | "no_leader" | "member_down" => DoctorCheck::Quorum,
         "cache_unreachable" => DoctorCheck::Ports,
         "cache_not_writable" | "disk_full" => DoctorCheck::Disks,
-        "store_errors" => DoctorCheck::Stores,
+        "store_errors" | "store_outage" => DoctorCheck::Stores,
         "operations_failing" => DoctorCheck::Operations,
         _ => DoctorCheck::Nodes,
     };

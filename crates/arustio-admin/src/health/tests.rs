@@ -81,7 +81,7 @@ fn fail_requests(state: &mut State, errors: u64, requests: u64) {
 #[test]
 fn o3_each_problem_has_its_status_and_code() {
     type Change = fn(&mut State);
-    let problems: [(&str, Change); 10] = [
+    let problems: [(&str, Change); 11] = [
         ("member_down", |state| {
             state.0.members[2].progress.as_mut().unwrap().active = false
         }),
@@ -96,6 +96,7 @@ fn o3_each_problem_has_its_status_and_code() {
         }),
         ("store_errors", |state| fail_requests(state, 10, 200)),
         ("operations_failing", |state| state.2.failing_pending = 1),
+        ("store_outage", |state| state.2.clients_serving_expired = 1),
         ("move_stalled", |state| state.2.stalled_moves = 1),
         ("publish_failed", |state| {
             state.2.failed_publishes.push(PublishFailure::default());

@@ -105,10 +105,14 @@ fn metadata_line(explanation: &Explanation) -> String {
         Some(since) => format!("checked against the store {} ago", age(since)),
         None => "no check against the store is recorded".to_owned(),
     };
+    let bound = explanation.metadata_max_age.map_or_else(
+        || "never expires".to_owned(),
+        |max| format!("trusted for {}", age(max)),
+    );
     if explanation.is_metadata_expired {
-        format!("{checked}; the next lookup checks the store")
+        format!("{checked} ({bound}); the next lookup checks the store")
     } else {
-        format!("{checked}; the next lookup needs no store request")
+        format!("{checked} ({bound}); the next lookup needs no store request")
     }
 }
 
@@ -231,6 +235,7 @@ fn to_json(explanation: &Explanation) -> Value {
         "cache_quota": explanation.cache_quota.map(ByteSize::get),
         "settings": settings.map(setting).collect::<Map<_, _>>(),
         "metadata_age_seconds": explanation.metadata_age.map(|age| age.as_secs_f64()),
+        "metadata_max_age_seconds": explanation.metadata_max_age.map(|age| age.as_secs_f64()),
         "metadata_expired": explanation.is_metadata_expired,
         "newly_loaded": explanation.is_newly_loaded,
         "pins": explanation.pins.as_ref().map(|pins| pins.iter().map(pin).collect::<Vec<_>>()),

@@ -102,6 +102,7 @@ impl Client {
                 cache_quota,
                 settings,
                 metadata_age: status.freshness.and_then(|freshness| freshness.age),
+                metadata_max_age: status.freshness.and_then(|freshness| freshness.max_age()),
                 is_metadata_expired: is_expired(&status),
                 is_newly_loaded,
                 pins,

@@ -82,6 +82,7 @@ impl UsageReporter {
         let usage = self.counters.by_mount();
         let mut unreachable = self.cache.unreachable_nodes();
         unreachable.truncate(MAX_UNREACHABLE_NODES);
+        self.outbox.lock().serves_expired = self.counters.has_outage();
         loop {
             let now = Instant::now();
             let next = self.outbox.lock().next(&usage, &unreachable, is_final, now);
@@ -111,6 +112,7 @@ struct Outbox {
     /// The end of the last period that was reported or had no traffic.
     period_start: Instant,
     failed_publishes: Option<FailedPublishes>,
+    serves_expired: bool,
 }
 
 impl Outbox {
@@ -122,6 +124,7 @@ impl Outbox {
             acknowledged_at: None,
             period_start: now,
             failed_publishes: None,
+            serves_expired: false,
         }
     }
 
@@ -159,6 +162,7 @@ impl Outbox {
             total: usage.values().fold(ClientUsage::default(), add),
             unreachable_nodes: unreachable.to_vec(),
             failed_publishes: self.failed_publishes.clone(),
+            serves_expired: self.serves_expired,
             is_final,
         });
         self.last.clone()
@@ -169,12 +173,17 @@ impl Outbox {
         // The idle clients of a server would only clutter the list of clients.
         let shows_when_idle = !is_final && self.kind != ClientKind::Server;
         let Some((last, acknowledged_at)) = self.last.as_ref().zip(self.acknowledged_at) else {
-            return shows_when_idle || !unreachable.is_empty() || self.failed_publishes.is_some();
+            return shows_when_idle
+                || !unreachable.is_empty()
+                || self.failed_publishes.is_some()
+                || self.serves_expired;
         };
         last.is_final != is_final
             || last.unreachable_nodes != unreachable
             || last.failed_publishes != self.failed_publishes
-            || shows_when_idle && now.duration_since(acknowledged_at) >= IDLE_REPORT_INTERVAL
+            || last.serves_expired != self.serves_expired
+            || (shows_when_idle || self.serves_expired)
+                && now.duration_since(acknowledged_at) >= IDLE_REPORT_INTERVAL
     }
 
     fn acknowledge(&mut self, sequence: u64, now: Instant) {

@@ -27,6 +27,9 @@ pub struct Explanation {
     /// The time since the entry was last checked against the store, or `None` if the metadata
     /// leader has no record of a check.
     pub metadata_age: Option<Duration>,
+    /// The age at which the metadata expires, or `None` if it never does. It exceeds the default
+    /// `sync.interval` while the entry belongs to a large working set.
+    pub metadata_max_age: Option<Duration>,
     /// Whether the next lookup checks the store first, because the metadata has expired.
     pub is_metadata_expired: bool,
     /// Whether the namespace did not have the entry, so that this call loaded it from the store.

@@ -9,6 +9,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::MoveProgress;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
+use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, FileId, FsPath, ObjectHeaders};
 
@@ -201,6 +202,7 @@ pub struct ListOptions {
     /// listing ends with `Moved` if a check fails. If there is at least one guard, the listed
     /// directory must also keep its id.
     pub guards: Vec<Guard>,
+    pub(crate) hint: ListingHint,
 }
 
 setters!(ListOptions {

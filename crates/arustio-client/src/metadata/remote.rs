@@ -29,7 +29,7 @@ use arustio_types::meta::store_access::{
 };
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse, RequestContext};
-use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, Source};
+use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, Source};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -501,8 +501,6 @@ impl MetadataClient for RemoteMetadata {
     ) -> Result<()> {
         let caller = self.caller();
         let target = &target;
-        let below: Vec<u64> = coverage.below.into_iter().map(InodeId::get).collect();
-        let below = &below;
         let result = self
             .router
             .call(self.leader_call(), |channel, time_left| async move {
@@ -511,7 +509,8 @@ impl MetadataClient for RemoteMetadata {
                     target: Some(target.into()),
                     ticket,
                     completed: coverage.complete,
-                    below: below.clone(),
+                    keys: u32::try_from(coverage.keys).unwrap_or(u32::MAX),
+                    found_directory: coverage.found_directory,
                 };
                 service(channel).end_sync(request(end, time_left)).await
             });

@@ -27,6 +27,8 @@ pub struct UsageReport {
     pub unreachable_nodes: Vec<NodeId>,
     /// The files that the client's FUSE mount has failed to publish, if any.
     pub failed_publishes: Option<FailedPublishes>,
+    /// Whether the client serves expired metadata, because a store does not respond.
+    pub serves_expired: bool,
     /// Whether the client is closing.
     pub is_final: bool,
 }
@@ -58,6 +60,7 @@ impl UsageReport {
             total: Some((&self.total).into()),
             unreachable_nodes: self.unreachable_nodes.iter().map(|id| id.get()).collect(),
             failed_publishes: self.failed_publishes.clone().map(failed),
+            serves_expired: self.serves_expired,
             closed: self.is_final,
         }
     }

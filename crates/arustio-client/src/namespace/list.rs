@@ -9,8 +9,7 @@
 //! If the listing is recursive and the store can list a whole tree with fewer requests than its
 //! directories, one store listing serves all of them, and each directory advances it as far as its
 //! own entries need. The first pages of directories that it has already covered are prefetched. If
-//! a directory is fresh but its subdirectories are not, the first few are synced individually, and
-//! then all of them together.
+//! a directory is fresh but its subdirectories are not, they are synced by key range.
 //!
 //! The task sends entries in batches, and requests the next page before decoding the current one,
 //! so the service builds it while the current one is consumed. A whole page stays packed until
@@ -28,13 +27,11 @@ use std::time::Duration;
 
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
-use arustio_types::meta::store_access::RefreshScope;
-use arustio_types::meta::sync::SyncTarget;
+use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -47,9 +44,10 @@ use crate::fs::ListOptions;
 use crate::metadata::UndecodedPage;
 use crate::runtime::cancellation::Reach;
 use crate::telemetry::timing;
+use crate::ufs_sync::SyncLock;
 use crate::ufs_sync::listing::{DirWalk, WalkScope};
+use crate::ufs_sync::revalidate::{is_listable_in_outage, listing_max_age};
 use crate::ufs_sync::tree::is_not_found;
-use crate::ufs_sync::{SyncDir, SyncLock};
 
 /// The number of batches buffered between the listing task and its consumer. One is enough to fetch
 /// the next page while the previous one is consumed.
@@ -57,10 +55,6 @@ const CHANNEL_CAPACITY: usize = 1;
 /// The number of upcoming entries that are checked for subdirectories whose first page can be
 /// prefetched.
 const LOOKAHEAD_ENTRIES: usize = 8;
-/// The threshold at which a recursive listing stops syncing subdirectories with the store one at a
-/// time. Once this many subdirectories of an up-to-date directory have needed a sync, the listing
-/// syncs that directory's whole tree in one pass.
-const MAX_INDIVIDUAL_SYNCS: usize = 8;
 /// The maximum number of entries in a batch that is not a whole page.
 const MAX_ENTRIES_PER_BATCH: usize = 256;
 
@@ -89,7 +83,7 @@ impl NamespaceOps {
                 earlier_calls: options.elapsed,
                 sender,
                 paused: Arc::default(),
-                delegated_trees: Mutex::default(),
+                hint: options.hint,
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
                 sync_policy: if options.stale_ok {
@@ -126,9 +120,7 @@ struct Lister<'a> {
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
     /// `docs/semantics.md`).
     paused: Arc<AtomicBool>,
-    /// The roots of the trees that a server has synced for this listing. Only the ancestors of the
-    /// current directory and their siblings are retained.
-    delegated_trees: Mutex<Vec<(FsPath, MountId)>>,
+    hint: ListingHint,
     recursive: bool,
     skip_mounts: bool,
     sync_policy: SyncPolicy,
@@ -158,8 +150,6 @@ struct DirFrame {
     /// The upcoming entries of the directory. A subdirectory is paired with the request for its
     /// first page, if that page is being prefetched.
     lookahead: VecDeque<(FileStatus, Option<PageFuture>)>,
-    /// The number of subdirectories that needed a store listing of their own.
-    synced_children: usize,
 }
 
 /// The source of a directory's next page.
@@ -194,7 +184,6 @@ impl DirFrame {
             lock: None,
             entries: Box::new(std::iter::empty()),
             lookahead: VecDeque::new(),
-            synced_children: 0,
         }
     }
 }
@@ -216,7 +205,7 @@ impl Traversal<'_> {
             self.walks.pop();
         }
         if let Some(lock) = frame.lock {
-            lock.release(false).await;
+            lock.release().await;
         }
     }
 
@@ -262,10 +251,9 @@ impl<'a> Lister<'a> {
 
     async fn traverse(&self, top: FileStatus) -> Result<()> {
         let mut open = Traversal::default();
-        let sync = self.lock_for_sync(&top, false).await?;
         // The top directory and the mount points that the listing has entered.
         let mut roots = vec![top.clone()];
-        self.push(&mut open, top.path, sync).await?;
+        self.push(&mut open, top, &self.hint).await?;
         while let Some(frame) = open.frames.last_mut() {
             let mut current = frame.path.clone();
             let walk = frame.walk.map(|at| &mut open.walks[at]);
@@ -310,7 +298,7 @@ impl<'a> Lister<'a> {
         dir: FileStatus,
         first_page: Option<PageFuture>,
     ) -> Result<()> {
-        let Some(parent) = open.frames.last_mut() else {
+        let (Some(top), Some(parent)) = (open.frames.first(), open.frames.last()) else {
             return Ok(());
         };
         let walk = parent.walk;
@@ -319,48 +307,33 @@ impl<'a> Lister<'a> {
             (None, Some(at)) if open.walks[at].final_bound(&dir.path).is_some() => {
                 Cursor::syncing(None)
             }
-            (None, Some(_)) => {
-                let sync = self.lock_for_sync(&dir, false).await?;
-                return self.push(open, dir.path, sync).await;
-            }
-            (None, None) => {
-                let sync = self
-                    .lock_subdir_for_sync(&dir, &mut parent.synced_children)
-                    .await?;
-                return self.push(open, dir.path, sync).await;
+            (None, _) => {
+                let hint = ListingHint {
+                    walk_depth: walk.is_none().then(|| top.path.depth()),
+                    ..ListingHint::default()
+                };
+                return self.push(open, dir, &hint).await;
             }
         };
         open.frames.push(DirFrame::new(dir.path, cursor, walk));
         Ok(())
     }
 
-    /// Opens the directory at `path` and pushes it onto the traversal stack. Use this for a
-    /// directory that is not part of a store listing in progress. If `sync` is `Some`, also starts
-    /// a store listing for the directory.
+    /// Opens `dir`, which is not part of a store listing in progress, and pushes it onto the
+    /// traversal stack.
     async fn push(
         &self,
         open: &mut Traversal<'a>,
-        path: FsPath,
-        sync: Option<(SyncDir, SyncLock)>,
+        dir: FileStatus,
+        hint: &ListingHint,
     ) -> Result<()> {
         let after = self.start_after.clone();
-        let Some((target_dir, lock)) = sync else {
+        let path = dir.path.clone();
+        let Some((walk, lock)) = self.sync_if_expired(dir, hint).await? else {
             let cursor = Cursor::Pages(Some(self.request_page(&path, after)));
             open.frames.push(DirFrame::new(path, cursor, None));
             return Ok(());
         };
-        let scope = if self.recursive {
-            WalkScope::Tree
-        } else {
-            WalkScope::Entries
-        };
-        let mut walk = DirWalk::begin(&self.namespace.ufs_sync, target_dir, scope).await?;
-        walk.renewal = lock.renewal();
-        if self.seek_in_store
-            && let Some(name) = &after
-        {
-            walk.seek_after(name);
-        }
         open.frames.push(DirFrame {
             owns_walk: true,
             lock: Some(lock),
@@ -370,130 +343,84 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
-    /// Acquires the lock for refreshing the subdirectory `dir` from the store, like
-    /// [`lock_for_sync`](Self::lock_for_sync). Use it when the parent directory is up to date.
-    ///
-    /// `synced_siblings` counts the parent's subdirectories that needed a refresh. When the count
-    /// reaches [`MAX_INDIVIDUAL_SYNCS`], this refreshes the parent's whole tree and returns `None`.
-    async fn lock_subdir_for_sync(
+    /// Starts a sync of `dir`, unless it was fresh when the listing started. Returns `None` if its
+    /// entries can now be read from the namespace.
+    async fn sync_if_expired(
         &self,
-        dir: &FileStatus,
-        synced_siblings: &mut usize,
-    ) -> Result<Option<(SyncDir, SyncLock)>> {
-        let parent_synced = *synced_siblings >= MAX_INDIVIDUAL_SYNCS;
-        let Some((target_dir, lock)) = self.lock_for_sync(dir, parent_synced).await? else {
+        mut dir: FileStatus,
+        hint: &ListingHint,
+    ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
+        let Some(mount) = dir
+            .mount
+            .filter(|_| self.sync_policy != SyncPolicy::StaleOk)
+        else {
             return Ok(None);
         };
-        // A nested mount is not covered by a sync of the surrounding tree.
-        *synced_siblings += usize::from(!parent_synced && !dir.mount_point);
-        let limit_reached = !parent_synced && *synced_siblings == MAX_INDIVIDUAL_SYNCS;
-        let Some(parent) = dir.path.parent().filter(|_| limit_reached) else {
-            return Ok(Some((target_dir, lock)));
+        let ufs_sync = &self.namespace.ufs_sync;
+        // Measured before the query, so that only a sync after the start can be within it.
+        let mut elapsed = self.earlier_calls;
+        if dir.freshness.is_none() {
+            elapsed = elapsed.saturating_add(self.started.elapsed());
+            dir = ufs_sync.current_dir(&dir).await?;
+        }
+        let Some(max_age) = listing_max_age(&dir, elapsed) else {
+            return Ok(None);
         };
-        lock.release(false).await;
-        self.namespace.ufs_sync.load_tree(&parent).await?;
+        let mounts = &self.namespace.mounts;
+        if !mounts.mounted(mount).await?.is_reader() {
+            let start = Box::pin(self.start_sync(mount, &dir, max_age, hint));
+            let started = if is_listable_in_outage(&dir) {
+                ufs_sync
+                    .unless_outage(mount, &dir.path, start)
+                    .await
+                    .map(Option::flatten)
+            } else {
+                start.await
+            };
+            match started {
+                Err(error) if mounts.became_reader(mount, &error).await => {}
+                started => return started,
+            }
+        }
+        let scope = if self.recursive {
+            RefreshScope::Tree(max_age)
+        } else {
+            RefreshScope::Directory(max_age)
+        };
+        ufs_sync
+            .delegate_with(mount, &dir.path, scope, hint.clone())
+            .await?;
         Ok(None)
     }
 
-    /// Acquires the lock for refreshing `dir` from the store, if this listing has to refresh it.
-    /// Returns `None` if the directory's metadata was fresh when the listing started, or if another
-    /// client has refreshed it.
-    ///
-    /// Set `parent_synced` if the parent's whole tree was refreshed, in which case the status in
-    /// `dir` may be out of date.
-    async fn lock_for_sync(
+    /// Merges the first page of the store listing of `dir`, if it needs a listing of its own.
+    async fn start_sync(
         &self,
+        mount: MountId,
         dir: &FileStatus,
-        parent_synced: bool,
-    ) -> Result<Option<(SyncDir, SyncLock)>> {
-        if self.sync_policy == SyncPolicy::StaleOk {
-            return Ok(None);
-        }
-        let Some(mount) = dir.mount else {
-            return Ok(None);
-        };
-        let elapsed = self.started.elapsed();
-        let max_age = match self.namespace.ufs_sync.max_age(&dir.path).await? {
-            _ if !dir.loaded && parent_synced => elapsed,
-            _ if !dir.loaded => Duration::ZERO,
-            Some(age) => age
-                .saturating_add(elapsed)
-                .saturating_add(self.earlier_calls),
-            None => return Ok(None),
-        };
-        let mounted = self.namespace.mounts.mounted(mount).await?;
-        if mounted.is_reader() {
-            return self.delegate_sync(dir, mount, max_age).await.map(|()| None);
-        }
-        let prefix = mounted.directory_key(&dir.path)?;
+        max_age: Duration,
+        hint: &ListingHint,
+    ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
         let ufs_sync = &self.namespace.ufs_sync;
-        // If it is not loaded, the cached listing may be of an earlier directory at the same path.
-        if dir.loaded && ufs_sync.listed_within(mount, prefix.as_str(), max_age) {
+        let Some((target_dir, lock)) = ufs_sync.lock_for_listing(mount, dir, max_age, hint).await?
+        else {
             return Ok(None);
-        }
-        let target = SyncTarget {
-            dir: dir.inode,
-            name: None,
-        };
-        let lock = match ufs_sync.acquire_lock(target, max_age).await {
-            Ok(Some(lock)) => lock,
-            Ok(None) => return Ok(None),
-            Err(error) if self.namespace.mounts.became_reader(mount, &error).await => {
-                return self.delegate_sync(dir, mount, max_age).await.map(|()| None);
-            }
-            Err(error) => return Err(error),
         };
         lock.yield_while(&self.paused);
-        let target_dir = SyncDir {
-            path: dir.path.clone(),
-            inode: dir.inode,
-            mount,
-            seen: lock.seen,
-            status: Some(dir.clone()),
-            restamp: false,
+        let scope = if self.recursive {
+            WalkScope::Tree
+        } else {
+            WalkScope::Entries
         };
-        Ok(Some((target_dir, lock)))
-    }
-
-    /// Requests that a server sync `dir`, unless it was listed within `max_age`. For a recursive
-    /// listing, the server syncs the whole tree. After [`MAX_INDIVIDUAL_SYNCS`] subdirectories of
-    /// one parent, it syncs the parent's tree instead, which saves requests.
-    async fn delegate_sync(
-        &self,
-        dir: &FileStatus,
-        mount: MountId,
-        max_age: Duration,
-    ) -> Result<()> {
-        let ufs_sync = &self.namespace.ufs_sync;
-        if !self.recursive {
-            let scope = RefreshScope::Directory(max_age);
-            return ufs_sync.delegate(mount, &dir.path, scope).await.map(drop);
+        let mut walk = DirWalk::begin(ufs_sync, target_dir, scope).await?;
+        walk.ticket = lock.ticket();
+        if self.seek_in_store
+            && let Some(name) = &self.start_after
+        {
+            walk.seek_after(name);
         }
-        let (is_covered, synced_siblings) = {
-            let mut trees = self.delegated_trees.lock();
-            trees.retain(|(root, _)| {
-                root.parent()
-                    .is_none_or(|above| dir.path.starts_with(&above))
-            });
-            let in_mount = trees.iter().filter(|(_, other)| *other == mount);
-            let is_covered = in_mount.clone().any(|(root, _)| dir.path.starts_with(root));
-            let siblings = in_mount.filter(|(root, _)| root.parent() == dir.path.parent());
-            (is_covered, siblings.count())
-        };
-        let (root, max_age) = match dir.path.parent() {
-            _ if is_covered && dir.loaded => return Ok(()),
-            // The status in `dir` may be older than the sync that covered it.
-            _ if is_covered => (dir.path.clone(), self.started.elapsed()),
-            Some(parent) if synced_siblings >= MAX_INDIVIDUAL_SYNCS => (parent, Duration::ZERO),
-            _ => (dir.path.clone(), max_age),
-        };
-        let report = ufs_sync
-            .delegate(mount, &root, RefreshScope::Tree(max_age))
-            .await?;
-        if report.directories > 0 {
-            self.delegated_trees.lock().push((root, mount));
-        }
-        Ok(())
+        walk.next().await?;
+        Ok(Some((walk, lock)))
     }
 
     /// Sends the entries of the directory `frame` to the consumer, up to and including the next

@@ -59,7 +59,6 @@ impl ArustioStore {
             prefix: &prefix,
             after: offset.as_ref().map_or("", Path::as_ref),
             skip_markers: true,
-            sync_tree: true,
             ..KeyQuery::default()
         };
         let mut walk = KeyWalk::start(&self.client, &self.root, query).await?;

@@ -121,9 +121,7 @@ impl ReadPath {
         let mut lookups = Vec::new();
         for (position, (path, response)) in paths.iter().zip(responses).enumerate() {
             match response {
-                QueryResponse::Status(status)
-                    if status.freshness.is_some_and(|known| known.is_fresh()) =>
-                {
+                QueryResponse::Status(status) if self.ufs_sync.use_if_fresh(&status) => {
                     statuses.push((position, Ok(status)));
                 }
                 _ => lookups.push(async move {

@@ -24,6 +24,7 @@ use crate::fs::{FileReader, OpenOptions, ReadStats};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
 use crate::telemetry::timing;
+use crate::ufs_sync::UfsSync;
 
 /// The maximum number of concurrent store requests for one `read_at` call.
 const GAP_FETCH_CONCURRENCY: usize = 4;
@@ -77,8 +78,7 @@ impl ReadPath {
         }
         let was_just_checked = || {
             !has_explicit_version
-                && (has_requested_headers
-                    || self.ufs_sync.synced_within(&status, started.elapsed()))
+                && (has_requested_headers || UfsSync::synced_within(&status, started.elapsed()))
         };
         let is_confirmed = options.revalidate && was_just_checked();
         let content = OpenContent::new(self, status).await?;

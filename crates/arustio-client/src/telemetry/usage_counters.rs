@@ -30,6 +30,8 @@ pub(crate) struct MountCounters {
     pub(crate) ufs: Arc<UfsMetrics>,
     /// Whether this client only probes the mount's store, so that its errors do not count.
     pub(crate) is_probed: AtomicBool,
+    /// Whether the store does not respond, so that this client serves expired metadata.
+    pub(crate) has_outage: AtomicBool,
 }
 
 impl UsageCounters {
@@ -51,6 +53,14 @@ impl UsageCounters {
             snapshots.insert(*id, snapshot);
         }
         snapshots
+    }
+
+    /// Returns whether this client serves expired metadata for any mount.
+    pub(crate) fn has_outage(&self) -> bool {
+        self.mounts
+            .lock()
+            .values()
+            .any(|mount| mount.has_outage.load(Ordering::Relaxed))
     }
 
     /// Returns the usage of all mounts since the client was created.
@@ -78,6 +88,12 @@ impl MountCounters {
     /// Counts `bytes` that a reader got from the store.
     pub(crate) fn record_store_read(&self, bytes: u64) {
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of bytes of file data that were read from the store or sent to it.
+    pub(crate) fn transferred_bytes(&self) -> u64 {
+        let usage = self.snapshot();
+        usage.store_bytes.wrapping_add(usage.ufs_total().bytes_out)
     }
 
     fn snapshot(&self) -> ClientUsage {

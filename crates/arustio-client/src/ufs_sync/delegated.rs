@@ -7,11 +7,14 @@
 //! The server has checked only the reader's grant on the mount in the request. A path in any other
 //! mount is therefore reported as missing, whether it exists or not.
 
-use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshScope};
-use arustio_types::meta::sync::SyncTarget;
-use arustio_types::meta::{Consistency, Query, QueryResponse};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::store_access::{ListingHint, RefreshReport, RefreshRequest, RefreshScope};
+use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::{FsPath, MountId};
 
+use super::revalidate::is_listable_in_outage;
 use super::{HeaderCheck, SyncDir, SyncOutcome, UfsSync};
 use crate::error::{Result, not_found};
 use crate::fs::SyncSummary;
@@ -24,15 +27,26 @@ impl UfsSync {
         path: &FsPath,
         scope: RefreshScope,
     ) -> Result<RefreshReport> {
+        self.delegate_with(mount, path, scope, ListingHint::default())
+            .await
+    }
+
+    /// Requests a refresh like [`delegate`](Self::delegate), with the context of a listing.
+    pub(crate) async fn delegate_with(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        scope: RefreshScope,
+        hint: ListingHint,
+    ) -> Result<RefreshReport> {
         let request = RefreshRequest {
             id: self.entropy.bits() as u64,
             mount,
             path: path.clone(),
             scope,
+            hint,
         };
-        let report = self.metadata.refresh(request).await?;
-        self.freshness.record_delegated_sync();
-        Ok(report)
+        self.metadata.refresh(request).await
     }
 
     /// Requests that a server list `dir`, and returns what changed.
@@ -56,17 +70,20 @@ impl UfsSync {
 
     /// Executes a reader's request. The caller must have checked the reader's grant on its mount.
     pub(crate) async fn refresh_for_reader(
-        &self,
+        self: &Arc<Self>,
         request: &RefreshRequest,
     ) -> Result<RefreshReport> {
-        let generation = self.generation();
         let scope = request.scope;
         let force = scope == RefreshScope::Entry;
         let status = match self.stat_in_mount(request).await? {
             Some(QueryResponse::Status(status)) => status,
             Some(QueryResponse::Absent(absent)) => {
-                let outcome = self.sync_missing(&absent, generation, force).await?;
-                let exists = outcome != SyncOutcome::Unchanged
+                let outcome = if force {
+                    Some(self.sync_missing(&absent, true).await?)
+                } else {
+                    self.revalidate_missing(&absent).await?
+                };
+                let exists = outcome.is_some_and(|it| it != SyncOutcome::Unchanged)
                     && matches!(
                         self.stat_in_mount(request).await?,
                         Some(QueryResponse::Status(_))
@@ -80,12 +97,14 @@ impl UfsSync {
         };
         let mut summary = SyncSummary::default();
         match scope {
-            RefreshScope::ExpiredEntry | RefreshScope::Entry => {
-                self.refresh(&status, force).await?;
+            RefreshScope::ExpiredEntry => {
+                self.revalidate(&status, HeaderCheck::IfRecorded).await?;
+            }
+            RefreshScope::Entry => {
+                self.refresh(&status, true).await?;
             }
             RefreshScope::Headers => {
-                self.refresh_with(&status, false, HeaderCheck::Record)
-                    .await?;
+                self.revalidate(&status, HeaderCheck::Record).await?;
                 if status.headers.is_none() {
                     self.resolve_headers(&status.path).await?;
                 }
@@ -96,25 +115,14 @@ impl UfsSync {
                 self.resolve_link(&status.path).await?;
             }
             RefreshScope::Directory(max_age) | RefreshScope::Tree(max_age) if status.is_dir() => {
-                let target = SyncTarget {
-                    dir: status.inode,
-                    name: None,
+                let sync = Box::pin(self.list_for_reader(request, &status, max_age));
+                summary = if is_listable_in_outage(&status) && !max_age.is_zero() {
+                    self.unless_outage(request.mount, &status.path, sync)
+                        .await?
+                        .unwrap_or_default()
+                } else {
+                    sync.await?
                 };
-                if let Some(lock) = self.acquire_lock(target, max_age).await? {
-                    let dir = SyncDir {
-                        path: status.path.clone(),
-                        inode: status.inode,
-                        mount: request.mount,
-                        seen: lock.seen,
-                        status: Some(status),
-                        restamp: false,
-                    };
-                    let loaded = match scope {
-                        RefreshScope::Tree(_) => self.load_tree_locked(dir, lock).await?,
-                        _ => self.load_dir_locked(dir, lock, false).await?,
-                    };
-                    summary = loaded.summary;
-                }
             }
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => {
                 return Ok(RefreshReport::default());
@@ -128,6 +136,25 @@ impl UfsSync {
             directories: summary.directories,
             unusable: summary.unusable,
         })
+    }
+
+    async fn list_for_reader(
+        &self,
+        request: &RefreshRequest,
+        dir: &FileStatus,
+        max_age: Duration,
+    ) -> Result<SyncSummary> {
+        let Some((dir, lock)) = self
+            .lock_for_listing(request.mount, dir, max_age, &request.hint)
+            .await?
+        else {
+            return Ok(SyncSummary::default());
+        };
+        let loaded = match request.scope {
+            RefreshScope::Tree(_) => self.load_tree_locked(dir, lock).await?,
+            _ => self.load_dir_locked(dir, lock, false).await?,
+        };
+        Ok(loaded.summary)
     }
 
     /// Queries the namespace for the request's path. Returns `None` unless the path is in the

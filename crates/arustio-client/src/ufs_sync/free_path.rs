@@ -2,7 +2,7 @@
 //!
 //! A store rejects the creation of a key that already exists, so a write does not need to check its
 //! own key. But no store rejects an object `a` when there are objects under `a/`. That prefix is
-//! known to be empty if the parent directory was listed within `sync.interval`, or if an ancestor
+//! known to be empty if a sync has covered the name within `sync.interval`, or if an ancestor
 //! was found missing, as is the case throughout a tree that this client creates. Otherwise one
 //! `LIST` request for a single key checks it, so writing one file never requires listing ten
 //! million entries. Objects that others put under the prefix after the check hide the file, but its
@@ -12,10 +12,12 @@ use arustio_types::FsPath;
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::query::Absent;
+use arustio_types::meta::status::is_within;
+use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
 
-use super::UfsSync;
 use super::probe::probe_prefix;
 use super::tree::is_not_found;
+use super::{EntryCheck, HeaderCheck, UfsSync};
 use crate::error::Result;
 
 impl UfsSync {
@@ -24,7 +26,7 @@ impl UfsSync {
     /// sync itself.
     pub(crate) async fn prove_free(&self, path: &FsPath) -> Result<Vec<Proof>> {
         // The command itself detects whether the namespace has gained the entry since.
-        if let Some(absent) = self.freshness.take_missing(path)
+        if let Some(absent) = self.new_paths.take_missing(path)
             && self.is_known_free(path, &absent).await == Some(true)
         {
             let path = path.clone();
@@ -58,10 +60,9 @@ impl UfsSync {
     /// longer usable, for example because its mount was removed.
     async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
         let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
-        let key = mounted.file_key(path).ok()?;
         let max_age = super::max_age_of_absence(absent);
-        self.freshness.record_created(mounted.id(), key.as_str());
-        Some(self.freshness.is_free(mounted.id(), key.as_str(), max_age))
+        self.new_paths.record_created_in(mounted.id(), &absent.dir);
+        Some(is_within(absent.age, max_age) || self.new_paths.is_free(mounted.id(), path, max_age))
     }
 
     async fn is_free(&self, path: &FsPath, missing: &FsPath, absent: &Absent) -> Result<bool> {
@@ -70,15 +71,14 @@ impl UfsSync {
         };
         let mounted = self.mounts.mounted_for_write(mount).await?;
         mounted.check_key_len(path)?;
-        let key = mounted.file_key(missing)?;
         let prefix = mounted.directory_key(missing)?;
         let max_age = super::max_age_of_absence(absent);
-        let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);
-        if is_known() {
+        let is_known = || self.new_paths.is_free(mount, missing, max_age);
+        if is_within(absent.age, max_age) || is_known() {
             return Ok(true);
         }
         // Many files of a new tree arrive here concurrently, and one check serves them all.
-        let _guard = self.freshness.key_lock(key.as_str()).lock().await;
+        let _guard = self.new_paths.path_lock(missing).lock().await;
         if is_known() {
             return Ok(true);
         }
@@ -87,17 +87,23 @@ impl UfsSync {
             // detect that.
             return Ok(self.prove_name(&absent.dir, &absent.name).await?.is_some());
         }
-        let dir = &absent.dir;
-        let inode = absent.dir_inode;
-        let listed = self
-            .list_dir_if_cheaper(&mounted, dir, inode, max_age)
-            .await?;
-        if listed.is_some() {
-            return Ok(is_known());
-        }
+        let lookup = SyncLookup {
+            unloaded_since: absent.unloaded_since,
+            ..self.lookup(&mounted, path, LookupKind::Missing, max_age)
+        };
+        let target = SyncTarget::entry(absent.dir_inode, &absent.name);
+        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
+        let Some(lock) = self
+            .lock_or_list_neighbors(&mounted, target, &lookup, check, 1)
+            .await?
+        else {
+            // The command fails if that sync has added an entry.
+            return Ok(true);
+        };
         // Do not cache this: the key itself was not checked, and no precondition protects it if it
         // is later used as a directory.
-        let below = probe_prefix(&*mounted.ufs, prefix.as_str()).await;
+        let (below, ()) =
+            tokio::join!(probe_prefix(&*mounted.ufs, prefix.as_str()), lock.release());
         let below = below.map_err(|error| self.mounts.ufs_failed(&mounted, path, error))?;
         Ok(below.is_none())
     }

@@ -17,11 +17,13 @@
 //! namespace accepts an index only for a limited time. A long listing therefore runs in stages.
 //! Each stage reads a new index and restarts the store listing where the previous one ended.
 
+mod ranges;
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncCompletion, SyncLockResult, SyncRequest};
+use arustio_types::meta::sync::{SyncCompletion, SyncProgress};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
@@ -31,6 +33,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::ranges::{ScanBounds, UnreportedKeys};
+use super::lock::LockTicket;
 use super::open_dir::{CoveredRange, OpenDir};
 use super::order::{self, DirPage};
 use super::tree::is_not_found;
@@ -70,8 +74,6 @@ pub(crate) struct DirWalk<'a> {
     pub(super) scope: WalkScope,
     /// The [`SyncDir::restamp`] of all directories of the walk.
     restamp: bool,
-    /// When the overall sync started.
-    started: Instant,
     /// The Raft log index that was read before the store was queried, and when it was read. The
     /// listing does not overwrite namespace changes made after that index.
     seen: (LogIndex, Instant),
@@ -97,10 +99,15 @@ pub(crate) struct DirWalk<'a> {
     exhausted: bool,
     failed: bool,
     result: WalkResult,
-    /// The request that renews the sync lock (the right to refresh the directory from the store).
-    /// Set if another client may take the lock over while the walk is paused (see L4 in
-    /// `docs/semantics.md`).
-    pub(crate) renewal: Option<SyncRequest>,
+    /// The sync lock under which the walk reports what it has merged.
+    pub(crate) ticket: Option<LockTicket>,
+    unreported: Option<UnreportedKeys>,
+    /// Set if the walk covers only one page from the middle of a tree.
+    scan: Option<ScanBounds>,
+    /// The start of the names that are listed. Only for [`WalkScope::Entries`].
+    name_prefix: String,
+    /// The number of pages after which the caller stops, so that no more are prefetched.
+    pub(super) max_fetches: usize,
     /// When the work on the last page started.
     page_started: Instant,
 }
@@ -109,24 +116,36 @@ pub(crate) struct DirWalk<'a> {
 /// the listing starts, and every page uses that index to avoid overwriting newer namespace changes.
 #[derive(Debug)]
 struct Stage {
-    pages: mpsc::Receiver<arustio_ufs::Result<ListPage>>,
+    /// Each page with the time at which it was requested.
+    pages: mpsc::Receiver<(Instant, arustio_ufs::Result<ListPage>)>,
     _fetch: AbortOnDropHandle<()>,
 }
 
 impl Stage {
     /// Starts prefetching pages, up to the first one that extends past the directory `last_dir`.
-    fn begin(mounted: &OpenedMount, options: UfsListOptions, last_dir: Option<UfsKey>) -> Self {
+    fn begin(
+        mounted: &OpenedMount,
+        options: UfsListOptions,
+        last_dir: Option<UfsKey>,
+        max_pages: usize,
+    ) -> Self {
+        let mut requested_at = Instant::now();
         let mut listing = mounted.ufs.list(options);
         let (sender, pages) = mpsc::channel(PREFETCH_PAGES);
         let fetch = tokio::spawn(async move {
-            while let Some(page) = listing.next().await {
+            let mut fetched = 0;
+            while fetched < max_pages
+                && let Some(page) = listing.next().await
+            {
+                fetched += usize::from(page.as_ref().is_ok_and(|page| page.key_count() > 0));
                 let end = page.as_ref().ok().and_then(|page| page.entries.last());
                 let is_past_end = end
                     .zip(last_dir.as_ref())
                     .is_some_and(|(end, last_dir)| !is_before_or_under(&end.key, last_dir));
-                if sender.send(page).await.is_err() || is_past_end {
+                if sender.send((requested_at, page)).await.is_err() || is_past_end {
                     return;
                 }
+                requested_at = Instant::now();
             }
         });
         Self {
@@ -143,9 +162,10 @@ pub(crate) struct WalkResult {
     /// Whether the whole listing was applied to the namespace, except for the `deferred`
     /// directories.
     pub(crate) complete: bool,
-    /// The directories that were synced completely, up to the number that can be reported to the
-    /// metadata service at the end of the sync.
-    pub(crate) synced_dirs: Vec<InodeId>,
+    /// The number of keys and common prefixes that the store listed.
+    keys: usize,
+    /// Whether there were common prefixes.
+    found_directory: bool,
     /// The directories that need a separate sync, because they were created, deleted or moved while
     /// the store was being listed.
     pub(crate) deferred: HashSet<FsPath>,
@@ -158,7 +178,8 @@ impl Default for WalkResult {
         Self {
             summary: SyncSummary::default(),
             complete: true,
-            synced_dirs: Vec::new(),
+            keys: 0,
+            found_directory: false,
             deferred: HashSet::new(),
             max_key_len: 0,
         }
@@ -171,7 +192,8 @@ impl WalkResult {
     pub(crate) fn coverage(&self) -> SyncCompletion {
         SyncCompletion {
             complete: self.complete,
-            below: self.synced_dirs.clone(),
+            keys: self.keys,
+            found_directory: self.found_directory,
         }
     }
 
@@ -180,9 +202,8 @@ impl WalkResult {
         self.add_summary(&other.summary);
         self.complete &= other.complete;
         self.max_key_len = self.max_key_len.max(other.max_key_len);
-        let capacity = MAX_SYNCED_SUBDIRS.saturating_sub(self.synced_dirs.len());
-        self.synced_dirs
-            .extend(other.synced_dirs.iter().take(capacity));
+        self.keys += other.keys;
+        self.found_directory |= other.found_directory;
     }
 
     fn add_summary(&mut self, other: &SyncSummary) {
@@ -208,9 +229,8 @@ impl<'a> DirWalk<'a> {
         } else {
             WalkScope::Entries
         };
-        let now = Instant::now();
-        let seen = (target_dir.seen, now);
-        let open = OpenDir::new(target_dir, prefix, now);
+        let seen = (target_dir.seen, Instant::now());
+        let open = OpenDir::new(target_dir, prefix);
         Ok(Self::new(sync, mounted, scope, seen, open))
     }
 
@@ -226,7 +246,6 @@ impl<'a> DirWalk<'a> {
             mounted,
             scope,
             restamp: open.target.restamp,
-            started: open.started,
             seen,
             stage: None,
             page_remainder: None,
@@ -238,7 +257,11 @@ impl<'a> DirWalk<'a> {
             exhausted: false,
             failed: false,
             result: WalkResult::default(),
-            renewal: None,
+            ticket: None,
+            unreported: None,
+            scan: None,
+            name_prefix: String::new(),
+            max_fetches: usize::MAX,
             page_started: Instant::now(),
         }
     }
@@ -249,11 +272,23 @@ impl<'a> DirWalk<'a> {
         self.start_after = self.open.first_mut().and_then(|dir| dir.seek_after(name));
     }
 
+    /// Limits the walk to the entries whose names start with `prefix`. Call it before the first page
+    /// of a walk with [`WalkScope::Entries`].
+    pub(super) fn select_names(&mut self, prefix: &str) {
+        prefix.clone_into(&mut self.name_prefix);
+        if let Some(dir) = self.open.first_mut() {
+            dir.start_at(prefix.to_owned());
+        }
+    }
+
     /// Creates another walk, of the directory `open`, that belongs to the same sync and uses the
     /// same Raft log index to detect newer namespace changes.
     fn fork(&self, scope: WalkScope, open: OpenDir) -> DirWalk<'a> {
         let mounted = Arc::clone(&self.mounted);
-        Self::new(self.sync, mounted, scope, self.seen, open)
+        DirWalk {
+            ticket: self.ticket.clone(),
+            ..Self::new(self.sync, mounted, scope, self.seen, open)
+        }
     }
 
     /// Applies the next page of the store listing to the namespace. Returns the range of keys that
@@ -263,6 +298,9 @@ impl<'a> DirWalk<'a> {
             self.failed = true;
             self.resume().await?;
             let covered = self.merge_next_page().await?;
+            if covered.as_ref().is_some_and(|it| it.to.is_some()) || !self.exhausted {
+                self.report_page().await?;
+            }
             self.failed = false;
             Ok(covered)
         })
@@ -276,12 +314,15 @@ impl<'a> DirWalk<'a> {
         let has_pages = !self.exhausted || self.page_remainder.is_some();
         let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;
         self.page_started = Instant::now();
-        let Some(renewal) = self.renewal.clone().filter(|_| was_paused) else {
-            return Ok(());
-        };
-        match self.sync.metadata.begin_sync(renewal).await? {
-            SyncLockResult::Acquired { .. } => Ok(()),
-            _ => self.next_stage().await,
+        match self
+            .ticket
+            .as_ref()
+            .filter(|it| was_paused && it.may_yield())
+        {
+            Some(ticket) if !ticket.renew(SyncProgress::default()).await? => {
+                self.next_stage().await
+            }
+            _ => Ok(()),
         }
     }
 
@@ -348,22 +389,34 @@ impl<'a> DirWalk<'a> {
             self.next_stage().await?;
         }
         let begin = || {
-            let outermost = self.open.first();
+            let dir = self.open.first().map_or("", |dir| dir.prefix.as_str());
             let options = UfsListOptions {
-                prefix: outermost.map_or_else(UfsKey::default, |dir| dir.prefix.clone()),
+                prefix: UfsKey::new(&format!("{dir}{}", self.name_prefix)),
                 delimiter: self.scope == WalkScope::Entries,
                 start_after: self.start_after.clone(),
                 limit: None,
             };
-            Stage::begin(&self.mounted, options, self.last_dir.clone())
+            Stage::begin(
+                &self.mounted,
+                options,
+                self.last_dir.clone(),
+                self.max_fetches,
+            )
         };
         let stage = self.stage.get_or_insert_with(begin);
         let _phase = crate::telemetry::timing::store();
-        let page = stage.pages.recv().await.transpose();
-        page.map_err(|error| {
-            let path = self.path();
-            self.sync.mounts.ufs_failed(&self.mounted, &path, error)
-        })
+        let Some((requested_at, page)) = stage.pages.recv().await else {
+            return Ok(None);
+        };
+        let page = page.map_err(|error| {
+            self.sync
+                .mounts
+                .ufs_failed(&self.mounted, &self.path(), error)
+        })?;
+        self.result.keys += page.key_count();
+        self.result.found_directory |= !page.common_prefixes.is_empty();
+        self.start_range(requested_at);
+        Ok(Some(page))
     }
 
     /// Removes the entries before and after this walk's range from `page`.
@@ -397,11 +450,20 @@ impl<'a> DirWalk<'a> {
         (self.stage, self.page_remainder, self.exhausted) = (None, None, false);
     }
 
-    async fn merge_entries(&mut self, page: ListPage) -> Result<Option<CoveredRange>> {
+    async fn merge_entries(&mut self, mut page: ListPage) -> Result<Option<CoveredRange>> {
         let start_after = page.next.clone();
         let Some(dir) = self.open.first_mut() else {
             return Ok(None);
         };
+        if page.next.is_none() && !self.name_prefix.is_empty() {
+            // The listing shows nothing about the names after the prefix.
+            page.next = Some(UfsKey::new(&format!(
+                "{}{}{}",
+                dir.prefix,
+                self.name_prefix,
+                char::MAX
+            )));
+        }
         let covered = dir.merge_page(self.sync, page).await?;
         if covered.is_some() {
             self.start_after = start_after;
@@ -411,6 +473,7 @@ impl<'a> DirWalk<'a> {
 
     async fn merge_tree(&mut self, mut page: ListPage) -> Result<Option<CoveredRange>> {
         let open = self.open.iter().map(|dir| dir.prefix.clone()).collect();
+        let key_count = page.entries.len();
         let (levels, start_after) = order::split_by_dir(open, &mut page);
         let mut levels = levels.into_iter();
         let outermost = levels.next().and_then(|mut level| level.pop());
@@ -424,6 +487,9 @@ impl<'a> DirWalk<'a> {
             return Ok(Some(covered));
         }
         self.start_after = start_after;
+        if let Some(unreported) = &mut self.unreported {
+            unreported.count += key_count - page.entries.len();
+        }
         self.page_remainder = (!page.entries.is_empty()).then_some(page);
         let mut parents = vec![Some(ParentDir::new(&dir.target))];
         let mut open = self.open.split_off(1).into_iter();
@@ -440,11 +506,8 @@ impl<'a> DirWalk<'a> {
                 stays_open |= subdir.open.is_some();
                 self.open.extend(subdir.open);
                 self.result.deferred.extend(subdir.deferred);
-                if let Some((dir, summary)) = subdir.finished {
+                if let Some(summary) = subdir.finished {
                     self.result.add_summary(&summary);
-                    if self.result.synced_dirs.len() < MAX_SYNCED_SUBDIRS {
-                        self.result.synced_dirs.push(dir);
-                    }
                 }
             }
             if !stays_open {
@@ -494,7 +557,7 @@ impl<'a> DirWalk<'a> {
         let merged = match opened {
             Ok(OpenResult::Dir(dir)) => self.merge_dir(*dir, folded.page).await,
             Ok(OpenResult::OtherMount) => return Ok(SubdirMerge::default()),
-            Ok(OpenResult::Changed) => Ok(None),
+            Ok(OpenResult::Missing | OpenResult::Changed) => Ok(None),
             Err(error) => Err(error),
         };
         match merged {
@@ -521,7 +584,7 @@ impl<'a> DirWalk<'a> {
         if continues {
             merged.open = Some(dir)
         } else {
-            merged.finished = Some((dir.target.inode, dir.finish(self.sync).await?))
+            merged.finished = Some(dir.finish(self.sync).await?)
         }
         Ok(Some(merged))
     }
@@ -535,7 +598,7 @@ impl<'a> DirWalk<'a> {
         prefix: UfsKey,
     ) -> Result<OpenResult> {
         let QueryResponse::Status(status) = self.sync.metadata.query_stat(path).await? else {
-            return Ok(OpenResult::Changed);
+            return Ok(OpenResult::Missing);
         };
         let mount = self.mounted.id();
         if status.mount_point || status.mount != Some(mount) {
@@ -556,7 +619,10 @@ impl<'a> DirWalk<'a> {
             status: Some(status),
             restamp: self.restamp,
         };
-        let dir = OpenDir::new(target_dir, prefix, self.started);
+        let mut dir = OpenDir::new(target_dir, prefix);
+        if let Some(scan) = &self.scan {
+            dir.start_at(scan.start_in(&dir.prefix));
+        }
         Ok(OpenResult::Dir(Box::new(dir)))
     }
 
@@ -652,23 +718,21 @@ impl<'a> DirWalk<'a> {
     }
 
     /// Finishes the walk after its last page, and returns its result. Entries that changed during
-    /// the listing were skipped, so this syncs them again. It also records the listing in the cache
-    /// of recent syncs.
+    /// the listing were skipped, so this syncs them again.
     pub(crate) fn finish(&mut self) -> BoxFuture<'_, Result<WalkResult>> {
         Box::pin(async move {
             let deferred = self.result.deferred.clone();
             let mut result = std::mem::take(&mut self.result);
             self.result.deferred = deferred;
+            let progress = self.take_ranges();
             // Inner directories are still open only if the outermost one was deleted or replaced.
             if let Some(dir) = self.open.drain(..).next()
                 && !dir.merged_elsewhere
             {
-                result.complete = !dir.replaced && !dir.is_partial;
-                if result.complete {
-                    result.synced_dirs.push(dir.target.inode);
-                }
+                result.complete = !dir.replaced && dir.start == self.name_prefix;
                 result.add_summary(&dir.finish(self.sync).await?);
             }
+            self.report(progress).await?;
             Ok(result)
         })
     }
@@ -704,7 +768,7 @@ struct SubdirMerge {
     /// applied to the namespace successfully.
     parent: Option<ParentDir>,
     open: Option<OpenDir>,
-    finished: Option<(InodeId, SyncSummary)>,
+    finished: Option<SyncSummary>,
     deferred: Option<FsPath>,
 }
 
@@ -713,6 +777,8 @@ enum OpenResult {
     Dir(Box<OpenDir>),
     /// The path belongs to another mount, or to none.
     OtherMount,
+    /// The namespace has nothing at the path.
+    Missing,
     /// The directory was created, deleted or moved since the store was queried.
     Changed,
 }

@@ -9,11 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arustio_types::LogIndex;
-use arustio_types::meta::sync::{SyncCompletion, SyncRequest, SyncTarget};
+use arustio_types::meta::sync::{
+    SyncCompletion, SyncLockResult, SyncPlan, SyncProgress, SyncRequest, SyncTarget,
+};
+use arustio_types::{ErrorKind, LogIndex};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::UfsSync;
+use crate::error::Result;
 use crate::metadata::MetadataClient;
 use crate::runtime::tasks::ClientTasks;
 
@@ -24,12 +29,15 @@ pub(crate) struct SyncLock {
     /// The Raft log index that was read before the store is queried. The sync does not overwrite
     /// namespace changes made after it.
     pub(crate) seen: LogIndex,
-    /// When the lock was requested.
-    pub(crate) requested_at: Instant,
+    /// How the leader wants the store to be checked.
+    pub(super) plan: SyncPlan,
     /// The held lock, or `None` if the wait for it timed out and the sync proceeds without it.
-    pub(super) guard: Option<SyncLockGuard>,
+    guard: Option<SyncLockGuard>,
 }
 
+/// How long to wait for another client's sync lock (the right to refresh a path from the store)
+/// before syncing without the lock.
+const SYNC_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval at which a client renews a sync lock (the right to refresh a path from the store)
 /// that it holds.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,18 +45,89 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// A sync lock (the right to refresh a path from the store) that the metadata service has granted,
 /// and the task that renews it.
 #[derive(Debug)]
-pub(super) struct SyncLockGuard {
-    metadata: Arc<dyn MetadataClient>,
+struct SyncLockGuard {
+    ticket: LockTicket,
     tasks: ClientTasks,
-    target: SyncTarget,
-    ticket: u64,
-    paused: PausedFlag,
     _renewal_task: AbortOnDropHandle<()>,
+}
+
+/// The handle with which a sync renews its lock and reports its progress.
+#[derive(Debug, Clone)]
+pub(crate) struct LockTicket {
+    metadata: Arc<dyn MetadataClient>,
+    pub(super) target: SyncTarget,
+    number: u64,
+    /// A time after the grant of the lock, and before its first request to the store.
+    pub(super) granted_at: Instant,
+    paused: PausedFlag,
 }
 
 /// The flag that is set while a listing waits for its consumer; see [`SyncLock::yield_while`]. It
 /// is shared with the task that renews the lock.
 type PausedFlag = Arc<OnceLock<Arc<AtomicBool>>>;
+
+impl UfsSync {
+    /// Requests a sync lock. Returns `None` if no sync is needed, or if another client is running
+    /// it and `waits` is not set.
+    ///
+    /// After [`SYNC_LOCK_TIMEOUT`], returns a [`SyncLock`] that holds no lock, so that the caller
+    /// syncs concurrently with the holder.
+    pub(super) fn acquire_lock(
+        &self,
+        request: SyncRequest,
+        waits: bool,
+    ) -> BoxFuture<'_, Result<Option<SyncLock>>> {
+        Box::pin(async move {
+            let started = Instant::now();
+            loop {
+                let result = self.metadata.begin_sync(request.clone()).await;
+                if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
+                    // A write grant has been reduced or revoked since its mount was opened.
+                    self.mounts.invalidate_all();
+                }
+                match result? {
+                    SyncLockResult::Fresh { .. } => return Ok(None),
+                    SyncLockResult::Acquired { ticket, seen, plan } => {
+                        let guard = Some(self.guard(request.target, ticket));
+                        return Ok(Some(SyncLock { seen, plan, guard }));
+                    }
+                    SyncLockResult::Busy { .. } if !waits => return Ok(None),
+                    SyncLockResult::Busy { .. } if started.elapsed() >= SYNC_LOCK_TIMEOUT => {
+                        return Ok(Some(SyncLock {
+                            seen: self.metadata.applied_index().await?,
+                            plan: SyncPlan::Target,
+                            guard: None,
+                        }));
+                    }
+                    SyncLockResult::Busy { retry_in } => {
+                        // Hundreds of lookups can wait for one listing, and must not slow it down.
+                        let wait = retry_in.max(started.elapsed() / 4);
+                        let wait = wait.clamp(Duration::from_millis(5), Duration::from_secs(1));
+                        let _phase = crate::telemetry::timing::waiting();
+                        tokio::time::sleep(self.entropy.jitter(wait)).await;
+                    }
+                }
+            }
+        })
+    }
+
+    fn guard(&self, target: SyncTarget, number: u64) -> SyncLockGuard {
+        let ticket = LockTicket {
+            metadata: Arc::clone(&self.metadata),
+            target,
+            number,
+            granted_at: Instant::now(),
+            paused: PausedFlag::default(),
+        };
+        SyncLockGuard {
+            _renewal_task: AbortOnDropHandle::new(tokio::spawn(
+                ticket.clone().renew_periodically(),
+            )),
+            tasks: self.tasks.clone(),
+            ticket,
+        }
+    }
+}
 
 impl SyncLock {
     /// Allows another client to take over this sync lock whenever `paused` is `true`. The flag is
@@ -56,25 +135,18 @@ impl SyncLock {
     /// only costs a second listing of the store.
     pub(crate) fn yield_while(&self, paused: &Arc<AtomicBool>) {
         if let Some(guard) = &self.guard {
-            guard.paused.get_or_init(|| Arc::clone(paused));
+            guard.ticket.paused.get_or_init(|| Arc::clone(paused));
         }
     }
 
-    /// Returns the request that renews the sync lock after a pause, or `None` if no lock is held.
-    pub(crate) fn renewal(&self) -> Option<SyncRequest> {
-        self.guard.as_ref().map(|guard| SyncRequest {
-            target: guard.target.clone(),
-            max_age: Some(Duration::ZERO),
-            keep: Some(guard.ticket),
-            paused: false,
-        })
+    /// Returns the lock's ticket, or `None` if no lock is held.
+    pub(crate) fn ticket(&self) -> Option<LockTicket> {
+        self.guard.as_ref().map(|guard| guard.ticket.clone())
     }
 
-    /// Releases the lock. `complete` is whether the sync finished and its results were applied to
-    /// the namespace.
-    pub(crate) async fn release(self, complete: bool) {
-        let below = Vec::new();
-        self.release_with(SyncCompletion { complete, below }).await;
+    /// Releases the lock without recording a sync of its target.
+    pub(crate) async fn release(self) {
+        self.release_with(SyncCompletion::default()).await;
     }
 
     /// Releases the lock, and reports what the sync covered.
@@ -96,57 +168,47 @@ impl Drop for SyncLock {
 }
 
 impl SyncLockGuard {
-    pub(super) fn new(
-        metadata: Arc<dyn MetadataClient>,
-        tasks: ClientTasks,
-        target: SyncTarget,
-        ticket: u64,
-    ) -> Self {
-        let paused = PausedFlag::default();
-        let renewals = renew_periodically(
-            Arc::clone(&metadata),
-            target.clone(),
-            ticket,
-            Arc::clone(&paused),
-        );
-        Self {
-            metadata,
-            tasks,
-            target,
-            ticket,
-            paused,
-            _renewal_task: AbortOnDropHandle::new(tokio::spawn(renewals)),
-        }
-    }
-
     async fn release(&self, coverage: SyncCompletion) {
-        let target = self.target.clone();
-        if let Err(error) = self.metadata.end_sync(target, self.ticket, coverage).await {
+        let LockTicket {
+            metadata,
+            target,
+            number,
+            ..
+        } = &self.ticket;
+        if let Err(error) = metadata.end_sync(target.clone(), *number, coverage).await {
             tracing::debug!(%error, "failed to release the sync lock");
         }
     }
 }
 
-/// Renews the sync lock (the right to refresh `target` from the store) every [`RENEWAL_INTERVAL`]
-/// until the task is aborted. Each renewal reports whether the sync is `paused`.
-async fn renew_periodically(
-    metadata: Arc<dyn MetadataClient>,
-    target: SyncTarget,
-    ticket: u64,
-    paused: PausedFlag,
-) {
-    loop {
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
+impl LockTicket {
+    /// Renews the lock and reports `progress`. Returns `false` if the lock was lost.
+    pub(super) async fn renew(&self, progress: SyncProgress) -> Result<bool> {
         let request = SyncRequest {
-            target: target.clone(),
-            max_age: Some(Duration::ZERO),
-            keep: Some(ticket),
-            paused: paused
+            keep: Some(self.number),
+            paused: self
+                .paused
                 .get()
                 .is_some_and(|flag| flag.load(Ordering::Relaxed)),
+            progress,
+            ..SyncRequest::new(self.target.clone(), Some(Duration::ZERO))
         };
-        if let Err(error) = metadata.begin_sync(request).await {
-            tracing::debug!(%error, "failed to renew the sync lock");
+        let result = self.metadata.begin_sync(request).await?;
+        Ok(matches!(result, SyncLockResult::Acquired { .. }))
+    }
+
+    /// Returns whether another client may take the lock over while its sync is paused.
+    pub(super) fn may_yield(&self) -> bool {
+        self.paused.get().is_some()
+    }
+
+    /// Renews the lock every [`RENEWAL_INTERVAL`] until the task is aborted.
+    async fn renew_periodically(self) {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = self.renew(SyncProgress::default()).await {
+                tracing::debug!(%error, "failed to renew the sync lock");
+            }
         }
     }
 }

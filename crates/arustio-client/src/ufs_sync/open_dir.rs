@@ -4,17 +4,15 @@
 //! already fully loaded, the page is compared with the namespace first, and is merged only if it
 //! differs.
 
-use arustio_types::meta::Consistency;
-use arustio_types::meta::merge::{MergeEntry, MergeKind};
+use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::path::MAX_PATH;
+use arustio_types::meta::{Consistency, QueryResponse};
+use arustio_types::path::{MAX_NAME, MAX_PATH};
 use arustio_types::{LogIndex, ObjectVersion, UfsKey};
 use arustio_ufs::ListPage;
 use futures::future::try_join_all;
-use tokio::time::Instant;
 
 use super::order::{self, KnownEntries, ListingSlice};
-use super::probe::ProbeResult;
 use super::report::ShadowTracker;
 use super::{SyncDir, UfsSync};
 use crate::error::Result;
@@ -35,14 +33,11 @@ pub(super) struct OpenDir {
     /// then syncs only the contents of the subdirectories.
     pub(super) merged_elsewhere: bool,
     pub(super) replaced: bool,
-    /// `true` if the listing does not start at the first key. It then proves nothing about the
-    /// earlier keys, and is not recorded as a sync of the directory.
-    pub(super) is_partial: bool,
+    /// The child key at which the listing starts. It proves nothing about earlier keys.
+    pub(super) start: String,
     /// Subdirectories that the store no longer has and that are too large to remove from the
     /// namespace with one command.
     pub(super) oversized_dirs: Vec<String>,
-    /// When the sync started.
-    pub(super) started: Instant,
     /// The key, relative to this directory, at which the next page's range starts.
     from: String,
     known: Option<NamespaceCursor>,
@@ -56,7 +51,7 @@ pub(super) struct OpenDir {
     summary: SyncSummary,
 }
 
-/// The namespace's entries of a fully loaded directory, read in step with the store listing.
+/// The namespace's entries of a directory, read in step with the store listing.
 #[derive(Debug, Default)]
 struct NamespaceCursor {
     names: KnownEntries,
@@ -78,8 +73,8 @@ pub(crate) struct CoveredRange {
 
 impl OpenDir {
     /// Creates the state for a directory of which no listing page has been applied to the namespace
-    /// yet. `started` is when the sync began.
-    pub(super) fn new(target: SyncDir, prefix: UfsKey, started: Instant) -> Self {
+    /// yet.
+    pub(super) fn new(target: SyncDir, prefix: UfsKey) -> Self {
         let loaded = target.status.as_ref().is_some_and(|dir| dir.loaded);
         Self {
             known: loaded.then(NamespaceCursor::default),
@@ -87,9 +82,8 @@ impl OpenDir {
             prefix,
             merged_elsewhere: false,
             replaced: false,
-            is_partial: false,
+            start: String::new(),
             oversized_dirs: Vec::new(),
-            started,
             from: String::new(),
             marker: None,
             skipped: Vec::new(),
@@ -108,7 +102,7 @@ impl OpenDir {
         let prefix = self.prefix.clone();
         Self {
             merged_elsewhere: true,
-            ..Self::new(target, prefix, self.started)
+            ..Self::new(target, prefix)
         }
     }
 
@@ -116,14 +110,30 @@ impl OpenDir {
     /// sorts after `name` has a later key, whether it is a file or a directory.
     ///
     /// Returns `None` and changes nothing if `name` is invalid, or if the directory is fully
-    /// loaded, because the comparison with the namespace starts at the first entry.
+    /// loaded, because a complete listing then renews it for later calls.
     pub(super) fn seek_after(&mut self, name: &str) -> Option<UfsKey> {
         if self.known.is_some() || self.target.path.join(name).is_err() {
             return None;
         }
-        self.from = format!("{name}\0");
-        self.is_partial = true;
+        self.start_at(format!("{name}\0"));
         Some(UfsKey::new(&format!("{}{name}", self.prefix)))
+    }
+
+    /// Starts the listing at the child key `from`. Its pages are compared with the namespace even if
+    /// the directory is not fully loaded, because partial listings may never load it.
+    pub(super) fn start_at(&mut self, from: String) {
+        self.known = Some(NamespaceCursor::default());
+        self.start.clone_from(&from);
+        self.from = from;
+    }
+
+    /// Returns the child keys that are final, while more pages follow.
+    pub(super) fn synced_children(&self) -> KeyRange {
+        let unresolved = self.skipped.iter().chain(&self.oversized_dirs);
+        KeyRange {
+            from: self.start.clone(),
+            to: Some(unresolved.fold(&self.from, Ord::min).clone()),
+        }
     }
 
     /// Applies one page of this directory's store listing to the namespace, and returns the key
@@ -153,19 +163,17 @@ impl OpenDir {
         let is_empty_range = slice.range.to.as_ref() == Some(&slice.range.from);
         // The namespace's listing has no stamps, so only a merge can compare them.
         let needs_stamps = self.target.restamp && slice.entries.iter().any(has_stamp);
+        // Only a merge marks the directory as loaded, even if it adds nothing.
+        let completes_load = self.target.status.as_ref().is_some_and(|dir| !dir.loaded)
+            && slice.range.to.is_none()
+            && (slice.range.from.is_empty() || slice.entries.is_empty());
         if !is_empty_range
-            && (self.differs(sync, &slice).await? || needs_stamps)
+            && (completes_load || self.differs(sync, &slice).await? || needs_stamps)
             && !self.merge_slice(sync, slice).await?
         {
             return Ok(None);
         }
         self.from = covered.to.clone().unwrap_or_default();
-        if covered.to.is_some() && !self.replaced && !self.is_partial {
-            let mount = self.target.mount;
-            let prefix = self.prefix.as_str();
-            sync.freshness
-                .record_partial_listing(mount, prefix, self.final_bound(), self.started);
-        }
         self.summary.unusable += unusable;
         self.shadows = shadows;
         self.marker = marker.or_else(|| self.marker.take());
@@ -200,17 +208,13 @@ impl OpenDir {
 
     /// Finishes the directory after its last listing page, and returns the counts of changes. Syncs
     /// the skipped entries again, removes vanished subdirectories that were too large for one
-    /// command, records the directory's marker object, and adds the listing to the cache of recent
-    /// syncs.
+    /// command, and records the directory's marker object.
     pub(super) async fn finish(mut self, sync: &UfsSync) -> Result<SyncSummary> {
         let syncs = self
             .skipped
             .iter()
             .map(|name| sync.force_sync_name(&self.target.path, name));
-        // A file that is skipped again is being created or deleted by a command right now.
-        let mut is_complete = self.skipped.len() < MAX_RESYNCED_ENTRIES;
         for ((_, synced), name) in try_join_all(syncs).await?.into_iter().zip(&self.skipped) {
-            is_complete &= synced.is_current || !matches!(synced.found, ProbeResult::Directory(_));
             if synced.needs_tree_removal && !self.oversized_dirs.contains(name) {
                 self.oversized_dirs.push(name.clone());
             }
@@ -219,10 +223,6 @@ impl OpenDir {
             sync.remove_stale_tree(&self.target, &name).await?;
         }
         self.merge_marker(sync).await?;
-        if !self.replaced && !self.is_partial && is_complete {
-            let freshness = &sync.freshness;
-            freshness.record_listing(self.target.mount, self.prefix.as_str(), self.started);
-        }
         Ok(self.summary)
     }
 
@@ -230,6 +230,9 @@ impl OpenDir {
         let Some(known) = &mut self.known else {
             return Ok(true);
         };
+        if known.after.is_none() && !known.exhausted && !self.start.is_empty() {
+            known.seek(sync, &self.target, &self.start).await?;
+        }
         let to = slice.range.to.as_deref();
         while !known.exhausted
             && to.is_none_or(|to| known.after.as_deref().is_none_or(|at| at < to))
@@ -242,7 +245,7 @@ impl OpenDir {
                 .await?;
             known.exhausted = page.next.is_none();
             known.after = page.next;
-            known.names.extend(page.entries);
+            known.names.extend(page.entries, &self.start);
             if to.is_none() && known.names.len() > slice.entries.len() {
                 // The namespace has more entries than the store's last page, so do not read the
                 // rest.
@@ -309,6 +312,31 @@ impl OpenDir {
         };
         let range = order::single_key_range(&order::child_key(&entry));
         sync.merge(&parent, range, vec![entry]).await?;
+        Ok(())
+    }
+}
+
+impl NamespaceCursor {
+    /// Skips the entries of `dir` whose child keys sort before `start`.
+    async fn seek(&mut self, sync: &UfsSync, dir: &SyncDir, start: &str) -> Result<()> {
+        let name = start.split(['/', '\0']).next().unwrap_or_default();
+        let name = &name[..name.floor_char_boundary(MAX_NAME)];
+        // A directory `a` sorts before the name `a-b`, but its key sorts after it.
+        let shorter = name
+            .match_indices(|next| next < '/')
+            .map(|(end, _)| &name[..end]);
+        let paths: Vec<_> = shorter
+            .chain([name])
+            .filter_map(|name| dir.path.join(name).ok())
+            .collect();
+        for response in
+            try_join_all(paths.iter().map(|path| sync.metadata.query_stat(path))).await?
+        {
+            if let QueryResponse::Status(status) = response {
+                self.names.extend([status], start);
+            }
+        }
+        self.after = Some(name.to_owned());
         Ok(())
     }
 }

@@ -323,14 +323,17 @@ pub(crate) fn final_name_bound(bound: &str) -> &str {
 pub(crate) struct KnownEntries(BTreeMap<String, FileStatus>);
 
 impl KnownEntries {
-    /// Adds the entries of one page from the namespace.
-    pub(crate) fn extend(&mut self, entries: impl IntoIterator<Item = FileStatus>) {
+    /// Adds the entries of one page from the namespace whose child keys are at or after `start`.
+    pub(crate) fn extend(&mut self, entries: impl IntoIterator<Item = FileStatus>, start: &str) {
         for status in entries {
             let Some(name) = status.path.name() else {
                 continue;
             };
             let slash = if status.is_dir() { "/" } else { "" };
-            self.0.insert(format!("{name}{slash}"), status);
+            let key = format!("{name}{slash}");
+            if key.as_str() >= start {
+                self.0.insert(key, status);
+            }
         }
     }
 

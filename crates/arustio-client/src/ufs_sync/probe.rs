@@ -43,7 +43,13 @@ impl ProbeResult {
 
 impl UfsSync {
     /// Checks whether the store has a file, a directory or nothing at `path`.
-    pub(crate) async fn probe(&self, mounted: &OpenedMount, path: &FsPath) -> Result<ProbeResult> {
+    /// With `accepts_object`, it sends the `LIST` only if the `HEAD` finds no object.
+    pub(super) async fn probe(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        accepts_object: bool,
+    ) -> Result<ProbeResult> {
         let ufs = &mounted.ufs;
         let file = mounted.file_key(path)?;
         let prefix = mounted.directory_key(path)?;
@@ -53,7 +59,15 @@ impl UfsSync {
             *mounted.round_trip.lock() = Some(started.elapsed());
             found
         };
-        let (head, below) = tokio::join!(head, probe_prefix(&**ufs, prefix.as_str()));
+        let below = probe_prefix(&**ufs, prefix.as_str());
+        let (head, below) = if accepts_object {
+            match head.await {
+                head @ Ok(None) => (head, below.await),
+                head => (head, Ok(None)),
+            }
+        } else {
+            tokio::join!(head, below)
+        };
         let to_fs_error = |error| self.mounts.ufs_failed(mounted, path, error);
         if let Some(marker) = below.map_err(to_fs_error)? {
             return Ok(ProbeResult::Directory(marker));

@@ -14,8 +14,10 @@ use std::time::Duration;
 
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::store_access::RefreshScope;
-use arustio_types::meta::sync::SyncTarget;
-use arustio_types::{ErrorKind, FsPath, MountId};
+use arustio_types::meta::sync::{
+    ListedRange, LookupKind, PathRange, SyncLookup, SyncProgress, SyncRequest, SyncTarget,
+};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -75,7 +77,7 @@ impl UfsSync {
         Box::pin(async move {
             let target_dir = self.resolve_dir(dir).await?;
             self.mounts.mounted_for_write(target_dir.mount).await?;
-            let lock = self.force_acquire_lock(&target_dir).await?;
+            let lock = self.force_acquire_lock(dir, target_dir.inode).await?;
             if depth == SyncDepth::Tree {
                 let target_dir = SyncDir {
                     restamp: true,
@@ -120,7 +122,22 @@ impl UfsSync {
             let path = target_dir.path.clone();
             let seen = target_dir.seen;
             let mount = target_dir.mount;
-            let walked = self.walk_tree(target_dir).await;
+            let walked = self.walk_tree(target_dir, &lock).await;
+            if let (Ok(WalkResult { complete: true, .. }), Some(ticket)) = (&walked, lock.ticket())
+            {
+                // This fills the gaps between the pages that were reported.
+                let ranges = vec![ListedRange {
+                    range: PathRange::under(&path),
+                    keys: 0,
+                    delay: Duration::ZERO,
+                }];
+                ticket
+                    .renew(SyncProgress {
+                        ranges,
+                        children: None,
+                    })
+                    .await?;
+            }
             let coverage = walked.as_ref().map(WalkResult::coverage);
             lock.release_with(coverage.unwrap_or_default()).await;
             let walked = walked?;
@@ -133,13 +150,14 @@ impl UfsSync {
         })
     }
 
-    async fn walk_tree(&self, target_dir: SyncDir) -> Result<WalkResult> {
+    async fn walk_tree(&self, target_dir: SyncDir, lock: &SyncLock) -> Result<WalkResult> {
         let mount = target_dir.mount;
         let root = target_dir.path.clone();
         let restamp = target_dir.restamp;
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_high_latency = round_trip.is_none_or(|time| time >= self.config.distant);
-        let root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+        let mut root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+        root_walk.ticket = lock.ticket();
         let mut queue = vec![TreeTask::Walk(Box::new(root_walk))];
         let mut running = FuturesUnordered::new();
         let mut total = WalkResult::default();
@@ -287,7 +305,10 @@ impl UfsSync {
         if self.mounts.mounted(target_dir.mount).await?.is_reader() {
             return Ok(None);
         }
-        match self.force_acquire_lock(target_dir).await {
+        match self
+            .force_acquire_lock(&target_dir.path, target_dir.inode)
+            .await
+        {
             Err(error) if self.mounts.became_reader(target_dir.mount, &error).await => Ok(None),
             result => result.map(Some),
         }
@@ -295,16 +316,26 @@ impl UfsSync {
 
     /// Acquires the sync lock (the right to refresh a directory from the store), regardless of how
     /// recently the directory was synced.
-    async fn force_acquire_lock(&self, target_dir: &SyncDir) -> Result<SyncLock> {
-        let target = SyncTarget {
-            dir: target_dir.inode,
-            name: None,
+    pub(super) async fn force_acquire_lock(
+        &self,
+        path: &FsPath,
+        inode: InodeId,
+    ) -> Result<SyncLock> {
+        let request = SyncRequest {
+            lookup: Some(SyncLookup {
+                path: path.clone(),
+                kind: LookupKind::Listing,
+                unloaded_since: None,
+                unit: None,
+                walk_depth: None,
+            }),
+            ..SyncRequest::new(SyncTarget::directory(inode), Some(Duration::ZERO))
         };
-        let lock = self.acquire_lock(target, Duration::ZERO).await?;
+        let lock = self.acquire_lock(request, true).await?;
         // Fail instead of retrying forever if the service never grants the lock.
         lock.ok_or_else(|| {
             let message = "the metadata service required a sync but did not grant the sync lock";
-            FsError::on(ErrorKind::Internal, &target_dir.path, message)
+            FsError::on(ErrorKind::Internal, path, message)
         })
     }
 
@@ -318,27 +349,25 @@ impl UfsSync {
     ) -> BoxFuture<'_, Result<LoadResult>> {
         Box::pin(async move {
             target_dir.seen = lock.seen;
-            let walked = self.walk_dir(target_dir, stop_at_first_entry).await;
-            let complete = matches!(&walked, Ok(loaded) if loaded.proof.is_some());
-            lock.release(complete).await;
-            walked
-        })
-    }
-
-    async fn walk_dir(&self, target_dir: SyncDir, stop_at_first_entry: bool) -> Result<LoadResult> {
-        let path = target_dir.path.clone();
-        let seen = target_dir.seen;
-        let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
-        while let Some(covered) = walk.next().await? {
-            if stop_at_first_entry && covered.has_entries && covered.to.is_some() {
-                return Ok(LoadResult::default());
+            let proof = Proof {
+                path: target_dir.path.clone(),
+                seen: lock.seen,
+            };
+            let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
+            walk.ticket = lock.ticket();
+            while let Some(covered) = walk.next().await? {
+                if stop_at_first_entry && covered.has_entries && covered.to.is_some() {
+                    lock.release().await;
+                    return Ok(LoadResult::default());
+                }
             }
-        }
-        let walked = walk.finish().await?;
-        Ok(LoadResult {
-            summary: walked.summary,
-            proof: walked.complete.then_some(Proof { path, seen }),
-            longest_key: None,
+            let walked = walk.finish().await?;
+            lock.release_with(walked.coverage()).await;
+            Ok(LoadResult {
+                summary: walked.summary,
+                proof: walked.complete.then_some(proof),
+                longest_key: None,
+            })
         })
     }
 }

@@ -294,15 +294,7 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     let entropy = Entropy::from_os().into();
     let metadata =
         RemoteMetadata::new(&cluster.client_config(), Default::default(), entropy).unwrap();
-    let request = SyncRequest {
-        target: SyncTarget {
-            dir: dir.inode,
-            name: None,
-        },
-        max_age: Some(Duration::ZERO),
-        keep: None,
-        paused: false,
-    };
+    let request = SyncRequest::new(SyncTarget::directory(dir.inode), Some(Duration::ZERO));
     let ticket = eventually(
         async || match metadata.begin_sync(request.clone()).await.unwrap() {
             SyncLockResult::Acquired { ticket, .. } => Ok(ticket),

@@ -139,11 +139,18 @@ async fn long_and_nested_lists_are_rejected_before_a_request_is_decoded() {
         ..Default::default()
     };
     assert_exceeds(metadata.query(query).await.unwrap_err(), "guards");
-    let end_sync = wire::EndSyncRequest {
-        below: vec![1; 100_000],
+    let request = wire::SyncRequest {
+        listed_ranges: vec![wire::ListedRange::default(); 100_000],
         ..Default::default()
     };
-    assert_exceeds(metadata.end_sync(end_sync).await.unwrap_err(), "below");
+    let begin_sync = wire::BeginSyncRequest {
+        request: Some(request),
+        caller: None,
+    };
+    assert_exceeds(
+        metadata.begin_sync(begin_sync).await.unwrap_err(),
+        "listed_ranges",
+    );
     let objects = vec![wire::ObjectToSign::default(); 100_000];
     let mut store_access = StoreAccessServiceClient::new(channel);
     let signed = store_access.sign_reads(wire::SignReadsRequest { objects });

@@ -13,7 +13,7 @@ use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use arustio_transport::net::Channel;
 use arustio_types::access::Access;
-use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::sync::{ListedRange, PathRange, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::meta::{Query, QueryResponse};
 use arustio_types::{ErrorKind, InodeId};
 use futures::TryStreamExt as _;
@@ -146,12 +146,12 @@ impl RawClient {
 
     /// Requests the lock of `dir`, unless the directory has ever been synced.
     async fn lock(&mut self, dir: InodeId) -> Result<SyncLockResult, Failure> {
-        let request = SyncRequest {
-            target: SyncTarget { dir, name: None },
-            max_age: Some(Duration::from_secs(3_600)),
-            keep: None,
-            paused: false,
-        };
+        let request =
+            SyncRequest::new(SyncTarget::directory(dir), Some(Duration::from_secs(3_600)));
+        self.begin_sync(request).await
+    }
+
+    async fn begin_sync(&mut self, request: SyncRequest) -> Result<SyncLockResult, Failure> {
         let request = wire::BeginSyncRequest {
             request: Some((&request).into()),
             ..wire::BeginSyncRequest::default()
@@ -172,11 +172,10 @@ impl RawClient {
         ticket.unwrap()
     }
 
-    async fn complete(&mut self, ticket: u64, below: &[InodeId]) {
+    async fn complete(&mut self, ticket: u64) {
         let request = wire::EndSyncRequest {
             ticket,
             completed: true,
-            below: below.iter().map(|dir| dir.get()).collect(),
             ..wire::EndSyncRequest::default()
         };
         self.0.end_sync(request).await.unwrap();
@@ -196,7 +195,6 @@ async fn a6_sync_locks_and_secrets_belong_to_their_mount() {
     };
     let [team, secret, other] =
         ["/org/team", "/org/team/secret", "/other"].map(|at| mount(at).root);
-    let subdir = root.metadata("/org/team/d").await.unwrap().inode;
     let mut admin = RawClient::of_new_user(&cluster, "root", "/org", Access::Read).await;
     let mut eve = RawClient::of_new_user(&cluster, "eve", "/org/team", Access::Write).await;
     let mut reader = RawClient::of_new_user(&cluster, "rob", "/other", Access::ReadFill).await;
@@ -206,15 +204,31 @@ async fn a6_sync_locks_and_secrets_belong_to_their_mount() {
     // A hidden directory looks like a deleted one, and the ticket holds no lock.
     let ticket = eve.ticket(other).await;
     assert_eq!(ticket, eve.ticket(InodeId::new(9_999)).await);
-    eve.complete(ticket, &[]).await;
+    eve.complete(ticket).await;
     let ticket = admin.ticket(other).await;
-    eve.complete(ticket, &[]).await;
-    reader.complete(ticket, &[]).await;
+    eve.complete(ticket).await;
+    reader.complete(ticket).await;
     assert!(!admin.is_fresh(other).await);
 
     let ticket = eve.ticket(team).await;
-    eve.complete(ticket, &[subdir, secret, other]).await;
-    assert!(admin.is_fresh(team).await && admin.is_fresh(subdir).await);
+    let mut renewal = SyncRequest::new(SyncTarget::directory(team), None);
+    renewal.keep = Some(ticket);
+    renewal.progress.ranges.push(ListedRange {
+        range: PathRange::under(&p("/")),
+        keys: 1,
+        delay: Duration::ZERO,
+    });
+    eve.begin_sync(renewal).await.unwrap();
+    eve.complete(ticket).await;
+    assert!(admin.is_fresh(team).await);
+    for (path, is_covered) in [
+        ("/org/team/d", true),
+        ("/org/team/secret", false),
+        ("/other", false),
+    ] {
+        let freshness = root.metadata(path).await.unwrap().freshness.unwrap();
+        assert_eq!(freshness.listing_age.is_some(), is_covered, "{path}");
+    }
     assert!(!admin.is_fresh(secret).await && !admin.is_fresh(other).await);
 
     let open = Query::OpenMount {

@@ -328,6 +328,7 @@ async fn a11_the_server_signs_and_refreshes_only_files_that_the_caller_may_read(
     let refresh = |mount, path, scope| {
         let path = p(path);
         raw.refresh(RefreshRequest {
+            hint: Default::default(),
             id: 1,
             mount,
             path,
@@ -528,6 +529,7 @@ async fn a11_one_reader_cannot_take_all_refreshes() {
     let listings = (0..40).map(|id| {
         let path = p(&format!("/data/slow/{id}"));
         raw.refresh(RefreshRequest {
+            hint: Default::default(),
             id,
             mount,
             path,
@@ -599,6 +601,7 @@ async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_all
     let raw = raw_client(&cluster.config_as(&token));
     let error = raw
         .refresh(RefreshRequest {
+            hint: Default::default(),
             id: 1,
             mount,
             path,

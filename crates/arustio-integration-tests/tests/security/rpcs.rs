@@ -186,12 +186,7 @@ async fn commands(m: &Matrix, foreign_file: &FileStatus) {
 
 /// Requests the sync lock of `dir`, and returns the ticket if the caller now holds the lock.
 async fn lock(client: &RawClient, dir: InodeId) -> Result<Option<u64>, Failure> {
-    let request = SyncRequest {
-        target: SyncTarget { dir, name: None },
-        max_age: Some(Duration::ZERO),
-        keep: None,
-        paused: false,
-    };
+    let request = SyncRequest::new(SyncTarget::directory(dir), Some(Duration::ZERO));
     let request = meta::BeginSyncRequest {
         caller: None,
         request: Some((&request).into()),
@@ -245,6 +240,7 @@ async fn access_to_data(m: &Matrix, file: &FileStatus) {
     let rpc = "meta.v1.StoreAccessService/Refresh";
     m.row(rpc, "UUU D DDAA AA", async |c| {
         let request = meta::RefreshRequest::from(&RefreshRequest {
+            hint: Default::default(),
             id: rand::random(),
             mount,
             path: file.path.clone(),

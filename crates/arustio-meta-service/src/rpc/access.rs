@@ -11,15 +11,11 @@ use arustio_service::error::failure;
 use arustio_types::InodeId;
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
-use arustio_types::meta::sync::{SyncLockResult, SyncRequest};
+use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncPlan, SyncRequest};
 use arustio_types::meta::{Query, QueryResponse, Rejection};
 
 use super::map_store_result;
 use crate::node::MetadataNode;
-
-/// The number of directories whose mounts are looked up per acquisition of the state's lock, so
-/// that a large sync does not delay commands for long.
-const DIRS_PER_ACCESS_CHECK: usize = 1_024;
 
 /// The result of a request on a sync lock, and whether to audit it as a denial.
 #[derive(Debug)]
@@ -69,25 +65,26 @@ impl MetadataNode {
         let access = self.sync_access(principal, request.target.dir)?;
         let denied = matches!(access, SyncAccess::Denied(_) | SyncAccess::Hidden);
         let result = match access {
-            SyncAccess::Allowed => Ok(self.syncs.acquire(request, seen, now)),
+            SyncAccess::Allowed(mount) => Ok(self.syncs.acquire(mount, request, seen, now)),
             SyncAccess::Denied(rejection) => Err(rejected(rejection)),
             // This ticket holds no lock. The caller's merge then reports that the directory no
             // longer exists, as it does after any sync of a deleted directory.
-            SyncAccess::Hidden | SyncAccess::Missing => {
-                Ok(SyncLockResult::Acquired { ticket: 0, seen })
-            }
+            SyncAccess::Hidden | SyncAccess::Missing => Ok(SyncLockResult::Acquired {
+                ticket: 0,
+                seen,
+                plan: SyncPlan::Target,
+            }),
         };
         Ok(Checked { result, denied })
     }
 
-    /// Releases a sync lock, and records the directories in `below` as synced. It ignores the locks
-    /// and directories of mounts that the caller cannot write to.
+    /// Releases a sync lock. It ignores the locks of mounts that the caller cannot write to.
     pub(crate) fn release_sync_lock(
         &self,
         principal: &Principal,
         ticket: u64,
-        completed: bool,
-        below: &[InodeId],
+        completion: &SyncCompletion,
+        now: SyncTime,
     ) -> Result<Checked<()>, Failure> {
         let done = |denied| {
             Ok(Checked {
@@ -102,27 +99,18 @@ impl MetadataNode {
         if let SyncAccess::Denied(_) | SyncAccess::Hidden = self.sync_access(principal, dir)? {
             return done(true);
         }
-        for dirs in below.chunks(DIRS_PER_ACCESS_CHECK) {
-            let access = self
-                .store
-                .with_state(|state| state.sync_access(principal, dirs));
-            let checked = dirs.iter().zip(access.map_err(failure)?);
-            let allowed = checked.filter(|(_, access)| *access == SyncAccess::Allowed);
-            let allowed: Vec<InodeId> = allowed.map(|(dir, _)| *dir).collect();
-            self.syncs.record_synced_subdirs(ticket, &allowed);
-        }
-        self.syncs.finish(ticket, completed);
+        let applied = self
+            .store
+            .with_state(|state| state.applied().position.index);
+        self.syncs.finish(ticket, completion, applied, now);
         done(false)
     }
 
     fn sync_access(&self, principal: &Principal, dir: InodeId) -> Result<SyncAccess, Failure> {
         let access = self
             .store
-            .with_state(|state| state.sync_access(principal, &[dir]));
-        Ok(access
-            .map_err(failure)?
-            .pop()
-            .unwrap_or(SyncAccess::Missing))
+            .with_state(|state| state.sync_access(principal, dir));
+        access.map_err(failure)
     }
 }
 

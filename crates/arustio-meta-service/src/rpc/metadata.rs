@@ -30,13 +30,11 @@ use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
-use arustio_types::meta::query::Page;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
+use arustio_types::meta::sync::SyncCompletion;
 use arustio_types::meta::users::OIDC_PREFIX;
-use arustio_types::meta::{
-    Command, Consistency, FileKind, FileStatus, Outcome, Query, QueryResponse, RequestContext,
-};
-use arustio_types::{ErrorKind, InodeId, LogIndex, MountId, SystemClock, WallClock};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
+use arustio_types::{ErrorKind, LogIndex, MountId, SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, OpenRequest};
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -122,10 +120,14 @@ impl MetadataService for MetadataHandler {
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            let below: Vec<InodeId> = request.below.into_iter().map(InodeId::new).collect();
+            let completion = SyncCompletion {
+                complete: request.completed,
+                keys: request.keys as usize,
+                found_directory: request.found_directory,
+            };
             let principal = &caller.principal;
             let ticket = request.ticket;
-            let released = node.release_sync_lock(principal, ticket, request.completed, &below)?;
+            let released = node.release_sync_lock(principal, ticket, &completion, node.now())?;
             if released.denied {
                 let target = format!("ticket {ticket}");
                 (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
@@ -358,6 +360,7 @@ impl MetadataNode {
         if queries.is_empty() {
             return Ok(Vec::new());
         }
+        let queried_at = self.monotonic.now();
         let responses = self
             .store
             .with_state(|state| state.query_batch_as(&caller.principal, queries))
@@ -365,12 +368,7 @@ impl MetadataNode {
         for (query, response) in queries.iter().zip(&responses) {
             audit_query(audit, caller, query, response);
         }
-        let complete = |response| match response {
-            QueryResponse::Status(status) => {
-                (&QueryResponse::Status(self.with_sync_age(status))).into()
-            }
-            other => (&other).into(),
-        };
+        let complete = |response| (&self.with_sync_ages(response, queried_at)).into();
         Ok(responses.into_iter().map(complete).collect())
     }
 
@@ -383,20 +381,19 @@ impl MetadataNode {
         query: Query,
         options: ReadOptions,
     ) -> Result<QueryResponse, Failure> {
+        let queried_at = self.monotonic.now();
         Ok(match self.query_as(principal, query, options).await? {
             QueryResponse::OpenedMount { entry, .. } => self.open_mount(principal, entry)?,
             QueryResponse::Mounts(entries) => {
                 QueryResponse::Mounts(self.redact_credentials(entries)?)
             }
-            QueryResponse::Status(status) => QueryResponse::Status(self.with_sync_age(status)),
-            QueryResponse::Page(page) => QueryResponse::Page(self.page_with_sync_times(page)),
             QueryResponse::Pins(pins) => QueryResponse::Pins(self.pin_statuses(pins).await?),
             QueryResponse::ClusterView(view) => {
                 // Only the leader receives heartbeats.
                 let term = require_leader(&self.store)?.term;
                 QueryResponse::ClusterView(self.liveness.live_view(term, view))
             }
-            other => other,
+            other => self.with_sync_ages(other, queried_at),
         })
     }
 
@@ -419,26 +416,11 @@ impl MetadataNode {
         result.map_err(failure)
     }
 
-    /// Adds to `status` the time at which the entry's metadata was last synced with the object
-    /// store. For a directory, also adds the time at which its listing was last synced.
-    fn with_sync_age(&self, mut status: FileStatus) -> FileStatus {
-        if status.mount.is_none() {
-            return status;
-        }
-        if status.is_dir() {
-            status.checked_at = self.syncs.checked_at(status.inode, None);
-        }
-        // The parent of a mount point belongs to another mount, which the caller may not see.
-        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name())
-            && !status.mount_point
-        {
-            let last_sync = freshness
-                .dir
-                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.now()));
-            freshness.age = last_sync.map(|(_, age)| age);
-            status.checked_at = status.checked_at.or(last_sync.map(|(at, _)| at));
-        }
-        status
+    /// Adds the times of the last syncs to the response to a query that started at `queried_at`.
+    fn with_sync_ages(&self, mut response: QueryResponse, queried_at: Duration) -> QueryResponse {
+        self.syncs
+            .add_ages(&mut response, queried_at, self.monotonic.now());
+        response
     }
 
     fn now(&self) -> SyncTime {
@@ -446,27 +428,6 @@ impl MetadataNode {
             elapsed: self.monotonic.now(),
             wall: SystemClock.now(),
         }
-    }
-
-    fn page_with_sync_times(&self, mut page: Page) -> Page {
-        let dir: InodeId = page.dir.inode;
-        // A directory in a mount that the caller may not see has no mount, and no sync times.
-        let is_mounted = page.dir.mount.is_some();
-        page.dir.checked_at = self.syncs.checked_at(dir, None).filter(|_| is_mounted);
-        let dir_checked_at = page.dir.checked_at;
-        if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
-            page.entries.set_checked(|_| dir_checked_at);
-            return page;
-        }
-        page.entries.set_checked(|entry| {
-            let own_checked_at = (entry.kind == FileKind::Directory && entry.mount.is_some())
-                .then(|| self.syncs.checked_at(entry.inode, None));
-            let by_name = || self.syncs.checked_at(dir, Some(entry.name));
-            own_checked_at
-                .flatten()
-                .or_else(|| by_name().filter(|_| is_mounted))
-        });
-        page
     }
 
     fn begin_sync(

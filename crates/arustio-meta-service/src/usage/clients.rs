@@ -52,6 +52,7 @@ struct Client {
     ufs_requests_per_second: u64,
     unreachable_nodes: Vec<u64>,
     failed_publishes: Option<wire::FailedPublishes>,
+    serves_expired: bool,
 }
 
 impl ClientTable {
@@ -95,6 +96,7 @@ impl ClientTable {
             ufs_requests_per_second: per_second(delta.ufs_total().requests),
             unreachable_nodes: unreachable_nodes.take(MAX_UNREACHABLE_NODES).collect(),
             failed_publishes: report.failed_publishes.map(bounded),
+            serves_expired: report.serves_expired,
         };
         self.0.insert(key, Box::new(client));
         true
@@ -141,6 +143,16 @@ impl ClientTable {
         clients
             .filter(|client| client.is_cut_off(live_nodes, now))
             .count() as u64
+    }
+
+    /// Returns the number of clients that have recently served expired metadata, including those
+    /// that have closed since.
+    pub(crate) fn count_serving_expired(&self, now: Instant) -> u64 {
+        let recent = self
+            .0
+            .values()
+            .filter(|client| client.age(now) < ACTIVE_TTL);
+        recent.filter(|client| client.serves_expired).count() as u64
     }
 
     /// Returns the failed publishes of some clients, with a fair share for each user. A closed client

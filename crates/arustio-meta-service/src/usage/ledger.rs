@@ -120,6 +120,7 @@ impl Ledger {
         if *permissions == Permissions::NONE {
             report.unreachable_nodes.clear();
             report.failed_publishes = None;
+            report.serves_expired = false;
         }
         let mounts = std::mem::take(&mut report.mounts)
             .into_iter()

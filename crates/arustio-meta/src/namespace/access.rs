@@ -2,7 +2,7 @@
 //!
 //! Each fails only if the state cannot be read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
@@ -21,7 +21,7 @@ use crate::error::StateMachineError;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SyncAccess {
     /// The caller can write to the directory's mount.
-    Allowed,
+    Allowed(MountId),
     /// The caller can only read the directory, or may send no such request.
     Denied(Rejection),
     /// The caller may not see the directory. It must get the same response as for `Missing`.
@@ -83,7 +83,7 @@ impl Namespace {
     /// Returns the mount that contains a directory. Returns `None` for a file, and for a directory
     /// that was deleted or is outside all mounts.
     pub fn mount_of_inode(&self, dir: InodeId) -> Result<Option<MountId>, StateMachineError> {
-        parents::mount_of(&self.txn(), dir, &mut BTreeMap::new())
+        parents::mount_of(&self.txn(), dir)
     }
 
     /// Runs `query` on the namespace as `principal` sees it (guarantee A5).
@@ -116,35 +116,28 @@ impl Namespace {
         Ok(authorize::denial_by_role(&caller, command))
     }
 
-    /// Returns, for each of `dirs`, whether `principal` may hold its sync lock and report it as
+    /// Returns whether `principal` may hold the sync lock of `dir`, and report keys of its mount as
     /// synced (guarantee A6).
     pub fn sync_access(
         &self,
         principal: &Principal,
-        dirs: &[InodeId],
-    ) -> Result<Vec<SyncAccess>, StateMachineError> {
+        dir: InodeId,
+    ) -> Result<SyncAccess, StateMachineError> {
         let txn = self.txn();
         let caller = Caller::identify(&txn, principal)?;
         if let Some(rejection) = caller.role_rejection(false) {
-            return Ok(vec![SyncAccess::Denied(rejection); dirs.len()]);
+            return Ok(SyncAccess::Denied(rejection));
         }
-        if caller.is_admin() {
-            return Ok(vec![SyncAccess::Allowed; dirs.len()]);
-        }
-        let mut known_mounts = BTreeMap::new();
-        let access = |dir: &InodeId| {
-            Ok(match parents::mount_of(&txn, *dir, &mut known_mounts)? {
-                Some(mount) if caller.can_write(mount) => SyncAccess::Allowed,
-                Some(mount) => match txn.mount(mount)?.filter(|_| caller.can_see(mount)) {
-                    Some(entry) => {
-                        SyncAccess::Denied(needs_write_grant(&entry.spec.path, &entry.spec.path))
-                    }
-                    None => SyncAccess::Hidden,
-                },
-                None => SyncAccess::Missing,
-            })
-        };
-        dirs.iter().map(access).collect()
+        Ok(match self.mount_of_inode(dir)? {
+            Some(mount) if caller.can_write(mount) => SyncAccess::Allowed(mount),
+            Some(mount) => match txn.mount(mount)?.filter(|_| caller.can_see(mount)) {
+                Some(entry) => {
+                    SyncAccess::Denied(needs_write_grant(&entry.spec.path, &entry.spec.path))
+                }
+                None => SyncAccess::Hidden,
+            },
+            None => SyncAccess::Missing,
+        })
     }
 
     fn view_as(&self, principal: &Principal) -> Result<QueryView<'_>, StateMachineError> {

@@ -5,8 +5,6 @@
 //! Deleting a tree removes only the entry of its root and leaves all pointers in place. A walk
 //! therefore checks each pointer against the entry that it names.
 
-use std::collections::BTreeMap;
-
 use arustio_types::meta::Rejection;
 use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
@@ -49,32 +47,21 @@ pub(crate) fn no_such_directory(directory: InodeId) -> Rejection {
 }
 
 /// Returns the mount that contains a directory, by following its parent pointers to a mount point.
-/// `known` caches the result for every directory on the way, for further calls.
-pub(crate) fn mount_of(
-    txn: &Txn<'_>,
-    directory: InodeId,
-    known: &mut BTreeMap<InodeId, Option<MountId>>,
-) -> Read<Option<MountId>> {
+pub(crate) fn mount_of(txn: &Txn<'_>, directory: InodeId) -> Read<Option<MountId>> {
     let mut current = directory;
-    let mut visited = Vec::new();
-    let mount = loop {
-        if let Some(mount) = known.get(&current) {
-            break *mount;
-        }
-        visited.push(current);
+    for _ in 0..=MAX_PATH {
         if let Some(InodeRecord::Dir(dir)) = txn.inode(current)?
             && let Some(mount) = dir.mount
         {
             // The root of an unmounted tree keeps its mount ID until it is freed.
-            break txn.mount(mount)?.map(|entry| entry.id);
+            return Ok(txn.mount(mount)?.map(|entry| entry.id));
         }
         match linked_parent(txn, current)? {
-            Some(parent) if visited.len() <= MAX_PATH => current = parent.dir,
-            _ => break None,
+            Some(parent) => current = parent.dir,
+            None => break,
         }
-    };
-    known.extend(visited.into_iter().map(|dir| (dir, mount)));
-    Ok(mount)
+    }
+    Ok(None)
 }
 
 /// Returns an inode's parent pointer, which consists of its parent and its name there. Returns

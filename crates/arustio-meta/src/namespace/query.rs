@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use arustio_types::access::Permissions;
 use arustio_types::meta::Freshness;
@@ -160,6 +161,8 @@ fn on_path(
         name: missing.name().to_owned(),
         position: view.applied.position.index,
         interval: conf.effective_sync_interval(),
+        age: None,
+        unloaded_since: missing.dir.unloaded_since(),
     });
     Ok(denied_if(lookup.hidden, absent))
 }
@@ -202,7 +205,7 @@ fn locate(view: &QueryView<'_>, inode: InodeId) -> Read<QueryResponse> {
         Err(rejection) if rejection.kind == ErrorKind::NotFound || caller.is_admin() => {
             Ok(QueryResponse::Rejected(rejection))
         }
-        Err(too_long) => match parents::mount_of(txn, inode, &mut BTreeMap::new())? {
+        Err(too_long) => match parents::mount_of(txn, inode)? {
             Some(mount) if caller.can_see(mount) => Ok(QueryResponse::Rejected(too_long)),
             _ => Ok(hidden()),
         },
@@ -221,6 +224,9 @@ fn status_response(
     }
     status.freshness = Some(Freshness {
         interval: conf.effective_sync_interval(),
+        extended_interval: conf.sync_interval.is_none().then_some(Duration::ZERO),
+        refresh_ahead: false,
+        listing_age: None,
         age: None,
         dir: resolved.parent,
         names_ttl: conf.names_ttl.unwrap_or_default(),

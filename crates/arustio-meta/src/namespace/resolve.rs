@@ -13,7 +13,7 @@ use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
 
 use super::txn::{Read, Step, Txn};
-use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord, Parent};
+use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Parent};
 use crate::error::StateMachineError;
 
 /// The mount that contains a path, with what is needed to map between paths and object keys.
@@ -204,6 +204,13 @@ impl ResolvedPath {
             }
         });
         (derived.as_ref() != Some(key)).then(|| key.clone())
+    }
+
+    /// Returns the log index at which this directory appeared at its path, if its store may have
+    /// entries that it has not loaded.
+    pub(crate) fn unloaded_since(&self) -> Option<LogIndex> {
+        let dir = self.mount_ctx.as_ref().and(self.dir())?;
+        (dir.loaded != Loaded::Complete).then(|| dir.listed_since.max(self.changed_at))
     }
 
     pub(crate) fn is_mount_point(&self) -> bool {

@@ -312,9 +312,9 @@ fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
     let dirs = [2, 5, 9, 6, 1].map(InodeId::new);
     let letters = CALLERS.map(|caller| {
         let world = world_with(caller, true);
-        let access = world.namespace.sync_access(&world.principal("u2"), &dirs);
-        let letters = access.unwrap().into_iter().map(|access| match access {
-            SyncAccess::Allowed => 'A',
+        let access = dirs.map(|dir| world.namespace.sync_access(&world.principal("u2"), dir));
+        let letters = access.map(|access| match access.unwrap() {
+            SyncAccess::Allowed(_) => 'A',
             SyncAccess::Denied(rejection) => letter_of_denial(Some(&rejection), false),
             SyncAccess::Hidden => 'H',
             SyncAccess::Missing => '-',
@@ -322,7 +322,7 @@ fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
         String::from_iter(letters)
     });
     let expected = [
-        "HH---", "DD---", "AA---", "HH---", "DDDDD", "UUUUU", "AAAAA",
+        "HH---", "DD---", "AA---", "HH---", "DDDDD", "UUUUU", "AA---",
     ];
     assert_eq!(letters, expected);
 

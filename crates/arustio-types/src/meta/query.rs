@@ -1,5 +1,7 @@
 //! Read-only queries to the metadata service, and their responses.
 
+use std::time::Duration;
+
 use crate::block::BlockSize;
 use crate::cluster::{ClusterView, NodeEntry};
 use crate::content::{ContentId, Source};
@@ -242,6 +244,11 @@ pub struct Absent {
     /// If the path is also missing in the store, how long the client is allowed to cache that
     /// negative result.
     pub interval: SyncInterval,
+    /// The time since the start of the last sync that covered the name, if the server has a record
+    /// of one.
+    pub age: Option<Duration>,
+    /// The log index at which `dir` appeared at its path, or `None` if it is fully loaded.
+    pub unloaded_since: Option<LogIndex>,
 }
 
 /// One page of a directory listing.

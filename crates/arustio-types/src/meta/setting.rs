@@ -23,6 +23,14 @@ impl SyncInterval {
     /// The default time for which cached metadata is trusted before it is checked against the
     /// store: one minute.
     pub const DEFAULT: SyncInterval = SyncInterval::Every(Duration::from_secs(60));
+
+    /// Returns the maximum age of cached metadata, or `None` if it has no limit.
+    pub fn max_age(self) -> Option<Duration> {
+        match self {
+            Self::Every(age) => Some(age),
+            Self::Never => None,
+        }
+    }
 }
 
 impl fmt::Display for SyncInterval {

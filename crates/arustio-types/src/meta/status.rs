@@ -148,6 +148,14 @@ pub struct FileStatus {
 pub struct Freshness {
     /// The maximum age at which the metadata is trusted (`sync.interval`).
     pub interval: SyncInterval,
+    /// The longer age that is accepted for this entry, because it belongs to a large working set.
+    /// It does not apply to a listing. `None` if `sync.interval` is set explicitly.
+    pub extended_interval: Option<Duration>,
+    /// Whether the entry is in sustained use and expires soon, so that a reader should revalidate
+    /// it in the background.
+    pub refresh_ahead: bool,
+    /// For a directory, the age of its listing, if the server has determined it.
+    pub listing_age: Option<Duration>,
     /// The time since the last refresh of this entry from the store started, measured on the
     /// server's monotonic clock. `None` if the server has no record of a refresh.
     pub age: Option<Duration>,
@@ -166,13 +174,20 @@ impl Freshness {
     /// Returns `true` if the metadata can be used without checking the store. Always returns
     /// `false` if the interval is zero.
     pub fn is_fresh(&self) -> bool {
-        match self.interval {
-            SyncInterval::Never => true,
-            SyncInterval::Every(max_age) => {
-                !max_age.is_zero() && self.age.is_some_and(|age| age <= max_age)
-            }
-        }
+        self.max_age()
+            .is_none_or(|max_age| is_within(self.age, max_age))
     }
+
+    /// Returns the bound in effect for the age of this entry, or `None` if it never expires.
+    pub fn max_age(&self) -> Option<Duration> {
+        let interval = self.interval.max_age()?;
+        Some(interval.max(self.extended_interval.unwrap_or_default()))
+    }
+}
+
+/// Returns whether `age` is known and at most `max_age`. No age is within a bound of zero.
+pub fn is_within(age: Option<Duration>, max_age: Duration) -> bool {
+    !max_age.is_zero() && age.is_some_and(|age| age <= max_age)
 }
 
 impl FileStatus {
@@ -297,6 +312,9 @@ mod tests {
             let names_ttl = Duration::ZERO;
             let freshness = Freshness {
                 interval,
+                extended_interval: None,
+                refresh_ahead: false,
+                listing_age: None,
                 age,
                 dir,
                 names_ttl,

@@ -64,6 +64,17 @@ pub struct RefreshRequest {
     pub path: FsPath,
     /// What to refresh.
     pub scope: RefreshScope,
+    /// The context of a listing. Other scopes ignore it.
+    pub hint: ListingHint,
+}
+
+/// What a caller knows about a listing that makes its sync cheaper.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub struct ListingHint {
+    /// If the listing is part of a walk of a whole tree, the depth of that tree's root.
+    pub walk_depth: Option<usize>,
+    /// Only the entries whose names start with this have to be fresh.
+    pub name_prefix: String,
 }
 
 /// The metadata that a [`RefreshRequest`] covers.

@@ -25,6 +25,7 @@ use super::s3_write::{has_stamp, is_required};
 use super::s3_xml::{DeleteObjectsResponse, delete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::key::just_before;
 use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, batch_delete_unsupported};
 
 /// Maximum number of objects per `DeleteObjects` request. MinIO deletes a request's objects
@@ -229,15 +230,6 @@ fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
         .last()
         .map_or(0, |((at, same), _)| at + same.len_utf8());
     &one[..end]
-}
-
-/// Returns a `start-after` value that sorts before `key`, with as few keys as possible between the
-/// two.
-fn just_before(key: &str) -> Option<UfsKey> {
-    let last = key.chars().next_back()?;
-    let rest = &key[..key.len() - last.len_utf8()];
-    let before = (0..u32::from(last)).rev().find_map(char::from_u32)?;
-    Some(UfsKey::new(&format!("{rest}{before}{}", char::MAX)))
 }
 
 #[cfg(test)]

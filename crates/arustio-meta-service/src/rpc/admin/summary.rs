@@ -118,6 +118,7 @@ pub(super) async fn summary_of(
             failing_pending,
             stalled_moves,
             failed_publishes: ledger.clients.failed_publishes(),
+            clients_serving_expired: ledger.clients.count_serving_expired(now),
             disk_full: store.is_disk_full(),
             mounts: traffic,
             recent: Some((&recent).into()),

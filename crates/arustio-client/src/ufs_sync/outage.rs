@@ -1,0 +1,115 @@
+//! Detects that a store does not respond, so that reads can use expired metadata (R10).
+//!
+//! A sync that is merely slow must not count as an outage. When one takes long, a single `HEAD`
+//! therefore tests the store. Each client decides for itself, so that one host's network cannot make
+//! the others serve expired metadata.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use arustio_types::{FsPath, MountId, UfsKey};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::UfsSync;
+use crate::error::Result;
+use crate::mounts::OpenedMount;
+
+/// How long a sync runs before the store is tested, and the interval between tests.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a store may take to respond to a test, including retries.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time without a read after which a client stops testing a store that is down.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The name that a test requests. It does not have to exist.
+const CHECKED_NAME: &str = ".arustio-check";
+
+/// The tests of each mount's store.
+#[derive(Debug, Default)]
+pub(super) struct StoreChecks(Mutex<HashMap<MountId, Arc<StoreCheck>>>);
+
+#[derive(Debug, Default)]
+struct StoreCheck {
+    /// When the last test ended, and whether the store responded. Held during a test, so that
+    /// concurrent reads share it.
+    last_result: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    last_read: Mutex<Option<Instant>>,
+}
+
+impl StoreCheck {
+    async fn responds(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
+        let mut last_result = self.last_result.lock().await;
+        if let Some((_, responds)) = last_result.filter(|(at, _)| at.elapsed() < CHECK_INTERVAL) {
+            return responds;
+        }
+        let transferred = mounted.usage.transferred_bytes();
+        let responds = match timeout(CHECK_TIMEOUT, mounted.ufs.head(key)).await {
+            Ok(result) => !result.is_err_and(|error| error.is_transient()),
+            // The request may have been queued behind this client's own transfers.
+            Err(_) => mounted.usage.transferred_bytes() != transferred,
+        };
+        *last_result = Some((Instant::now(), responds));
+        responds
+    }
+
+    fn is_in_use(&self) -> bool {
+        self.last_read
+            .lock()
+            .is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
+    }
+}
+
+impl UfsSync {
+    /// Runs `sync`, which revalidates metadata at `path` for a read. Returns `None` instead if the
+    /// store of `mount` is down or throttling, immediately if that is already known.
+    pub(crate) async fn unless_outage<T>(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        sync: BoxFuture<'_, Result<T>>,
+    ) -> Result<Option<T>> {
+        let mounted = self.mounts.mounted(mount).await?;
+        if mounted.is_reader() {
+            // The server that runs the sync applies this rule.
+            return sync.await.map(Some);
+        }
+        let check = Arc::clone(self.store_checks.0.lock().entry(mount).or_default());
+        *check.last_read.lock() = Some(Instant::now());
+        if mounted.usage.has_outage.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let key = UfsKey::new(&format!("{}{CHECKED_NAME}", mounted.directory_key(path)?));
+        let silence = async {
+            sleep(CHECK_INTERVAL).await;
+            while check.responds(&mounted, &key).await {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = sync => match result {
+                Err(error) if error.is_retryable_store_error() => {}
+                result => return result.map(Some),
+            },
+            () = silence => {}
+        }
+        if !mounted.usage.has_outage.swap(true, Ordering::Relaxed) {
+            let mount = &mounted.entry.spec.path;
+            tracing::warn!(%mount, "the store does not respond; serving metadata that may be out of date");
+            self.tasks.background(await_recovery(check, mounted, key));
+        }
+        Ok(None)
+    }
+}
+
+/// Ends the outage of `mounted` when its store responds, or when no read depends on it anymore.
+async fn await_recovery(check: Arc<StoreCheck>, mounted: Arc<OpenedMount>, key: UfsKey) {
+    sleep(CHECK_INTERVAL).await;
+    while check.is_in_use() && !check.responds(&mounted, &key).await {
+        sleep(CHECK_INTERVAL).await;
+    }
+    mounted.usage.has_outage.store(false, Ordering::Relaxed);
+}

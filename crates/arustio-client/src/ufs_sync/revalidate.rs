@@ -1,0 +1,192 @@
+//! Decides whether a lookup or a listing has to check the store first (R3, R10).
+//!
+//! Only reads use these methods. A change that depends on the store's contents forces its sync, and
+//! so never relies on expired metadata (L3).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::MountId;
+use arustio_types::meta::query::Absent;
+use arustio_types::meta::status::is_within;
+use arustio_types::meta::store_access::ListingHint;
+use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
+use arustio_types::meta::{FileStatus, QueryResponse};
+use futures::future::BoxFuture;
+
+use super::listing::{DirWalk, WalkScope};
+use super::{
+    EntryCheck, HeaderCheck, SyncDir, SyncLock, SyncOutcome, UNLIMITED_AGE, UfsSync,
+    max_age_of_absence,
+};
+use crate::error::{Result, not_found};
+
+/// The maximum number of key ranges that are listed for one directory of a walk. A larger directory
+/// gets a listing of its own, which returns its first entries sooner.
+const MAX_RANGES_IN_WALK: usize = 4;
+/// The same limit for any other listing, whose caller may not need the subdirectories.
+const MAX_RANGES_PER_LISTING: usize = 2;
+
+impl UfsSync {
+    /// Checks `status` against the store if it has expired, and returns whether the caller has to
+    /// query the namespace again.
+    pub(crate) async fn revalidate(
+        self: &Arc<Self>,
+        status: &FileStatus,
+        headers: HeaderCheck,
+    ) -> Result<bool> {
+        let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
+            return Ok(false);
+        };
+        if status.mount_point || self.use_if_fresh(status) {
+            return Ok(false);
+        }
+        let mut check = EntryCheck::new(freshness.max_age().unwrap_or_default(), headers);
+        if check.max_age.is_zero() {
+            return self.sync_known(status, check).await.map(|_| true);
+        }
+        check.accepts_object = !status.is_dir();
+        let sync = Box::pin(self.sync_known(status, check));
+        Ok(self
+            .unless_outage(mount, &status.path, sync)
+            .await?
+            .is_some())
+    }
+
+    /// Returns whether a read can use `status` as it is. If the leader expects more reads after it
+    /// expires, also starts revalidating it in the background.
+    pub(crate) fn use_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
+        let Some(freshness) = status.freshness.filter(|known| known.is_fresh()) else {
+            return false;
+        };
+        if freshness.refresh_ahead
+            && let (Some(mount), Some(max_age)) = (status.mount, freshness.max_age())
+            && let Ok(permit) = Arc::clone(&self.background_syncs).try_acquire_owned()
+        {
+            let check = EntryCheck {
+                accepts_object: !status.is_dir(),
+                waits: false,
+                ..EntryCheck::new(max_age / 2, HeaderCheck::IfRecorded)
+            };
+            let this = Arc::clone(self);
+            let status = status.clone();
+            self.tasks.background(async move {
+                let sync = Box::pin(this.sync_known(&status, check));
+                if let Err(error) = this.unless_outage(mount, &status.path, sync).await {
+                    // The first read after the expiry reports it.
+                    tracing::debug!(%error, "failed to revalidate metadata before its expiry");
+                }
+                drop(permit);
+            });
+        }
+        true
+    }
+
+    /// Checks the store for a name that the namespace does not have. Returns `None` if the name
+    /// counts as missing without that.
+    pub(crate) async fn revalidate_missing(&self, absent: &Absent) -> Result<Option<SyncOutcome>> {
+        let Some(mount) = absent.mount else {
+            return Ok(None);
+        };
+        let path = absent.dir.join(&absent.name)?;
+        self.mounts.mounted(mount).await?.check_key_len(&path)?;
+        self.new_paths.record_missing(&path, absent);
+        let max_age = max_age_of_absence(absent);
+        if is_within(absent.age, max_age)
+            || self.new_paths.is_being_filled(mount, &absent.dir, max_age)
+        {
+            return Ok(None);
+        }
+        let sync = self.sync_missing(absent, false);
+        if max_age.is_zero() || absent.unloaded_since.is_some() {
+            return sync.await.map(Some);
+        }
+        self.unless_outage(mount, &path, sync).await
+    }
+
+    /// Returns the current status of the directory `dir`, which must still be in its mount.
+    pub(crate) async fn current_dir(&self, dir: &FileStatus) -> Result<FileStatus> {
+        match self.metadata.query_stat(&dir.path).await? {
+            QueryResponse::Status(now) if now.is_dir() && now.mount == dir.mount => Ok(now),
+            _ => Err(not_found(&dir.path)),
+        }
+    }
+
+    /// Acquires the lock under which the caller lists `dir` in the store. Returns `None` if the
+    /// entries that it needs were synced within `max_age`, or could be synced more cheaply.
+    pub(crate) fn lock_for_listing<'a>(
+        &'a self,
+        mount: MountId,
+        dir: &'a FileStatus,
+        max_age: Duration,
+        hint: &'a ListingHint,
+    ) -> BoxFuture<'a, Result<Option<(SyncDir, SyncLock)>>> {
+        Box::pin(async move {
+            let mounted = self.mounts.mounted(mount).await?;
+            let prefix = &hint.name_prefix;
+            let walk_depth = hint
+                .walk_depth
+                .map(|depth| depth.max(mounted.entry.spec.path.depth()));
+            let max_ranges = match walk_depth {
+                _ if !prefix.is_empty() => 0,
+                Some(depth) if depth == dir.path.depth() => 1,
+                Some(_) => MAX_RANGES_IN_WALK,
+                None => MAX_RANGES_PER_LISTING,
+            };
+            let lookup = SyncLookup {
+                walk_depth,
+                unloaded_since: (!dir.loaded).then_some(dir.changed_at),
+                ..self.lookup(&mounted, &dir.path, LookupKind::Listing, max_age)
+            };
+            let target = SyncTarget::name_prefix(dir.inode, prefix);
+            let check = EntryCheck::new(max_age, HeaderCheck::Skip);
+            let lock = match self
+                .lock_or_list_neighbors(&mounted, target, &lookup, check, max_ranges)
+                .await?
+            {
+                Some(lock) => lock,
+                None if dir.loaded || !prefix.is_empty() || self.current_dir(dir).await?.loaded => {
+                    return Ok(None);
+                }
+                // Only ranges that are merged in order mark a directory as loaded.
+                None => self.force_acquire_lock(&dir.path, dir.inode).await?,
+            };
+            let target_dir = SyncDir {
+                path: dir.path.clone(),
+                inode: dir.inode,
+                mount,
+                seen: lock.seen,
+                status: Some(dir.clone()),
+                restamp: false,
+            };
+            if prefix.is_empty() {
+                return Ok(Some((target_dir, lock)));
+            }
+            let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
+            walk.ticket = lock.ticket();
+            walk.select_names(prefix);
+            while walk.next().await?.is_some() {}
+            lock.release_with(walk.finish().await?.coverage()).await;
+            Ok(None)
+        })
+    }
+}
+
+/// Returns the maximum age of a sync that a listing of `dir` accepts, or `None` if it needs no sync.
+/// `elapsed` is the time since the listing started.
+pub(crate) fn listing_max_age(dir: &FileStatus, elapsed: Duration) -> Option<Duration> {
+    let freshness = dir.freshness?;
+    let Some(interval) = freshness.interval.max_age() else {
+        return (!dir.loaded).then_some(UNLIMITED_AGE);
+    };
+    let max_age = interval.saturating_add(elapsed);
+    (!dir.loaded || !is_within(freshness.listing_age, max_age)).then_some(max_age)
+}
+
+/// Returns whether the entries that the namespace has for `dir` may be listed during an outage.
+pub(crate) fn is_listable_in_outage(dir: &FileStatus) -> bool {
+    dir.loaded
+        && dir
+            .freshness
+            .is_some_and(|it| it.max_age() != Some(Duration::ZERO))
+}

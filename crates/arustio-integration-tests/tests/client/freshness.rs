@@ -1,0 +1,402 @@
+//! R3 and R10: metadata is revalidated by key range, and stays usable during an outage. The tests of
+//! the leader's sync table cover minutes of reads with a simulated clock.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arustio_client::internal::key_order::{KeyQuery, KeyWalk};
+use arustio_client::types::access::Access;
+use arustio_client::types::meta::setting::{PathConf, SyncInterval};
+use arustio_client::{
+    Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, SyncOptions,
+};
+use arustio_meta::MetadataStore as _;
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
+use futures::{StreamExt as _, TryStreamExt as _};
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::client::clients::{FileSystemExt as _, assert_fails};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Starts a cluster whose bucket has `keys`, and whose metadata does not expire during a test.
+async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
+    let (cluster, fs) = TestCluster::mounted().await;
+    keys.iter().for_each(|key| cluster.put(key, "x"));
+    set_interval(&fs, HOUR).await;
+    cluster.s3.stats().reset();
+    (cluster, fs)
+}
+
+/// Returns the keys of a data set in random order.
+fn data_set(files: usize, files_per_dir: usize) -> Vec<String> {
+    let mut keys: Vec<_> = (0..files)
+        .map(|n| format!("set/{:04}/{n:04}", n / files_per_dir))
+        .collect();
+    keys.shuffle(&mut StdRng::seed_from_u64(1));
+    keys
+}
+
+async fn set_interval(fs: &Client, interval: Duration) {
+    let conf = PathConf {
+        sync_interval: Some(SyncInterval::Every(interval)),
+        ..PathConf::default()
+    };
+    fs.set_conf(&p("/data"), conf, vec![]).await.unwrap();
+}
+
+async fn reader(cluster: &TestCluster) -> Client {
+    let token = cluster.add_user("rob", false, &[]).await;
+    cluster.grant("rob", "/data", Access::Read).await;
+    cluster.connect_as(&token).await
+}
+
+/// Expires all metadata, as a change of leader does.
+async fn restart(cluster: &mut TestCluster) {
+    cluster.stop_all().await;
+    cluster.start_all().await;
+}
+
+async fn stat_all(fs: &Client, keys: &[String]) {
+    for key in keys {
+        fs.metadata(format!("/data/{key}")).await.unwrap();
+    }
+}
+
+/// Returns the number of `LIST` requests since the last call.
+fn take_lists(cluster: &TestCluster) -> u64 {
+    let lists = cluster
+        .s3
+        .stats()
+        .snapshot()
+        .requests(S3Operation::ListObjectsV2);
+    cluster.s3.stats().reset();
+    lists
+}
+
+fn heads(cluster: &TestCluster) -> u64 {
+    cluster
+        .s3
+        .stats()
+        .snapshot()
+        .requests(S3Operation::HeadObject)
+}
+
+async fn count_keys(fs: &Client, prefix: &str) -> usize {
+    let query = KeyQuery {
+        prefix,
+        ..KeyQuery::default()
+    };
+    let mut walk = KeyWalk::start(fs, &p("/data"), query).await.unwrap();
+    let mut count = 0;
+    while walk.next().await.unwrap().is_some() {
+        count += 1;
+    }
+    count
+}
+
+#[tokio::test]
+async fn r3_shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
+    for (files, files_per_dir, is_reader) in
+        [(1_100, 1, false), (2_500, 50, true), (2_500, 2_500, false)]
+    {
+        let keys = data_set(files, files_per_dir);
+        let (mut cluster, mut fs) = cluster_with(&keys).await;
+        if is_reader {
+            fs = reader(&cluster).await;
+        }
+        stat_all(&fs, &keys[..200]).await;
+        assert!(heads(&cluster) <= 40);
+        assert!(take_lists(&cluster) <= 30, "{files_per_dir}");
+
+        restart(&mut cluster).await;
+        stat_all(&fs, &keys[..200]).await;
+        assert!(heads(&cluster) <= 30);
+        assert!(take_lists(&cluster) <= 5, "{files_per_dir}");
+    }
+}
+
+#[tokio::test]
+async fn r3_unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
+    let keys = data_set(1_200, 7);
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    keys.iter().for_each(|key| cluster.put(key, ""));
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    take_lists(&cluster);
+    stat_all(&fs, &keys[..1]).await;
+    assert_eq!((heads(&cluster), take_lists(&cluster)), (1, 0));
+
+    let applied = || cluster.servers[0].metadata().status().applied.get();
+    let before = applied();
+    stat_all(&fs, &keys[..100]).await;
+    assert!(take_lists(&cluster) >= 2);
+    // Sessions and usage reports write a few entries. Merges would write one per directory.
+    assert!(applied() - before < 40);
+}
+
+#[tokio::test]
+async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
+    // These sort before and after `/`, and are prefixes of each other.
+    const DIRS: [&str; 5] = ["a", "a-b", "a.c", "a0", "b"];
+    let mut rng = StdRng::seed_from_u64(1);
+    let (mut cluster, fs) = cluster_with(&[]).await;
+    let mut sizes = BTreeMap::<String, Option<u64>>::new();
+    for round in 1..=test_size(3, 20) {
+        let mut changed = Vec::new();
+        for _ in 0..if round == 1 { 4_500 } else { 400 } {
+            let depth = rng.random_range(0..4);
+            let dir: String = (0..depth)
+                .flat_map(|_| [*DIRS.choose(&mut rng).unwrap(), "/"])
+                .collect();
+            let key = format!(
+                "set/{dir}{}-{}",
+                DIRS.choose(&mut rng).unwrap(),
+                rng.random_range(0..60)
+            );
+            cluster.put(&key, "x".repeat(round));
+            sizes.insert(key.clone(), Some(round as u64));
+            changed.push(key);
+        }
+        changed.truncate(100);
+        // A run of keys includes whole directories, and the ends of others.
+        for _ in 0..8 {
+            let start = rng.random_range(0..sizes.len());
+            for (key, size) in sizes.iter_mut().skip(start).take(30) {
+                cluster.bucket().delete(BUCKET, key);
+                *size = None;
+                changed.push(key.clone());
+            }
+        }
+        changed.extend(sizes.keys().step_by(20).cloned());
+        changed.shuffle(&mut rng);
+        restart(&mut cluster).await;
+        let check = async |key: &String| {
+            let size = fs
+                .metadata(format!("/data/{key}"))
+                .await
+                .map(|status| status.size);
+            assert_eq!(
+                size.map_err(|error| error.kind()),
+                sizes[key].ok_or(ErrorKind::NotFound),
+                "{key}"
+            );
+        };
+        futures::stream::iter(&changed)
+            .for_each_concurrent(4, check)
+            .await;
+        assert!(take_lists(&cluster) < 100);
+        let listed: Vec<_> = fs
+            .list(&p("/data/set"), ListOptions::new().recursive(true))
+            .try_collect()
+            .await
+            .unwrap();
+        let files: Vec<_> = listed.iter().filter(|entry| !entry.is_dir()).collect();
+        assert_eq!(files.len(), sizes.values().flatten().count());
+        for file in files {
+            assert_eq!(
+                sizes[file.path.relative_to(&p("/data")).unwrap()],
+                Some(file.size)
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_that_end() {
+    let keys = data_set(2_500, 10);
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    fs.sync_all("/data").await;
+    for number in 2_005..2_010 {
+        assert!(
+            cluster
+                .bucket()
+                .delete(BUCKET, &format!("set/0200/{number}"))
+        );
+    }
+    restart(&mut cluster).await;
+    stat_all(&fs, &keys[..11]).await;
+    take_lists(&cluster);
+    assert!(!fs.exists("/data/set/0200/2005").await.unwrap());
+    assert_eq!(take_lists(&cluster), 2);
+    let known = fs.list(&p("/data/set/0200"), ListOptions::new().stale_ok(true));
+    assert_eq!(known.try_collect::<Vec<_>>().await.unwrap().len(), 5);
+}
+
+#[tokio::test]
+async fn l1_a_range_leaves_a_nested_mount_alone() {
+    let keys = data_set(200, 2);
+    let (cluster, fs) = cluster_with(&keys).await;
+    let inner = tempfile::tempdir().unwrap();
+    std::fs::write(inner.path().join("f"), "inner").unwrap();
+    cluster
+        .mount(
+            &fs,
+            "/data/set/0050-inner",
+            &format!("file://{}", inner.path().display()),
+        )
+        .await
+        .unwrap();
+    cluster.put("set/0050-inner/hidden", "x");
+    stat_all(&fs, &keys).await;
+    assert!(take_lists(&cluster) <= 30);
+    assert!(fs.exists("/data/set/0050-inner/f").await.unwrap());
+    assert_eq!(fs.names("/data/set/0050-inner").await, ["f"]);
+}
+
+#[tokio::test]
+async fn r3_credentials_that_cannot_list_the_common_prefix_list_the_ones_below_it() {
+    let keys = data_set(200, 50);
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    take_lists(&cluster);
+    let denial = cluster.fault(
+        FaultRule::new(FaultAction::Deny)
+            .on(S3Operation::ListObjectsV2)
+            .key_glob("set/"),
+    );
+    stat_all(&fs, &keys).await;
+    assert!((1..=2).contains(&cluster.s3.faults().hits(denial)));
+    assert!(heads(&cluster) <= 20 && take_lists(&cluster) <= 6);
+}
+
+#[tokio::test]
+async fn walking_small_directories_does_not_list_each_of_them() {
+    let (cluster, fs) = cluster_with(&data_set(3_000, 20)).await;
+    for dir in fs.names("/data/set").await {
+        assert_eq!(fs.names(&format!("/data/set/{dir}")).await.len(), 20);
+    }
+    let lists = take_lists(&cluster);
+    assert!(lists <= 20, "{lists}");
+}
+
+#[tokio::test]
+async fn s5_a_listing_of_partitions_costs_its_pages_for_writers_and_readers() {
+    let keys: Vec<_> = (0..96)
+        .map(|n| format!("table/day={}/hour={:02}/part", n / 24, n % 24))
+        .collect();
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    for client in [fs, reader(&cluster).await] {
+        assert_eq!(count_keys(&client, "table/").await, keys.len());
+        assert_eq!(
+            take_lists(&cluster),
+            2,
+            "the directory's lookup and one page"
+        );
+        restart(&mut cluster).await;
+    }
+}
+
+#[tokio::test]
+async fn s5_a_partial_prefix_syncs_only_the_names_that_have_it() {
+    let keys: Vec<_> = (0..2_500)
+        .map(|n| format!("{:03}-{}.gz", n / 10, n % 10))
+        .collect();
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    for client in [&fs, &reader(&cluster).await] {
+        assert_eq!(count_keys(client, "200-").await, 10);
+        assert_eq!(take_lists(&cluster), 1);
+        assert_eq!(fs.names("/data").await.len(), keys.len());
+        restart(&mut cluster).await;
+        take_lists(&cluster);
+    }
+    cluster.bucket().delete(BUCKET, "200-9.gz");
+    assert_eq!(count_keys(&fs, "200-").await, 9);
+    let known = fs.list(&p("/data"), ListOptions::new().stale_ok(true));
+    assert_eq!(known.count().await, keys.len() - 1);
+}
+
+#[tokio::test]
+async fn r3_a_change_appears_during_sustained_reads() {
+    let keys = data_set(40, 2);
+    let (cluster, fs) = cluster_with(&keys).await;
+    stat_all(&fs, &keys).await;
+    cluster.put("set/0007/0014", "changed");
+    set_interval(&fs, Duration::from_secs(1)).await;
+    eventually(async || {
+        stat_all(&fs, &keys).await;
+        let size = fs.metadata("/data/set/0007/0014").await.unwrap().size;
+        if size == 7 { Ok(()) } else { Err(size) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
+    let check = async |fault| {
+        let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
+        fs.sync_all("/data").await;
+        restart(&mut cluster).await;
+        cluster.put("set/0000/0000", "changed");
+        cluster.fault(FaultRule::new(fault));
+        for client in [&fs, &reader(&cluster).await] {
+            assert_eq!(
+                with_timeout(client.metadata("/data/set/0000/0000"))
+                    .await
+                    .unwrap()
+                    .size,
+                1
+            );
+            assert_eq!(
+                with_timeout(client.names("/data/set/0000")).await,
+                ["0000", "0001"]
+            );
+            assert!(
+                !with_timeout(client.exists("/data/set/missing"))
+                    .await
+                    .unwrap()
+            );
+        }
+        eventually(async || {
+            let reasons = cluster.admin().health().await.unwrap().reasons;
+            if reasons.iter().any(|reason| reason.code == "store_outage") {
+                Ok(())
+            } else {
+                Err(format!("{reasons:?}"))
+            }
+        })
+        .await;
+        cluster.s3.faults().clear();
+        eventually(async || {
+            let size = fs.metadata("/data/set/0000/0000").await.unwrap().size;
+            if size == 7 { Ok(()) } else { Err(size) }
+        })
+        .await;
+    };
+    tokio::join!(
+        Box::pin(check(FaultAction::Hang)),
+        Box::pin(check(FaultAction::SlowDown))
+    );
+}
+
+#[tokio::test]
+async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_change() {
+    let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
+    let file = "/data/set/0000/0000";
+    fs.metadata(file).await.unwrap();
+    restart(&mut cluster).await;
+    cluster.fault(FaultRule::new(FaultAction::Deny));
+    assert_fails(fs.metadata(file).await, ErrorKind::PermissionDenied);
+    cluster.s3.faults().clear();
+
+    cluster.fault(FaultRule::new(FaultAction::InternalError));
+    fs.metadata(file).await.unwrap();
+    let dir = p("/data/set/0000");
+    let (unknown, unlisted, synced, deleted) = tokio::join!(
+        fs.metadata("/data/set/0000/0001"),
+        fs.list(&dir, ListOptions::new()).try_collect::<Vec<_>>(),
+        fs.sync(&dir, SyncOptions::default()),
+        fs.rm(file),
+    );
+    assert_fails(unknown, ErrorKind::Unavailable);
+    assert_fails(unlisted, ErrorKind::Unavailable);
+    assert_fails(synced, ErrorKind::Unavailable);
+    assert_fails(deleted, ErrorKind::Unavailable);
+    set_interval(&fs, Duration::ZERO).await;
+    assert_fails(fs.metadata(file).await, ErrorKind::Unavailable);
+}

@@ -1,0 +1,156 @@
+//! Decides how a client checks the store for a read whose metadata has expired (ADR 0088).
+//!
+//! The first rule that applies determines the plan:
+//!
+//! 1. A range that is in demand is listed again.
+//! 2. The range or gap around the key is listed if a walk is about to read it, or if many single
+//!    checks were needed nearby. This does not apply to a known file in a full range.
+//! 3. The entry's directory is listed if many of its entries were probed.
+//! 4. Only the requested entry or directory is synced.
+
+use std::time::Duration;
+
+use arustio_types::meta::sync::{
+    LookupKind, PathRange, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
+};
+use arustio_types::{FsPath, MountId};
+
+use super::demand::PROBES_BEFORE_LISTING;
+use super::{Inner, MountState, Record};
+
+impl Inner {
+    /// Returns the plan for `request`, or `None` if a sync in progress is likely to cover it.
+    pub(super) fn plan(
+        &mut self,
+        mount: MountId,
+        request: &SyncRequest,
+        now: Duration,
+    ) -> Option<SyncPlan> {
+        let Some(
+            lookup @ SyncLookup {
+                unit: Some(unit), ..
+            },
+        ) = &request.lookup
+        else {
+            return Some(SyncPlan::Target);
+        };
+        let is_fresh = |record: &Record| record.is_fresh(request.max_age, now);
+        let state = self.mounts.entry(mount).or_default();
+        state.lists_by_directory = *unit == SyncUnit::Directory;
+        let key = state.first_expired_key(lookup, is_fresh);
+        if self.is_being_synced(
+            mount,
+            &request.target,
+            key.as_deref().unwrap_or_default(),
+            now,
+        ) {
+            return None;
+        }
+        let state = self.mounts.entry(mount).or_default();
+        if let Some(key) = key.filter(|_| *unit == SyncUnit::Range)
+            && let Some(plan) = state.plan_range(lookup, key, is_fresh, now)
+        {
+            return Some(plan);
+        }
+        let dir = SyncTarget::directory(request.target.dir);
+        let probes_per_page = match (lookup.kind, unit) {
+            (LookupKind::Listing, _) | (LookupKind::File, SyncUnit::Range) => {
+                return Some(SyncPlan::Target);
+            }
+            // An application's listing may be paused until this very lookup returns.
+            _ if self.locks.holder(&dir, now).is_some() => return Some(SyncPlan::Target),
+            (_, SyncUnit::Directory) => 1,
+            // Ranges serve a large directory better, because they can start anywhere.
+            (_, SyncUnit::Range) => PROBES_BEFORE_LISTING,
+        };
+        Some(match self.locks.entry(&dir).probes.add(now) {
+            Some(probes) => SyncPlan::Directory {
+                max_pages: probes / probes_per_page,
+            },
+            None => SyncPlan::Target,
+        })
+    }
+
+    /// Returns whether a client is syncing `target`, or is listing its directory or the range of
+    /// its `key` on behalf of all readers.
+    pub(super) fn is_being_synced(
+        &mut self,
+        mount: MountId,
+        target: &SyncTarget,
+        key: &str,
+        now: Duration,
+    ) -> bool {
+        let holder = |target: &SyncTarget| self.locks.holder(target, now);
+        let scans = &mut self.mounts.entry(mount).or_default().scans;
+        scans.retain(|(ticket, _)| self.locks.target_of(*ticket).and_then(holder).is_some());
+        holder(target).is_some()
+            || holder(&SyncTarget::directory(target.dir)).is_some_and(|lock| lock.is_for_neighbors)
+            || scans.iter().any(|(_, range)| range.contains(key))
+    }
+}
+
+impl MountState {
+    /// Returns the first path key that `lookup` needs and that is not in a fresh range.
+    fn first_expired_key(
+        &self,
+        lookup: &SyncLookup,
+        is_fresh: impl Fn(&Record) -> bool,
+    ) -> Option<String> {
+        let if_expired = |key: String| match self.ranges.find(&key) {
+            Some((_, range)) if is_fresh(&range.record) => None,
+            _ => Some(key),
+        };
+        let file = || if_expired(lookup.path.as_str().to_owned());
+        let directory = || if_expired(PathRange::under(&lookup.path).from);
+        match lookup.kind {
+            LookupKind::File => file(),
+            LookupKind::Directory => directory(),
+            LookupKind::Missing => file().or_else(directory),
+            LookupKind::Listing => self.ranges.oldest_under(&lookup.path, &is_fresh).err(),
+        }
+    }
+
+    /// Applies the first two rules to a lookup that needs `key`.
+    fn plan_range(
+        &mut self,
+        lookup: &SyncLookup,
+        key: String,
+        is_fresh: impl Fn(&Record) -> bool,
+        now: Duration,
+    ) -> Option<SyncPlan> {
+        let is_listing = lookup.kind == LookupKind::Listing;
+        if matches!(lookup.kind, LookupKind::File | LookupKind::Missing) {
+            self.misses.add(lookup.path.as_str(), now);
+        }
+        let is_full = self
+            .ranges
+            .find(&key)
+            .is_some_and(|(_, range)| range.is_full());
+        let is_in_demand = !is_listing
+            && self
+                .ranges
+                .is_in_demand(&key, self.working_set.window_start(now));
+        let root = walk_root(lookup).or_else(|| self.misses.busy_ancestor(&lookup.path, now));
+        if !is_in_demand {
+            if root.is_none() || is_full && lookup.kind == LookupKind::File {
+                return None;
+            }
+            // A listing pays for its scan, which replaces a request of the same price.
+            if !is_listing && !self.budget.try_spend(now) {
+                return Some(SyncPlan::Object);
+            }
+        }
+        let range = match root {
+            // Small neighboring ranges are replaced by full ones.
+            Some(root) if !is_full => self.ranges.gap_around(&key, &root, is_fresh),
+            _ => self.ranges.renewal_of(&key)?,
+        };
+        Some(SyncPlan::Range { range, key })
+    }
+}
+
+/// Returns the root of the walk that `lookup` is a part of.
+fn walk_root(lookup: &SyncLookup) -> Option<FsPath> {
+    let levels = lookup.path.depth().checked_sub(lookup.walk_depth?)?;
+    std::iter::successors(Some(lookup.path.clone()), FsPath::parent).nth(levels)
+}
