@@ -33,9 +33,9 @@ use rocksdb::checkpoint::Checkpoint;
 use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor,
-    CompactOptions, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options, ReadOptions,
-    WriteBatch, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily,
+    ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRecoveryMode, LogLevel,
+    Options, ReadOptions, WriteBatch, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +50,10 @@ const FORMAT: u32 = 3;
 /// The format version in which SST files are written. RocksDB 6.6 and later can read version 5,
 /// whereas version 6 would require RocksDB 8.6.
 const TABLE_FORMAT: i32 = 5;
+/// The target size of the level below level 0, which is about the size of level 0 itself. Every
+/// flushed file has both old directories and new files, so each compaction of level 0 rewrites that
+/// whole level. At RocksDB's default of 256 MiB, it would hold tens of millions of compressed keys.
+const BASE_LEVEL_BYTES: u64 = 64 << 20;
 /// The first word of the `ENGINE` file, which identifies an engine directory.
 const ENGINE_FILE_MAGIC: &str = "arustio-engine";
 
@@ -484,7 +488,12 @@ fn db_options(kind: EngineKind, config: &RocksConfig) -> Options {
     options.set_max_total_wal_size(config.max_wal.get());
     options.set_db_write_buffer_size(bytes(config.write_buffer));
     options.set_max_open_files(i32::try_from(config.max_open_files).unwrap_or(i32::MAX));
-    options.set_max_background_jobs(2);
+    // By default the limit is divided among 64 shards, so two files can keep evicting each other
+    // long before it is reached.
+    options.set_table_cache_num_shard_bits(0);
+    // One flush and two compactions. A large sync fills two column families, and RocksDB throttles
+    // all writes if one of them waits too long for the other's compaction.
+    options.set_max_background_jobs(3);
     // Write dirty data back incrementally, so that a sync has little left to do. SST files and the
     // WAL have separate settings.
     options.set_bytes_per_sync(1 << 20);
@@ -506,18 +515,22 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_format_version(TABLE_FORMAT);
-    // Charge index and filter blocks to the block cache, so that memory use is bounded by the
-    // settings and does not grow with the number of files.
-    table.set_cache_index_and_filter_blocks(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    // Split indexes and filters into partitions of 4 KiB. A whole one can exceed a shard of the
+    // block cache, and would then be read again for every lookup (ADR 0089).
+    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    // Partitions are always in the block cache. This keeps only their top-level index, about 1% of
+    // their size, with the open file, where it cannot be evicted.
+    table.set_cache_index_and_filter_blocks(false);
     if family != Family::Log {
         table.set_bloom_filter(10.0, false);
+        table.set_partition_filters(true);
         table.set_block_size(8 << 10);
     }
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(bytes(config.write_buffer));
     options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     // Compress only the bottommost level, which holds 90% of the data. In higher levels, and in the
     // Raft log, whose entries are deleted before they reach the bottom, compression would cost more
     // than it saves.

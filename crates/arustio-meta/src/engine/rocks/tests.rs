@@ -1,5 +1,7 @@
 //! Tests specific to the RocksDB engine: directories, locking, corruption and formats.
 
+use rocksdb::perf::{PerfContext, PerfMetric};
+
 use super::*;
 use crate::testing::engine_conformance::{EngineFactory, run};
 
@@ -311,4 +313,56 @@ fn record_fixture(dir: &Path) {
             fs::copy(&path, to.join("db").join(name)).unwrap();
         }
     }
+}
+
+/// Returns the bytes that RocksDB reads from SST files on this thread during `work`.
+fn bytes_read(work: impl FnOnce()) -> u64 {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    work();
+    counters.metric(PerfMetric::BlockReadByte)
+}
+
+/// Writes one SST file with these keys, each with itself as its value.
+fn write_table(engine: &RocksEngine, family: Family, keys: impl IntoIterator<Item = u32>) {
+    let mut batch = Batch::new();
+    for key in keys {
+        batch.put(family, key.to_be_bytes(), key.to_be_bytes());
+    }
+    engine.write(batch, Durability::Buffered).unwrap();
+    engine.flush().unwrap();
+}
+
+#[test]
+fn lookups_read_a_few_blocks_when_the_filter_of_a_file_exceeds_the_cache() {
+    // The filter of this many keys has 250 KB.
+    const KEYS: u32 = 200_000;
+    let scratch = tempfile::tempdir().unwrap();
+    let config = RocksConfig {
+        block_cache: ByteSize::kib(64),
+        ..RocksConfig::default()
+    };
+    let engine = RocksEngine::open(EngineKind::State, scratch.path(), config).unwrap();
+    write_table(&engine, Family::Dentries, (0..KEYS).map(|key| key * 2));
+    engine.compact().unwrap();
+    let lookup = |key: u32| {
+        let value = engine.get(Family::Dentries, &key.to_be_bytes()).unwrap();
+        assert_eq!(value.is_some(), key.is_multiple_of(2));
+    };
+    let scattered = (0..2 * KEYS).step_by(9_973);
+    let largest = scattered
+        .map(|key| bytes_read(|| lookup(key)))
+        .max()
+        .unwrap();
+    assert!((1..24 << 10).contains(&largest), "{largest} bytes");
+    // A sync checks adjacent names, which share their blocks.
+    let adjacent = bytes_read(|| (KEYS..KEYS + 1_000).for_each(lookup));
+    assert!(adjacent < 64 << 10, "{adjacent} bytes");
+
+    let db = engine.db().unwrap();
+    let family = engine.family(&db, Family::Dentries).unwrap();
+    let property = rocksdb::properties::ESTIMATE_TABLE_READERS_MEM;
+    let outside_cache = db.property_int_value_cf(family, property).unwrap().unwrap();
+    assert!(outside_cache < 16 << 10, "{outside_cache} bytes");
 }
