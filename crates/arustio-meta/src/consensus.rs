@@ -66,6 +66,7 @@ pub use peer::MemberProgress;
 pub use snapshot::{OutgoingSnapshot, SnapshotDir, StateCopy};
 pub use transport::{Envelope, NullTransport, RaftTransport};
 
+use crate::blocking;
 use crate::config::CheckedMetaConfig;
 use crate::engine::KvEngine;
 use crate::error::{FatalError, StoreError};
@@ -80,6 +81,10 @@ use snapshot::SnapshotPreparer;
 /// Capacity of the inbox queue for Raft messages, as a multiple of `max_inflight`. It allows for
 /// messages from several members, plus heartbeats, votes and responses.
 const PEER_QUEUE_FACTOR: usize = 16;
+
+/// How long a reader waits for the state's lock before it moves its thread's other tasks away. It is
+/// enough to apply a few small commands, but not a page of a listing.
+const MAX_INLINE_LOCK_WAIT: Duration = Duration::from_micros(200);
 
 /// The channel on which the consensus thread sends a request's result to the caller.
 pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -539,9 +544,13 @@ impl<S: StateMachine> Consensus<S> {
     }
 
     /// Calls `read` with the local state machine while no log entries are being applied, and
-    /// returns its result. The state may be stale.
+    /// returns its result. The state may be stale. Waiting for the lock or for the disk blocks the
+    /// calling task, but not the other tasks of a multi-threaded runtime.
     pub fn with_state<R>(&self, read: impl FnOnce(&S) -> R) -> R {
-        read(&self.machine.read())
+        match self.machine.try_read_for(MAX_INLINE_LOCK_WAIT) {
+            Some(machine) => read(&machine),
+            None => blocking::run(|| read(&self.machine.read())),
+        }
     }
 
     /// Waits for the consensus thread to exit. If this returns an error, the process must exit too,
@@ -610,7 +619,7 @@ impl<S: StateMachine> Consensus<S> {
         }
         // Catch up first, so that requests accepted by an earlier leader are recognized as retries.
         self.wait_until_readable(ReadOptions::default()).await?;
-        let needed = match self.machine.read().growth(context, command) {
+        let needed = match self.with_state(|state| state.growth(context, command)) {
             Growth::None => return Ok(()),
             Growth::Needed => reserve / 2,
             Growth::New => reserve,
@@ -684,7 +693,7 @@ impl<S: StateMachine> MetadataStore<S> for Consensus<S> {
 
     async fn query(&self, query: S::Query, options: ReadOptions) -> Result<S::Answer, StoreError> {
         self.wait_until_readable(options).await?;
-        let response = self.machine.read().query(query);
+        let response = self.with_state(|state| state.query(query));
         response.map_err(|error| StoreError::Query(Arc::new(error)))
     }
 

@@ -224,7 +224,8 @@ pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 ///
 /// # Contract
 /// - **Callers**: one writer at a time (the consensus thread), and readers on any thread. Calls may
-///   block on disk I/O, and none needs an async runtime.
+///   block on disk I/O, and none needs an async runtime. A read that may wait for the disk does
+///   not delay the other tasks of a multi-threaded runtime.
 /// - **Atomicity**: a batch becomes visible, and survives a crash, either completely or not at all.
 ///   Within a batch, later operations override earlier ones.
 /// - **Order**: batches become visible in the order of their `write` calls, and after a crash the

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+mod blocking;
 pub mod config;
 pub mod consensus;
 pub mod engine;

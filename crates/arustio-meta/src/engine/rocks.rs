@@ -35,7 +35,7 @@ use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily,
     ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRecoveryMode, LogLevel,
-    Options, ReadOptions, WriteBatch, WriteOptions,
+    Options, ReadOptions, ReadTier, WriteBatch, WriteOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +43,7 @@ pub use self::version::RocksVersion;
 use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
+use crate::blocking;
 
 /// Format version of the engine directory, its column families and their tuning. Development
 /// versions wrote 1 and 2.
@@ -244,8 +245,18 @@ impl KvEngine for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let db = self.db()?;
         let handle = self.family(&db, family)?;
-        let value = db
-            .get_pinned_cf(handle, key)
+        if blocking::is_on_runtime() {
+            let mut from_memory = ReadOptions::default();
+            from_memory.set_read_tier(ReadTier::BlockCache);
+            match db.get_pinned_cf_opt(handle, key, &from_memory) {
+                Ok(None) => return Ok(None),
+                Ok(Some(value)) if !value.is_empty() => return Ok(Some(value.to_vec())),
+                // A cache miss is an error, or in RocksDB 7.8 an empty value if the SST file is not
+                // open.
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+        let value = blocking::run(|| db.get_pinned_cf(handle, key))
             .map_err(|error| self.failed("read", &error))?;
         Ok(value.map(|bytes| bytes.to_vec()))
     }
@@ -257,7 +268,7 @@ impl KvEngine for RocksEngine {
     ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
         let db = self.db()?;
         let handle = self.family(&db, family)?;
-        let values = db.batched_multi_get_cf(handle, keys, true);
+        let values = blocking::run(|| db.batched_multi_get_cf(handle, keys, true));
         let values = values.into_iter().map(|value| {
             let value = value.map_err(|error| self.failed("read", &error))?;
             Ok(value.map(|bytes| bytes.to_vec()))
@@ -283,24 +294,26 @@ impl KvEngine for RocksEngine {
         if let Some(end) = scan.end {
             options.set_iterate_upper_bound(end);
         }
-        let mut pairs = db.raw_iterator_cf_opt(handle, options);
-        match scan.direction {
-            Direction::Forward => pairs.seek(scan.start),
-            Direction::Backward => pairs.seek_to_last(),
-        }
-        for _ in 0..scan.limit {
-            let Some((key, value)) = pairs.item() else {
-                break;
-            };
-            if visit(key, value).is_break() {
-                return Ok(());
-            }
+        blocking::run(|| {
+            let mut pairs = db.raw_iterator_cf_opt(handle, options);
             match scan.direction {
-                Direction::Forward => pairs.next(),
-                Direction::Backward => pairs.prev(),
+                Direction::Forward => pairs.seek(scan.start),
+                Direction::Backward => pairs.seek_to_last(),
             }
-        }
-        pairs.status().map_err(|error| self.failed("scan", &error))
+            for _ in 0..scan.limit {
+                let Some((key, value)) = pairs.item() else {
+                    break;
+                };
+                if visit(key, value).is_break() {
+                    return Ok(());
+                }
+                match scan.direction {
+                    Direction::Forward => pairs.next(),
+                    Direction::Backward => pairs.prev(),
+                }
+            }
+            pairs.status().map_err(|error| self.failed("scan", &error))
+        })
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {

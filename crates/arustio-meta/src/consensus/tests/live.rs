@@ -269,3 +269,23 @@ async fn watchers_observe_role_changes() {
         .await
         .unwrap();
 }
+
+#[test]
+fn a_query_that_waits_for_the_state_does_not_block_other_tasks() {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = runtime.worker_threads(1).enable_time().build().unwrap();
+    let (log, state) = engines();
+    let store = Arc::new(start(log, state));
+    let applying = store.machine.write();
+    let (sender, has_run) = std::sync::mpsc::channel();
+    let reader = Arc::clone(&store);
+    let query = runtime.spawn(async move {
+        tokio::spawn(async move { sender.send(()) });
+        reader.query(0, Consistency::Stale.into()).await
+    });
+    has_run.recv_timeout(Duration::from_secs(60)).unwrap();
+    assert!(!query.is_finished());
+    drop(applying);
+    runtime.block_on(query).unwrap().unwrap();
+    runtime.block_on(store.close()).unwrap();
+}

@@ -3,6 +3,7 @@
 use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
+use crate::engine::KvEngineExt as _;
 use crate::testing::engine_conformance::{EngineFactory, run};
 
 struct Rocks;
@@ -365,4 +366,67 @@ fn lookups_read_a_few_blocks_when_the_filter_of_a_file_exceeds_the_cache() {
     let property = rocksdb::properties::ESTIMATE_TABLE_READERS_MEM;
     let outside_cache = db.property_int_value_cf(family, property).unwrap().unwrap();
     assert!(outside_cache < 16 << 10, "{outside_cache} bytes");
+}
+
+/// Runs `read` on the only worker thread of a runtime. Returns whether the runtime started another
+/// thread to take over that worker's tasks.
+fn releases_the_worker(engine: &Arc<RocksEngine>, read: fn(&RocksEngine)) -> bool {
+    let threads = Arc::new(AtomicU64::new(0));
+    let started = Arc::clone(&threads);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .on_thread_start(move || _ = started.fetch_add(1, Ordering::SeqCst))
+        .build()
+        .unwrap();
+    let engine = Arc::clone(engine);
+    let task = runtime.spawn(async move { read(&engine) });
+    runtime.block_on(task).unwrap();
+    drop(runtime);
+    threads.load(Ordering::SeqCst) > 1
+}
+
+fn assert_has_key(engine: &RocksEngine, family: Family, key: u32) {
+    let key = key.to_be_bytes();
+    assert_eq!(engine.get(family, &key).unwrap().unwrap(), key);
+}
+
+#[test]
+fn only_cached_lookups_run_on_a_worker_thread_of_the_runtime() {
+    let scratch = tempfile::tempdir().unwrap();
+    let engine = Arc::new(open(EngineKind::State, scratch.path()).unwrap());
+    write_table(&engine, Family::Inodes, [1, 3]);
+    let lookup = |engine: &RocksEngine| {
+        assert_has_key(engine, Family::Inodes, 1);
+        assert_eq!(engine.get(Family::Inodes, &[0, 0, 0, 2]).unwrap(), None);
+    };
+    assert!(releases_the_worker(&engine, lookup));
+    assert!(!releases_the_worker(&engine, lookup));
+    assert!(releases_the_worker(&engine, |engine| {
+        engine.scan_to_vec(Family::Inodes, Scan::all()).unwrap();
+    }));
+    assert!(releases_the_worker(&engine, |engine| {
+        engine.get_many(Family::Inodes, &[vec![1]]).unwrap();
+    }));
+}
+
+#[test]
+fn lookups_on_a_runtime_find_keys_in_closed_files_and_evicted_partitions() {
+    let scratch = tempfile::tempdir().unwrap();
+    let config = RocksConfig {
+        block_cache: ByteSize(0),
+        max_open_files: 20,
+        ..RocksConfig::default()
+    };
+    let engine = RocksEngine::open(EngineKind::State, scratch.path(), config).unwrap();
+    for family in EngineKind::State.families() {
+        write_table(&engine, *family, [1]);
+        write_table(&engine, *family, [2]);
+    }
+    assert!(releases_the_worker(&Arc::new(engine), |engine| {
+        for family in EngineKind::State.families() {
+            for key in [1, 1, 2, 2] {
+                assert_has_key(engine, *family, key);
+            }
+        }
+    }));
 }
