@@ -51,7 +51,8 @@ pub struct ClientConfig {
     /// `sha256:HEX`. Only an OIDC token needs it, because an access token contains the fingerprint.
     /// If it is set, it takes precedence over that fingerprint.
     pub ca: Option<String>,
-    /// How long connecting to a metadata server may take before the server is considered down.
+    /// How long connecting to a metadata server may take before the server is considered down. A
+    /// server that accepts the connection but is busy is retried for `request_timeout`.
     /// Default: 2.5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub connect_timeout: Duration,

@@ -6,7 +6,10 @@
 //!
 //! The caller's [`Credentials`] determine whether a channel uses TLS and which token it sends.
 
+use std::error::Error as StdError;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use http::header::AUTHORIZATION;
@@ -28,9 +31,16 @@ use crate::credentials::{ChannelCredentials, Credentials};
 pub struct Channel {
     inner: transport::Channel,
     credentials: ChannelCredentials,
+    accepted: Arc<AtomicBool>,
 }
 
 impl Channel {
+    /// Returns whether the last TCP connection attempt that completed was accepted. The peer's
+    /// kernel accepts connections even if its process is too busy for a TLS handshake.
+    pub fn was_accepted(&self) -> bool {
+        self.accepted.load(Ordering::Relaxed)
+    }
+
     /// Reads the token file again, after the server has rejected the token.
     pub fn reload_token(&self) {
         self.credentials.reload();
@@ -63,9 +73,16 @@ impl Service<Request<Body>> for Channel {
 pub fn channel(endpoint: &Endpoint, credentials: &Credentials) -> Channel {
     let credentials = credentials_for(endpoint, credentials);
     let connector = credentials.clone();
-    let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
+    let accepted = Arc::default();
+    let flag = Arc::clone(&accepted);
+    let connector =
+        tower::service_fn(move |uri| connect_uri(uri, connector.clone(), Arc::clone(&flag)));
     let inner = endpoint.connect_with_connector_lazy(connector);
-    Channel { inner, credentials }
+    Channel {
+        inner,
+        credentials,
+        accepted,
+    }
 }
 
 /// Connects to `endpoint` immediately, with the server's local token if this host has it.
@@ -89,26 +106,36 @@ pub async fn connect_channel_with(
 ) -> Result<Channel, Error> {
     let credentials = credentials_for(endpoint, credentials);
     let connector = credentials.clone();
-    let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
+    let accepted = Arc::default();
+    let flag = Arc::clone(&accepted);
+    let connector =
+        tower::service_fn(move |uri| connect_uri(uri, connector.clone(), Arc::clone(&flag)));
     let inner = endpoint.connect_with_connector(connector).await?;
-    Ok(Channel { inner, credentials })
+    Ok(Channel {
+        inner,
+        credentials,
+        accepted,
+    })
 }
 
 /// Returns whether a request failed because no connection could be established, which proves that
 /// it was not sent.
 pub fn is_connect_error(status: &tonic::Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        // tonic applies `connect_timeout` around the connector, so it is not a `ConnectError`. No
-        // other timeout of a channel has this shape.
+    is_connect_timeout(status) || causes(status).any(<dyn StdError>::is::<tonic::ConnectError>)
+}
+
+/// Returns whether a request failed because the TCP or TLS handshake timed out.
+pub fn is_connect_timeout(status: &tonic::Status) -> bool {
+    // tonic applies `connect_timeout` around the connector, so it is not a `ConnectError`. No other
+    // timeout of a channel has this shape.
+    causes(status).any(|error| {
         let inner = error.downcast_ref().and_then(io::Error::get_ref);
-        let timed_out = inner.is_some_and(|inner| inner.is::<tokio::time::error::Elapsed>());
-        if timed_out || error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+        inner.is_some_and(|inner| inner.is::<tokio::time::error::Elapsed>())
+    })
+}
+
+fn causes(status: &tonic::Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }
 
 /// Enables CUBIC congestion control on `stream` if its peer is a loopback address. Other
@@ -125,9 +152,12 @@ pub fn use_cubic_on_loopback(stream: &TcpStream) {
 async fn connect_uri(
     uri: Uri,
     credentials: ChannelCredentials,
+    accepted: Arc<AtomicBool>,
 ) -> io::Result<TokioIo<impl AsyncRead + AsyncWrite>> {
     let authority = uri.authority().ok_or_else(missing_address_error)?;
-    let stream = connect(authority.as_str()).await?;
+    let stream = connect(authority.as_str()).await;
+    accepted.store(stream.is_ok(), Ordering::Relaxed);
+    let stream = stream?;
     let stream = match &credentials.tls {
         Some((name, trust)) => Either::Left(Box::new(trust().connect(stream, name).await?)),
         None => Either::Right(stream),

@@ -9,7 +9,8 @@
 //! If the leader is unknown, all servers are probed concurrently and the first that claims to be
 //! the leader is used, so a server that is down causes no delay. Concurrent requests share one such
 //! discovery (single-flight). A leader that does not respond gets a longer timeout on each attempt,
-//! because it may only be slow.
+//! because it may only be slow. Likewise, a new client keeps probing a server that has accepted its
+//! connection until the request times out.
 //!
 //! If the leader is unreachable, requests go to a follower that forwards them (ADR 0044). A
 //! forwarded response starts a background probe, so the client returns to the direct route as soon
@@ -28,7 +29,7 @@ use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_transport::credentials::Credentials;
-use arustio_transport::net::{Channel, is_connect_error};
+use arustio_transport::net::{Channel, is_connect_error, is_connect_timeout};
 use arustio_transport::tls::TlsError;
 use arustio_types::{Backoff, Classify, ClusterId, ErrorKind, Incarnation, NodeId};
 use futures::StreamExt as _;
@@ -165,6 +166,10 @@ impl FailedAttempt {
             failure.kind = error.kind();
             failure.message = format!("cannot connect securely to {server}: {error}");
         }
+        let is_expired = !failure.from_service && failure.message.contains(GRPC_TIMEOUT_MARKER);
+        if is_expired || is_connect_timeout(status) {
+            failure.kind = ErrorKind::Timeout;
+        }
         let unsent = is_connect_error(status);
         Self { failure, unsent }
     }
@@ -173,6 +178,11 @@ impl FailedAttempt {
     /// this fails a request only if none of them responds.
     fn is_untrusted(&self) -> bool {
         !self.failure.from_service && self.failure.kind == ErrorKind::Unauthenticated
+    }
+
+    /// Returns whether the attempt timed out without a response from the metadata service.
+    fn timed_out(&self) -> bool {
+        !self.failure.from_service && self.failure.kind == ErrorKind::Timeout
     }
 
     fn to_server_error(&self) -> ServerError {
@@ -202,18 +212,18 @@ impl FailedAttempt {
     /// Like [`Self::to_server_error`], for a client that has never reached a metadata server. If the
     /// peer accepted the connection and then broke it, the likely cause is a wrong port.
     fn to_first_contact_error(&self) -> ServerError {
-        let Failure { kind, message, .. } = &self.failure;
-        let timed_out = *kind == ErrorKind::Timeout || message.contains(GRPC_TIMEOUT_MARKER);
         match self.to_server_error() {
             // A block node responds with `Unsupported`, and explains that itself.
-            ServerError::NoResponse(reason) if *kind == ErrorKind::Unsupported => {
+            ServerError::NoResponse(reason) if self.failure.kind == ErrorKind::Unsupported => {
                 ServerError::WrongPort(reason)
             }
-            ServerError::NoResponse(reason) if !timed_out => ServerError::WrongPort(format!(
-                "{reason}; the peer does not look like a metadata server; check that this is \
+            ServerError::NoResponse(reason) if !self.timed_out() => {
+                ServerError::WrongPort(format!(
+                    "{reason}; the peer does not look like a metadata server; check that this is \
                      the gRPC port (`ready: grpc ...`, 7411 by default) and not the frame port \
                      or the HTTP port"
-            )),
+                ))
+            }
             error => error,
         }
     }
@@ -256,6 +266,8 @@ struct CallState {
     backoffs: u32,
     immediate_retries: u32,
     timeouts: u32,
+    /// The number of leader discoveries in which all servers were busy.
+    busy_discoveries: u32,
     attempts_in_doubt: u32,
     transient_failure: Option<Failure>,
     /// An authentication failure from the last discovery, if no server accepted this client.
@@ -273,6 +285,7 @@ impl CallState {
             backoffs: 0,
             immediate_retries: 0,
             timeouts: 0,
+            busy_discoveries: 0,
             attempts_in_doubt: call.prior_attempts,
             transient_failure: None,
             auth_failure: None,
@@ -479,7 +492,8 @@ impl LeaderRouter {
         was_cached: bool,
         failed: FailedAttempt,
     ) -> Result<(), RequestFailure> {
-        let timed_out = !failed.failure.from_service && failed.failure.kind == ErrorKind::Timeout;
+        // The server has the same deadline, so either side may report the timeout.
+        let timed_out = !failed.unsent && failed.failure.kind == ErrorKind::Timeout;
         state.timeouts += u32::from(timed_out);
         state.attempts_in_doubt += u32::from(failed.is_in_doubt());
         state
@@ -574,7 +588,7 @@ impl LeaderRouter {
             return Err(state.take_failure(Some(auth_failure)));
         }
         let known = self.servers.lock().identity().is_some();
-        let reached = known || state.attempts_in_doubt > 0 || state.server_errors.any_responded();
+        let reached = known || state.attempts_in_doubt > 0 || state.server_errors.any_running();
         let max_wait = if reached {
             state.call.timeout
         } else {
@@ -626,10 +640,11 @@ impl LeaderRouter {
     /// if waiting for another caller's discovery times out.
     async fn discover(&self, state: &mut CallState) -> Option<Arc<Discovery>> {
         let requested_at = Instant::now();
-        let time_limit = state
-            .time_left()
-            .min(self.connect_timeout + FIRST_RESPONSE_TIMEOUT);
-        let mut last_discovery = timeout(time_limit, self.last_discovery.lock()).await.ok()?;
+        let lock = timeout(state.time_left(), self.last_discovery.lock());
+        let mut last_discovery = lock.await.ok()?;
+        let base_timeout = self.connect_timeout + FIRST_RESPONSE_TIMEOUT;
+        let time_limit = base_timeout * (1 << state.busy_discoveries.min(2));
+        let time_limit = time_limit.min(state.time_left());
         let shared = last_discovery
             .as_ref()
             .filter(|(ended, _)| *ended >= requested_at);
@@ -642,6 +657,7 @@ impl LeaderRouter {
             }
         };
         state.server_errors.extend(&discovery.server_errors);
+        state.busy_discoveries += u32::from(discovery.server_errors.all_busy());
         state.auth_failure.clone_from(&discovery.auth_failure);
         Some(discovery)
     }
@@ -653,7 +669,11 @@ impl LeaderRouter {
             let mut hellos: FuturesUnordered<_> = probed.iter().map(hello).collect();
             let mut deadline = Instant::now() + time_limit;
             let mut discovery = Discovery::default();
+            let mut silent = probed.clone();
             while let Ok(Some((server, result))) = timeout_at(deadline, hellos.next()).await {
+                if !result.as_ref().is_err_and(FailedAttempt::timed_out) {
+                    silent.retain(|other| *other != server);
+                }
                 let error = match result {
                     Ok(hello) if hello.is_leader => {
                         discovery.leader = Some(server);
@@ -688,6 +708,13 @@ impl LeaderRouter {
                     }
                 };
                 discovery.server_errors.record(&server, error);
+            }
+            // A probe that the request's deadline cut short does not show that a server is busy.
+            silent.retain(|server| {
+                time_limit >= FIRST_RESPONSE_TIMEOUT && self.servers.lock().has_accepted(server)
+            });
+            for server in silent {
+                discovery.server_errors.record(&server, ServerError::Busy);
             }
             if !discovery.followers.is_empty() {
                 discovery.auth_failure = None;

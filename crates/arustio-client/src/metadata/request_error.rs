@@ -22,6 +22,8 @@ pub(super) enum ServerError {
     Unreachable(String),
     /// The request was sent, but no response arrived.
     NoResponse(String),
+    /// The host accepted the connection, but the server did not respond to leader discovery in time.
+    Busy,
     /// The peer does not appear to be a metadata server. The text includes advice.
     WrongPort(String),
     /// The server is not the leader. Holds the leader's address if the server reported one.
@@ -40,6 +42,7 @@ impl ServerError {
             | Self::WrongPort(reason)
             | Self::Undecided(reason)
             | Self::Unavailable(reason) => reason.clone(),
+            Self::Busy => "accepted the connection, but sent no response".to_owned(),
             Self::NotLeader(Some(leader)) => format!("reports that {leader} is the leader"),
             Self::NotLeader(None) => "has no leader".to_owned(),
         }
@@ -65,14 +68,22 @@ impl ServerErrors {
         }
     }
 
-    /// Returns whether any server sent a response.
-    pub(super) fn any_responded(&self) -> bool {
+    /// Returns whether any server sent a response or is only busy.
+    pub(super) fn any_running(&self) -> bool {
         self.all().any(|error| {
             matches!(
                 error,
-                ServerError::NotLeader(_) | ServerError::Undecided(_) | ServerError::Unavailable(_)
+                ServerError::Busy
+                    | ServerError::NotLeader(_)
+                    | ServerError::Undecided(_)
+                    | ServerError::Unavailable(_)
             )
         })
+    }
+
+    /// Returns whether at least one server was tried, and all are busy.
+    pub(super) fn all_busy(&self) -> bool {
+        !self.0.is_empty() && self.all().all(|error| *error == ServerError::Busy)
     }
 
     fn all(&self) -> impl Iterator<Item = &ServerError> {
@@ -157,11 +168,17 @@ impl RequestFailure {
             return format!("the metadata service did not respond within {waited}; try again");
         }
         let message = format!("the metadata service did not respond within {waited} ({list})");
+        if server_errors.all_busy() {
+            return format!(
+                "{message}. The server may be overloaded, suspended or disconnected; check its \
+                 host and its log, or raise the client setting request_timeout"
+            );
+        }
         // A server without a quorum accepts a query and holds it until a leader is elected.
         let is_silent = |error| {
             matches!(
                 error,
-                &ServerError::NoResponse(_) | &ServerError::Undecided(_)
+                &ServerError::Busy | &ServerError::NoResponse(_) | &ServerError::Undecided(_)
             )
         };
         if !server_errors.all().any(is_silent) {

@@ -184,6 +184,13 @@ impl ServerDirectory {
         self.responsive.contains(address)
     }
 
+    /// Returns whether the host at `address` has accepted this client's TCP connection.
+    pub(super) fn has_accepted(&self, address: &str) -> bool {
+        self.channels
+            .get(address)
+            .is_some_and(Channel::was_accepted)
+    }
+
     /// Returns the cluster's identity, or `None` if no server has responded yet.
     pub(super) fn identity(&self) -> Option<ClusterIdentity> {
         self.identity

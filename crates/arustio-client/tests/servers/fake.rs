@@ -29,6 +29,8 @@ use tonic::{Request, Response, Status};
 pub(crate) enum Behavior {
     /// Acts as a healthy leader.
     Leader,
+    /// Acts as the leader, but delays every response.
+    Slow(Duration),
     /// Acts as a follower, and returns this address as its leader hint.
     Follower(Option<String>),
     /// Acts as the leader and applies commands, but returns a connection error instead of the
@@ -218,6 +220,9 @@ impl FakeService {
         if behavior == Behavior::Unresponsive {
             std::future::pending::<()>().await;
         }
+        if let Behavior::Slow(delay) = behavior {
+            tokio::time::sleep(delay).await;
+        }
         behavior
     }
 
@@ -299,7 +304,7 @@ impl MetadataService for FakeService {
                 let lost = Failure::new(ErrorKind::Unavailable, "the leader changed");
                 return Err(lost.undecided().into());
             }
-            Behavior::Leader | Behavior::Unresponsive => self.apply(&context),
+            Behavior::Leader | Behavior::Slow(_) | Behavior::Unresponsive => self.apply(&context),
         };
         let done = |position| wire::ProposeResponse {
             outcome: convert::encode_outcome(&Outcome::Done).into(),

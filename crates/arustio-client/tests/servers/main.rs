@@ -9,9 +9,14 @@ mod fake;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client::internal::entropy::Entropy;
 use arustio_client::internal::metadata::{CommandReply, MetadataClient, RemoteMetadata};
 use arustio_client::{ClientConfig, ErrorKind, Result};
+use arustio_transport::credentials::Credentials;
+use arustio_transport::tls::Trust;
+use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Consistency, Query, RequestContext};
+use arustio_types::token::{CaFingerprint, METADATA_NAME};
 use arustio_types::{RequestId, SessionId};
 use tokio::time::timeout;
 
@@ -329,6 +334,47 @@ async fn unresponsive_server_does_not_delay_leader_discovery() {
     let remote = client_with(&config, 1);
     let result = timeout(LONG_TIMEOUT, propose_within(&remote, 1, 10 * LONG_TIMEOUT));
     result.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn new_client_waits_for_a_server_that_is_slower_than_the_connect_timeout() {
+    let cluster = FakeCluster::start(1).await;
+    cluster.behavior(0, Behavior::Slow(Duration::from_millis(1500)));
+    let config = ClientConfig::new()
+        .addresses(cluster.addresses())
+        .connect_timeout(Duration::from_secs(1));
+    let remote = client_with(&config, 1);
+    tokio::try_join!(remote.identity(), remote.identity()).unwrap();
+}
+
+#[tokio::test]
+async fn attempts_get_longer_until_a_slow_leader_can_respond() {
+    let cluster = FakeCluster::start(1).await;
+    let remote = client(cluster.addresses());
+    propose(&remote, 1).await.unwrap();
+    cluster.behavior(0, Behavior::Slow(Duration::from_millis(2200)));
+    propose(&remote, 2).await.unwrap();
+    assert_eq!(cluster.applied(), [1, 2]);
+}
+
+#[tokio::test]
+async fn stalled_tls_handshake_is_retried_and_reported_as_overload() {
+    // The kernel accepts connections, and nothing responds on them.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let config = ClientConfig::new()
+        .addresses(vec![listener.local_addr().unwrap().to_string()])
+        .connect_timeout(Duration::from_secs(1))
+        .request_timeout(SHORT_TIMEOUT);
+    let trust = || Trust::from_fingerprint(CaFingerprint([0; 32]));
+    let credentials = Credentials::from_trust(METADATA_NAME, trust);
+    let entropy = Arc::new(Entropy::from_seed(1));
+    let remote =
+        RemoteMetadata::with_credentials(&config, credentials, Principal::default(), entropy)
+            .unwrap();
+    let error = remote.identity().await.unwrap_err();
+    assert!(remote.retry_count() > 0, "{error}");
+    assert!(error.message().contains("overloaded"), "{error}");
+    assert!(!error.message().contains("no leader"), "{error}");
 }
 
 #[tokio::test]
