@@ -183,7 +183,7 @@ impl Prefetcher {
         };
         self.state.lock().unread.insert(id, unread);
         let _permit = self.fetches.acquire().await;
-        let options = OpenOptions::new().version(Arc::new(file));
+        let options = OpenOptions::new().version(Arc::new(file)).prefetch(true);
         let reader = fs.open_with(&path, options).await?;
         reader.read_at(0, usize::MAX).await?;
         let mut state = self.state.lock();

@@ -198,7 +198,7 @@ def test_a_user_sees_their_mounts_until_they_are_removed(cluster, page):
 
 def test_the_charts_show_reads_and_keep_the_focus_when_they_refresh(cluster, page):
     log_in(page, login_url(cluster))
-    expect(tile(page, "Bytes saved").locator("strong")).to_have_text("3 MiB")
+    expect(tile(page, "Hit ratio")).to_contain_text("of 3 MiB read")
     chart = page.get_by_role("slider", name="Hit ratio")
     expect(chart.locator(".line")).not_to_have_count(0)
     chart.press("Home")
@@ -220,14 +220,27 @@ def test_local_cache_hits_are_labeled_as_an_estimate(cluster, page):
     def add_local_bytes(route):
         view = route.fetch().json()
         view["summary"]["traffic"]["local_bytes"] = 1 << 20
+        view["summary"]["traffic"]["saved_bytes"] = 3 << 20
         route.fulfill(json=view)
 
     log_in(page, login_url(cluster))
-    expect(tile(page, "Bytes saved").locator("strong")).to_have_text("3 MiB")
+    expect(tile(page, "Hit ratio")).to_contain_text("of 3 MiB read")
     page.route("**/api/cluster*", add_local_bytes)
     page.reload()
     expect(tile(page, "Bytes saved")).to_contain_text("≈ 3 MiBincludes an estimated 1 MiB")
     expect(tile(page, "Hit ratio")).to_contain_text("≈")
+
+
+def test_negative_savings_are_shown_as_a_loss(cluster, page):
+    def add_loss(route):
+        view = route.fetch().json()
+        view["summary"]["traffic"].update(saved_requests=-12345, saved_bytes=-2048)
+        route.fulfill(json=view)
+
+    page.route("**/api/cluster*", add_loss)
+    log_in(page, login_url(cluster))
+    expect(tile(page, "Requests saved").locator("strong")).to_have_text("12,345 loss")
+    expect(tile(page, "Bytes saved").locator("strong")).to_have_text("2 KiB loss")
 
 
 def test_the_overview_reports_a_missing_leader_and_a_stopped_server(

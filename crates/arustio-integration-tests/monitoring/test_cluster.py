@@ -87,9 +87,7 @@ def prometheus(path_option, cluster, stores):
     prometheus = Prometheus(path_option("prometheus"), cluster, http_addresses(cluster).values())
     # Prometheus can only see the increase of a counter that it has scraped before.
     series = len(MEMBERS) * len(stores)
-    prometheus.wait_for(
-        f'count(arustio_clients_saved_requests_total{{mount!="other"}}) >= {series}'
-    )
+    prometheus.wait_for(f'count(arustio_clients_reads_total{{mount!="other"}}) >= {series}')
     return prometheus
 
 
@@ -175,6 +173,8 @@ def read(cluster, mount, *flags):
 
 
 def test_the_dashboard_shows_the_same_numbers_as_the_cli(cluster, prometheus):
+    # Prometheus has started after the requests that mounted the stores.
+    cluster.run("arustio", "admin", "report", "reset-traffic")
     for _ in range(4):
         read(cluster, TEAM)
 
@@ -184,7 +184,7 @@ def test_the_dashboard_shows_the_same_numbers_as_the_cli(cluster, prometheus):
         assert 0 < (report["hit_ratio"] or 0) < 1
         for title, key in [
             ("Hit ratio", "hit_ratio"),
-            ("Bytes saved", "read_bytes_from_cache"),
+            ("Bytes saved", "saved_bytes"),
             ("Requests saved", "saved_requests"),
         ]:
             # `increase` extrapolates by up to one scrape interval.

@@ -20,10 +20,13 @@ pub struct ClientUsage {
     pub local_bytes: u64,
     /// The number of bytes that were read from block nodes.
     pub cache_bytes: u64,
-    /// The number of bytes that readers got from stores. It excludes cache loads.
+    /// The number of bytes that readers got from stores. It excludes cache loads and prefetches.
     pub store_bytes: u64,
     /// An estimate of the store requests that cache hits made unnecessary.
-    pub saved_requests: u64,
+    pub hit_requests: u64,
+    /// The store requests that returned the `store_bytes`. Readers would also have sent them
+    /// without a cache.
+    pub miss_requests: u64,
     /// The store counters for each operation, in the order of [`UFS_OPERATIONS`].
     pub ufs: [StoreUsage; UFS_OPERATIONS.len()],
     /// The number of completed store requests by latency: one bucket for each of
@@ -75,6 +78,25 @@ impl ClientUsage {
         (self.read_bytes() > 0).then(|| self.hit_bytes() as f64 / self.read_bytes() as f64)
     }
 
+    /// Returns the estimated cost of the reads without a cache, minus the cost of all `GET`, `HEAD`
+    /// and `LIST` requests that were sent. A negative result is a loss.
+    ///
+    /// The unit is the price of a `GET` on Amazon S3, where a `HEAD` costs 1 and a `LIST` 12.5.
+    pub fn saved_requests(&self) -> i64 {
+        let sent = |operation| self.ufs[Self::operation_index(operation)].requests;
+        let lists = sent("list").saturating_mul(25).div_ceil(2);
+        let cost = lists
+            .saturating_add(sent("read"))
+            .saturating_add(sent("head"));
+        difference(self.hit_requests.saturating_add(self.miss_requests), cost)
+    }
+
+    /// Returns the bytes that were read, minus the bytes that were downloaded from stores. A
+    /// negative result is a loss.
+    pub fn saved_bytes(&self) -> i64 {
+        difference(self.read_bytes(), self.ufs_total().bytes_in)
+    }
+
     /// Returns the store counters summed over all operations.
     pub fn ufs_total(&self) -> StoreUsage {
         let zero = StoreUsage::default();
@@ -99,7 +121,8 @@ impl ClientUsage {
             local_bytes: combine(self.local_bytes, other.local_bytes),
             cache_bytes: combine(self.cache_bytes, other.cache_bytes),
             store_bytes: combine(self.store_bytes, other.store_bytes),
-            saved_requests: combine(self.saved_requests, other.saved_requests),
+            hit_requests: combine(self.hit_requests, other.hit_requests),
+            miss_requests: combine(self.miss_requests, other.miss_requests),
             ufs_latency: from_fn(|at| combine(self.ufs_latency[at], other.ufs_latency[at])),
             ufs_latency_micros: combine(self.ufs_latency_micros, other.ufs_latency_micros),
             ufs: from_fn(|at| self.ufs[at].combined(&other.ufs[at], combine)),
@@ -124,9 +147,34 @@ impl StoreUsage {
     }
 }
 
+/// Returns `gain - cost`, saturating.
+fn difference(gain: u64, cost: u64) -> i64 {
+    let magnitude = i64::try_from(gain.abs_diff(cost)).unwrap_or(i64::MAX);
+    if gain < cost { -magnitude } else { magnitude }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn savings_subtract_requests_by_price_and_can_be_negative() {
+        let saved = |sent: &[(&str, u64)]| {
+            let mut usage = ClientUsage {
+                hit_requests: 100,
+                miss_requests: 10,
+                ..ClientUsage::default()
+            };
+            for (operation, requests) in sent {
+                usage.ufs[ClientUsage::operation_index(operation)].requests = *requests;
+            }
+            usage.saved_requests()
+        };
+        assert_eq!(saved(&[("read", 10), ("write", 50)]), 100);
+        assert_eq!(saved(&[("read", 110)]), 0);
+        assert_eq!(saved(&[("read", 10), ("head", 100), ("list", 100)]), -1250);
+        assert_eq!(saved(&[("read", u64::MAX), ("list", u64::MAX)]), -i64::MAX);
+    }
 
     #[test]
     fn snapshot_plus_delta_equals_the_current_counters() {

@@ -30,7 +30,8 @@ impl From<&ClientUsage> for wire::ClientUsage {
             local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
             store_bytes: usage.store_bytes,
-            saved_requests: usage.saved_requests,
+            hit_requests: usage.hit_requests,
+            miss_requests: usage.miss_requests,
             ufs_latency: usage.ufs_latency[..last_bucket.map_or(0, |last| last + 1)].to_vec(),
             ufs_latency_micros: usage.ufs_latency_micros,
             ufs: nonzero
@@ -53,7 +54,8 @@ impl From<wire::ClientUsage> for ClientUsage {
             local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
             store_bytes: usage.store_bytes,
-            saved_requests: usage.saved_requests,
+            hit_requests: usage.hit_requests,
+            miss_requests: usage.miss_requests,
             ufs_latency: std::array::from_fn(bucket),
             ufs_latency_micros: usage.ufs_latency_micros,
             ..Self::default()
@@ -81,7 +83,8 @@ mod tests {
             local_bytes: 4,
             cache_bytes: 5,
             store_bytes: 6,
-            saved_requests: 7,
+            hit_requests: 7,
+            miss_requests: 10,
             ufs_latency_micros: 8,
             ..ClientUsage::default()
         };

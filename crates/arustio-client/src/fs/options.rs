@@ -37,9 +37,13 @@ pub struct OpenOptions {
     /// preceded the open. A read from the store is its own confirmation, and any other costs one
     /// `HEAD`. An empty read only confirms the version. Default: `false`.
     pub revalidate: bool,
+    /// Declares that the caller reads only to fill the cache. The cluster's traffic report then
+    /// counts the store requests as a cost, and no hits or misses. Default: `false`.
+    pub prefetch: bool,
 }
 
 setters!(OpenOptions {
+    prefetch: bool,
     revalidate: bool,
     resolve_headers: bool,
     stale_ok: bool,

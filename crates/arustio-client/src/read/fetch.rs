@@ -265,7 +265,9 @@ impl Fetcher {
                 .store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
-        self.content.mounted.usage.record_node_read(bytes);
+        if !self.counters.is_prefetch {
+            self.content.mounted.usage.record_node_read(bytes);
+        }
     }
 
     /// Streams `range` from the store without a fill lease, so without coordinating with other
@@ -319,7 +321,7 @@ impl Fetcher {
         }
         Ok(StoreRangeReader {
             cacheable: self.read_path.config.cache && !read.entry.recently_modified,
-            is_load: false,
+            is_load: self.counters.is_prefetch,
             position: range.start,
             range,
             object,
@@ -472,7 +474,7 @@ pub(super) struct StoreRangeReader {
     /// further change might not produce a different version identifier (see U8 in
     /// `docs/semantics.md`).
     pub(super) cacheable: bool,
-    /// Whether the data is for a cache load, which does not count toward the hit ratio.
+    /// Whether the data is for a load or a prefetch, which does not count toward the hit ratio.
     pub(super) is_load: bool,
     position: u64,
     range: Range<u64>,
@@ -502,12 +504,12 @@ impl StoreRangeReader {
             return Err(fetcher.wrong_length_error(&self.range, offset + bytes.len() as u64));
         }
         Counters::add(&fetcher.counters.ufs_bytes, bytes.len() as u64);
-        if !self.is_load {
+        if !self.is_load && !bytes.is_empty() {
             fetcher
                 .content
                 .mounted
                 .usage
-                .record_store_read(bytes.len() as u64);
+                .record_store_read(bytes.len() as u64, u64::from(offset == self.range.start));
         }
         self.position += bytes.len() as u64;
         Ok(Some(Piece { offset, bytes }))

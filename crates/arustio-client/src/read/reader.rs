@@ -91,21 +91,26 @@ impl ReadPath {
             // A caller that specifies a version must never get another one.
             pinned.switches_left = 0;
         }
-        Ok(self.reader(pinned))
+        let counters = Counters {
+            is_prefetch: options.prefetch,
+            ..Counters::default()
+        };
+        Ok(self.reader(pinned, counters))
     }
 
     /// Opens the version of a file that `status` describes. The first read switches to the current
     /// version if this one no longer exists.
     pub(super) async fn open_status(self: &Arc<Self>, status: FileStatus) -> Result<Reader> {
-        Ok(self.reader(Pinned::new(OpenContent::new(self, status).await?)))
+        let pinned = Pinned::new(OpenContent::new(self, status).await?);
+        Ok(self.reader(pinned, Counters::default()))
     }
 
-    fn reader(self: &Arc<Self>, pinned: Pinned) -> Reader {
+    fn reader(self: &Arc<Self>, pinned: Pinned, counters: Counters) -> Reader {
         Reader(Arc::new(Handle {
             read_path: Arc::clone(self),
             pinned: Mutex::new(pinned),
             reopening: AsyncMutex::default(),
-            counters: Arc::default(),
+            counters: Arc::new(counters),
             pattern: Mutex::default(),
             prefetched: Mutex::default(),
         }))

@@ -26,7 +26,8 @@ pub(crate) struct MountCounters {
     local_bytes: AtomicU64,
     cache_bytes: AtomicU64,
     store_bytes: AtomicU64,
-    saved_requests: AtomicU64,
+    hit_requests: AtomicU64,
+    miss_requests: AtomicU64,
     pub(crate) ufs: Arc<UfsMetrics>,
     /// Whether this client only probes the mount's store, so that its errors do not count.
     pub(crate) is_probed: AtomicBool,
@@ -74,19 +75,21 @@ impl MountCounters {
     /// Counts `bytes` from a cache on this host, which replace `requests` store requests.
     pub(crate) fn record_local_read(&self, bytes: u64, requests: u64) {
         self.local_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.saved_requests.fetch_add(requests, Ordering::Relaxed);
+        self.hit_requests.fetch_add(requests, Ordering::Relaxed);
     }
 
     /// Counts one read of `bytes` from a block node, which replaces one store request.
     pub(crate) fn record_node_read(&self, bytes: u64) {
         if bytes > 0 {
             self.cache_bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.saved_requests.fetch_add(1, Ordering::Relaxed);
+            self.hit_requests.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Counts `bytes` that a reader got from the store.
-    pub(crate) fn record_store_read(&self, bytes: u64) {
+    /// Counts `bytes` that a reader got from the store, and the `requests` whose responses start
+    /// with them.
+    pub(crate) fn record_store_read(&self, bytes: u64, requests: u64) {
+        self.miss_requests.fetch_add(requests, Ordering::Relaxed);
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -101,7 +104,8 @@ impl MountCounters {
             local_bytes: self.local_bytes.load(Ordering::Relaxed),
             cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
             store_bytes: self.store_bytes.load(Ordering::Relaxed),
-            saved_requests: self.saved_requests.load(Ordering::Relaxed),
+            hit_requests: self.hit_requests.load(Ordering::Relaxed),
+            miss_requests: self.miss_requests.load(Ordering::Relaxed),
             ..self.ufs.snapshot()
         }
     }

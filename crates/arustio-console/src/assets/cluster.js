@@ -25,6 +25,7 @@ const hitRatio = (traffic) => ratio(traffic.hit_bytes, traffic.read_bytes);
 /** Marks a value that includes local cache hits, which FUSE mounts can only estimate. */
 const markEstimate = (traffic, text) => (traffic.local_bytes > 0 ? `≈ ${text}` : text);
 const hitMeter = (traffic) => meter(hitRatio(traffic), markEstimate(traffic, percent(hitRatio(traffic))));
+const saving = (format, value) => (value < 0 ? `${format(-value)} loss` : format(value));
 const byteRate = (value) => (value === null ? UNKNOWN : `${bytes(value)}/s`);
 const requestRate = (value) => (value === null ? UNKNOWN : `${count(value)}/s`);
 const errorCount = (traffic) => (traffic.errors > 0 ? badge("bad", count(traffic.errors)) : muted("0"));
@@ -54,8 +55,8 @@ function totals({ summary: { traffic, period }, nodes }) {
     "div",
     { class: "tiles" },
     tile("Hit ratio", markEstimate(traffic, percent(hitRatio(traffic))), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
-    tile("Bytes saved", markEstimate(traffic, bytes(traffic.hit_bytes)), `${estimate}${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
-    tile("Requests saved", count(traffic.saved_requests), `estimated; ${count(traffic.requests)} sent to stores`),
+    tile("Bytes saved", markEstimate(traffic, saving(bytes, traffic.saved_bytes)), `${estimate}net of ${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
+    tile("Requests saved", saving(count, traffic.saved_requests), `estimated net, in GETs (a LIST costs 12.5); ${count(traffic.requests)} sent to stores`),
     tile("Cache used", bytes(used), `of ${bytes(capacity)}, memory and disk`),
   );
 }
@@ -151,7 +152,7 @@ export async function mounts({ get, session }) {
       ["Hit ratio", (it) => hitMeter(traffic(it))],
       ["Read", (it) => bytes(traffic(it).read_bytes), "number optional"],
       ["Store requests", (it) => count(traffic(it).requests), "number optional"],
-      ["Saved", (it) => count(traffic(it).saved_requests), "number optional"],
+      ["Saved", (it) => saving(count, traffic(it).saved_requests), "number optional"],
       ["Errors", (it) => errorCount(traffic(it)), "number optional"],
     );
   }

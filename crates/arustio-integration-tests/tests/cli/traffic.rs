@@ -3,7 +3,9 @@
 use std::process::Stdio;
 
 use arustio_admin::HealthStatus;
-use arustio_client::{CacheControl as _, Client, ClientKind, LoadOptions};
+use arustio_client::{
+    CacheControl as _, Client, ClientKind, FileSystem as _, LoadOptions, OpenOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use arustio_types::access::Access;
@@ -100,7 +102,9 @@ async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses
         (MIB as u64, Some(1.0))
     );
     assert_eq!(usage.ufs_total().bytes_in, MIB as u64);
-    assert!(usage.saved_requests > 0);
+    assert!(usage.hit_requests > 0);
+    assert_eq!(usage.miss_requests, 0);
+    assert_eq!(usage.saved_bytes(), 0);
     let clients = admin.clients().await.unwrap().clients;
     let ann = clients.iter().find(|client| client.user == "ann").unwrap();
     assert_eq!(
@@ -111,6 +115,31 @@ async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses
     let samples = admin.history().await.unwrap().samples;
     let in_history: u64 = samples.iter().map(|sample| sample.usage.cache_bytes).sum();
     assert_eq!(in_history, MIB as u64);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn o1_a_miss_saves_nothing_and_listings_and_unread_prefetches_are_a_loss() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("missed", "text");
+    cluster.put("prefetched", "unread");
+    let before = fs.traffic();
+    let store_before = cluster.s3.stats().snapshot().total().requests;
+    assert!(!fs.exists("/data/missing").await.unwrap());
+    fs.read("/data/missed").await.unwrap();
+    let options = OpenOptions::new().prefetch(true);
+    let reader = fs.open_with(&p("/data/prefetched"), options).await.unwrap();
+    reader.read_at(0, 100).await.unwrap();
+
+    let usage = fs.traffic().since(&before);
+    assert_eq!((usage.hit_requests, usage.miss_requests), (0, 1));
+    assert_eq!(usage.saved_bytes(), -6);
+    let sent = cluster.s3.stats().snapshot().total().requests - store_before;
+    let unweighted = 1 - i64::try_from(sent).unwrap();
+    assert!(usage.saved_requests() < unweighted, "{usage:?}");
+    close(&cluster, fs).await;
+    let reported = cluster.admin().summary().await.unwrap().client_usage;
+    assert_eq!(reported.miss_requests, 1);
+    assert!(reported.saved_requests() <= usage.saved_requests());
 }
 
 #[tokio::test(flavor = "multi_thread")]

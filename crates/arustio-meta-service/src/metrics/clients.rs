@@ -80,10 +80,11 @@ const COUNTERS: [MountCounter; 5] = [
         },
     ),
     (
-        "arustio_clients_saved_requests",
-        "Estimated store requests that cache hits made unnecessary, by mount ID",
+        "arustio_clients_reads",
+        "Estimated store requests that the reads of clients would take without a cache, by \
+         mount ID",
         None,
-        |usage| vec![("", usage.saved_requests)],
+        |usage| vec![("", usage.hit_requests.saturating_add(usage.miss_requests))],
     ),
 ];
 
@@ -196,7 +197,7 @@ mod tests {
     #[test]
     fn o5_mount_labels_are_bounded() {
         let mut usage = ClientUsage {
-            saved_requests: 1,
+            hit_requests: 1,
             ..ClientUsage::default()
         };
         usage.ufs_latency[1] = 2;
@@ -207,7 +208,7 @@ mod tests {
             .collect();
         clients.record(&mounts);
         let text = metrics.text().unwrap();
-        let name = "\narustio_clients_saved_requests_total";
+        let name = "\narustio_clients_reads_total";
         assert_eq!(text.matches(name).count(), MAX_LABELED_MOUNTS + 1);
         assert!(text.contains(&format!("{name}{{mount=\"other\"}} 9900\n")));
         assert!(text.contains("_request_seconds_bucket{le=\"+Inf\",mount=\"1\"} 2\n"));

@@ -300,7 +300,8 @@ fn is_plausible(usage: &ClientUsage) -> bool {
     } = usage.ufs_total();
     let others = [
         usage.read_bytes(),
-        usage.saved_requests,
+        usage.hit_requests,
+        usage.miss_requests,
         usage.ufs_latency_micros,
     ];
     let counts = [requests, errors, bytes_in, bytes_out].into_iter();

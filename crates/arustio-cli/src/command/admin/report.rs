@@ -68,14 +68,10 @@ fn lines(overview: &ClusterOverview) -> Vec<(&'static str, String)> {
     };
     let usage = &summary.client_usage;
     let period = age(summary.period.max(Duration::from_secs(1)));
-    let saved = counted(usage.saved_requests, "request");
     lines.extend([
         ("reads", format!("{}, in the last {period}", reads(usage))),
         ("stores", stores(usage)),
-        (
-            "saved",
-            format!("about {saved} and {}", size(usage.hit_bytes(), true)),
-        ),
+        ("saved", savings(usage)),
     ]);
     for mount in summary.mounts.iter().filter(|mount| !mount.usage.is_zero()) {
         let requests = counted(mount.usage.ufs_total().requests, "store request");
@@ -192,6 +188,19 @@ fn stores(used: &ClientUsage) -> String {
     )
 }
 
+fn savings(usage: &ClientUsage) -> String {
+    let sign = |saved: i64| if saved < 0 { "a loss of " } else { "" };
+    let requests = usage.saved_requests();
+    let bytes = usage.saved_bytes();
+    format!(
+        "requests: {}about {} (a LIST costs 12.5); downloads: {}{}",
+        sign(requests),
+        counted(requests.unsigned_abs(), "GET"),
+        sign(bytes),
+        size(bytes.unsigned_abs(), true)
+    )
+}
+
 fn pending(summary: &ClusterSummary) -> String {
     match (summary.pending, summary.has_more_pending) {
         (0, _) => "none".to_owned(),
@@ -260,7 +269,6 @@ pub(super) fn usage_json(usage: &ClientUsage, mut object: Value) -> Value {
     for (name, value) in [
         ("read_bytes", usage.read_bytes()),
         ("read_bytes_from_cache", usage.hit_bytes()),
-        ("saved_requests", usage.saved_requests),
         ("ufs_requests", total.requests),
         ("ufs_errors", total.errors),
         ("ufs_bytes_read", total.bytes_in),
@@ -273,6 +281,8 @@ pub(super) fn usage_json(usage: &ClientUsage, mut object: Value) -> Value {
         "nodes": usage.cache_bytes,
         "store": usage.store_bytes,
     });
+    object["saved_requests"] = usage.saved_requests().into();
+    object["saved_bytes"] = usage.saved_bytes().into();
     object["hit_ratio"] = usage.hit_ratio().into();
     object["ufs_requests_by_operation"] = operations.into();
     object
@@ -315,6 +325,19 @@ mod tests {
             stores(&ClientUsage::default()),
             "0 requests, 0 B read, 0 B written"
         );
+    }
+
+    #[test]
+    fn savings_are_net_and_can_be_a_loss() {
+        let mut usage = summary().client_usage;
+        usage.hit_requests = 9;
+        assert_eq!(
+            savings(&usage),
+            "requests: a loss of about 20 GETs (a LIST costs 12.5); downloads: 3 MiB"
+        );
+        assert_eq!(usage_json(&usage, json!({}))["saved_requests"], -20);
+        usage.hit_requests = 129;
+        assert!(savings(&usage).starts_with("requests: about 100 GETs"));
     }
 
     #[test]
