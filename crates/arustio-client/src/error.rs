@@ -170,6 +170,12 @@ impl FsError {
         !self.0.applied && cause.is_some_and(UfsError::is_transient)
     }
 
+    /// Returns the delay after which the store has requested a retry, if it has.
+    pub(crate) fn store_retry_after(&self) -> Option<std::time::Duration> {
+        let cause = self.source().and_then(|cause| cause.downcast_ref());
+        cause.and_then(UfsError::retry_after)
+    }
+
     /// Returns whether the store no longer has the multipart upload that the request referred to.
     pub(crate) fn is_upload_gone(&self) -> bool {
         let cause = self.source().and_then(|cause| cause.downcast_ref());

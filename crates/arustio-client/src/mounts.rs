@@ -306,6 +306,21 @@ impl MountTable {
         without_credentials.map(|(_, item)| item.id()).collect()
     }
 
+    /// Makes the mount `entry` use `ufs`, a store from [`open`](Self::open), until the mount changes
+    /// or is invalidated.
+    pub(crate) async fn reuse_store(
+        &self,
+        entry: &MountEntry,
+        ufs: Arc<dyn UnderFileSystem>,
+    ) -> Result<()> {
+        let current = self.fetch_mount(entry.id, None).await?;
+        if current.entry == *entry {
+            let opened = self.open_entry(entry.clone(), current.secrets.clone(), current.mode)?;
+            self.cache(Arc::new(OpenedMount { ufs, ..opened }));
+        }
+        Ok(())
+    }
+
     /// Removes a mount from the cache, so that its next use reopens it.
     pub(crate) fn invalidate(&self, mount: MountId) {
         self.open.lock().remove(&mount);

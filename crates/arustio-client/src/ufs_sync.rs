@@ -244,6 +244,9 @@ impl UfsSync {
             return Ok(SyncOutcome::Unchanged);
         }
         let mounted = self.mounts.mounted(mount).await?;
+        if mounted.entry.spec.is_immutable() {
+            return Ok(SyncOutcome::Unchanged);
+        }
         let key = if status.is_dir() {
             mounted.directory_key(&status.path)?
         } else {

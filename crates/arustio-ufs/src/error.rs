@@ -235,6 +235,14 @@ pub enum UfsError {
         /// The store's error message.
         detail: String,
     },
+    /// The store is throttling requests, and has specified when to retry.
+    #[error("{at}: the store's rate limit is exceeded; retry in {} s", .retry_after.as_secs() + 1)]
+    RateLimited {
+        /// The target of the throttled request.
+        at: KeyLocation,
+        /// The time until the store accepts requests again.
+        retry_after: Duration,
+    },
     /// The request timed out.
     #[error("{at}: no response within {}", arustio_types::unit::format_duration(*.after))]
     Timeout {
@@ -358,6 +366,15 @@ impl UfsError {
         }
     }
 
+    /// Returns the delay after which the store has requested a retry, if it has.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Exhausted { last, .. } => last.retry_after(),
+            Self::RateLimited { retry_after, .. } => Some(*retry_after),
+            _ => None,
+        }
+    }
+
     /// Returns whether the store no longer has the multipart upload that the request referred to.
     pub fn is_upload_gone(&self) -> bool {
         match self {
@@ -399,6 +416,7 @@ impl UfsError {
             | Self::UploadGone { at }
             | Self::PartsDiscarded { at }
             | Self::Busy { at, .. }
+            | Self::RateLimited { at, .. }
             | Self::Timeout { at, .. }
             | Self::InvalidResponse { at, .. }
             | Self::Failed { at, .. } => Some(at),
@@ -435,6 +453,7 @@ impl Classify for UfsError {
             | Self::Unavailable { .. }
             | Self::UploadGone { .. }
             | Self::PartsDiscarded { .. }
+            | Self::RateLimited { .. }
             | Self::Busy { .. } => ErrorKind::Unavailable,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Exhausted { last, .. } => last.kind(),

@@ -18,7 +18,7 @@ use crate::ufs::UnderFileSystem;
 use crate::uri::{Scheme, UfsUri};
 
 /// The mount option that holds the result of [`UfsProvider::resolve_commit`].
-pub const COMMIT_OPTION: &str = "commit";
+pub const COMMIT_OPTION: &str = MountSpec::COMMIT_OPTION;
 
 /// A factory for the stores of one or more URI schemes.
 ///

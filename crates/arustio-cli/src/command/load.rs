@@ -211,6 +211,13 @@ impl LoadRun {
                 self.progress.add(bytes);
                 Ok(())
             }
+            LoadEvent::RateLimited(delay) => {
+                self.progress.print_line(&format!(
+                    "the store's rate limit is exceeded; continuing in {:.0} s",
+                    delay.as_secs_f64()
+                ));
+                Ok(())
+            }
             LoadEvent::File(file) => self.on_file_done(out, file),
             _ => Ok(()),
         }

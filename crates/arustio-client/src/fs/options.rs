@@ -669,6 +669,8 @@ pub enum LoadEvent {
     /// The number of bytes that were loaded, or found to be cached already, since the previous
     /// `Bytes` event.
     Bytes(u64),
+    /// The store's rate limit is exceeded, and the load continues after this delay.
+    RateLimited(Duration),
     /// A file has finished loading, successfully or not.
     File(LoadedFile),
 }

@@ -12,6 +12,7 @@ use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
+use arustio_ufs::UnderFileSystem;
 use arustio_ufs::key::directory_key;
 use arustio_ufs::probe::{StoreComparison, StorePair, check_list_permission, probe};
 use arustio_ufs::registry::OpenRequest;
@@ -42,21 +43,21 @@ impl NamespaceOps {
             .await?;
         self.mounts.detect_options(&mut open_request).await?;
         let mut spec = self.spec(&request, &open_request);
-        match existing {
+        if let Some(existing) = existing {
             // The metadata service decides whether this is the same mount.
-            Some(existing) => spec.capabilities = existing.spec.capabilities.clone(),
-            None => {
-                self.check_mount_path(&request.path).await?;
-                check_overlap(&spec, &mounts)?;
-                spec.capabilities = self
-                    .probe_store(&open_request, request.readonly)
-                    .await?
-                    .capabilities;
-                self.check_endpoint_aliases(&spec, &open_request, &mounts)
-                    .await?;
-            }
+            spec.capabilities = existing.spec.capabilities.clone();
+            return self.record_mount(Command::Mount(spec)).await;
         }
-        self.record_mount(Command::Mount(spec)).await
+        self.check_mount_path(&request.path).await?;
+        check_overlap(&spec, &mounts)?;
+        let ufs = self.mounts.open(&open_request)?;
+        let probed = self.probe_store(Arc::clone(&ufs), &open_request, request.readonly);
+        spec.capabilities = probed.await?.capabilities;
+        self.check_endpoint_aliases(&spec, &open_request, &mounts)
+            .await?;
+        let outcome = self.record_mount(Command::Mount(spec)).await?;
+        self.sync_if_immutable(&outcome.entry, ufs).await?;
+        Ok(outcome)
     }
 
     pub(crate) async fn update_mount(
@@ -73,14 +74,41 @@ impl NamespaceOps {
         self.mounts.pin_commit(&mut open_request, existing).await?;
         self.mounts.detect_options(&mut open_request).await?;
         let mut spec = self.spec(&request, &open_request);
-        spec.capabilities = self
-            .probe_store(&open_request, request.readonly)
-            .await?
-            .capabilities;
+        let ufs = self.mounts.open(&open_request)?;
+        let probed = self.probe_store(Arc::clone(&ufs), &open_request, request.readonly);
+        spec.capabilities = probed.await?.capabilities;
         let outcome = self.record_mount(Command::UpdateMount(spec)).await?;
         self.mounts.invalidate(outcome.entry.id);
         self.ufs_sync.invalidate_all();
+        self.sync_if_immutable(&outcome.entry, ufs).await?;
         Ok(outcome)
+    }
+
+    /// Merges all files of an immutable mount into the namespace, so that no other client has to
+    /// list its store. `probed` has cached the file list since the probe (ADR 0090).
+    async fn sync_if_immutable(
+        &self,
+        entry: &MountEntry,
+        probed: Arc<dyn UnderFileSystem>,
+    ) -> Result<()> {
+        if !entry.spec.is_immutable() {
+            return Ok(());
+        }
+        let path = &entry.spec.path;
+        let sync = async {
+            self.mounts.reuse_store(entry, probed).await?;
+            self.ufs_sync.load_tree(path).await
+        };
+        let synced = sync.await;
+        // This frees the file list.
+        self.mounts.invalidate(entry.id);
+        synced.map(drop).map_err(|error| {
+            let message = format!(
+                "the commit is mounted, but its file list is incomplete ({error}); run: arustio fs \
+                 sync -r {path}"
+            );
+            FsError::on(error.kind(), path, message)
+        })
     }
 
     /// Adds the existing secrets of the mount at `path` to `open_request`, except for those that
@@ -130,7 +158,8 @@ impl NamespaceOps {
         let mut open_request = self.parse_mount(&request)?;
         self.mounts.pin_commit(&mut open_request, None).await?;
         self.mounts.detect_options(&mut open_request).await?;
-        self.probe_store(&open_request, request.readonly).await
+        let ufs = self.mounts.open(&open_request)?;
+        self.probe_store(ufs, &open_request, request.readonly).await
     }
 
     pub(crate) async fn unmount(
@@ -252,8 +281,12 @@ impl NamespaceOps {
 
     /// Checks that the store can be listed and, for a writable mount, probes which preconditions it
     /// enforces (guarantee U7).
-    async fn probe_store(&self, open_request: &OpenRequest, readonly: bool) -> Result<MountCheck> {
-        let ufs = self.mounts.open(open_request)?;
+    async fn probe_store(
+        &self,
+        ufs: Arc<dyn UnderFileSystem>,
+        open_request: &OpenRequest,
+        readonly: bool,
+    ) -> Result<MountCheck> {
         check_list_permission(&*ufs)
             .await
             .map_err(FsError::caused_by)?;

@@ -333,6 +333,9 @@ impl Fetcher {
     /// was renamed. Fails with `Stale` if that version no longer exists.
     pub(super) async fn check_version(&self) -> Result<()> {
         let content = &self.content;
+        if content.mounted.entry.spec.is_immutable() {
+            return Ok(());
+        }
         let ufs = &content.mounted.ufs;
         loop {
             let object = content.object();

@@ -15,6 +15,7 @@
 
 mod file;
 mod fill_task;
+mod rate_limit;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,9 +29,11 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::file::Loader;
+use self::rate_limit::{RateLimit, RateLimitAction};
 use super::fetch::Fetcher;
 use super::open_content::{Counters, OpenContent};
 use crate::error::{FsError, Result};
@@ -129,6 +132,7 @@ pub(super) struct LoadJob {
     /// Set when a file fails because nodes do not accept blocks, so that later files fail without
     /// waiting as long. Any progress clears it.
     fail_fast: AtomicBool,
+    rate_limit: Mutex<RateLimit>,
     /// The quota of each mount, which is queried once per load.
     quotas: Mutex<HashMap<MountId, Arc<OnceCell<Option<ByteSize>>>>>,
     events: mpsc::Sender<LoadEvent>,
@@ -169,6 +173,7 @@ impl LoadJob {
                 .bandwidth
                 .map(|bandwidth| BandwidthLimiter::new(bandwidth.get())),
             fail_fast: AtomicBool::new(false),
+            rate_limit: Mutex::default(),
             quotas: Mutex::default(),
             events,
         })
@@ -184,6 +189,27 @@ impl LoadJob {
             self.fail_fast.store(false, Ordering::Relaxed);
             self.emit(LoadEvent::Bytes(bytes)).await;
         }
+    }
+
+    /// Waits for the delay that the store has specified in `error`. Fails with `error` if there is
+    /// none, or if the store has rejected all requests for too long.
+    async fn wait_for_rate_limit(&self, error: FsError) -> Result<()> {
+        let Some(delay) = error.store_retry_after() else {
+            return Err(error);
+        };
+        let action = self
+            .rate_limit
+            .lock()
+            .record_rejection(Instant::now(), delay);
+        match action {
+            RateLimitAction::StartWait(delay) => {
+                self.emit(LoadEvent::RateLimited(delay)).await;
+                sleep(delay).await;
+            }
+            RateLimitAction::JoinWait(delay) => sleep(delay).await,
+            RateLimitAction::Fail => return Err(error),
+        }
+        Ok(())
     }
 
     /// Waits until `bytes` fit in the budget for data in flight (backpressure), and reserves them.

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
-use arustio_client::{Client, ErrorKind, MountControl as _, MountRequest};
+use arustio_client::{
+    CacheControl as _, Client, ErrorKind, FileSystem as _, ListOptions, LoadEvent, LoadOptions,
+    MountControl as _, MountRequest, OpenOptions, StatOptions,
+};
 use arustio_fake_s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_ufs::testing::web_server::FakeWebServer;
+use futures::TryStreamExt as _;
 use futures::future::join_all;
 
 fn request(server: &FakeWebServer, path: &str, uri: &str) -> MountRequest {
@@ -38,6 +43,157 @@ async fn hub_mount_is_read_only_and_stays_on_its_commit_until_it_is_updated() {
 
     fs.update_mount(model.option("commit", "")).await.unwrap();
     assert_eq!(read(&fs, "/m/f").await, "second");
+}
+
+/// Returns the number of requests to `hub` whose URL contains `part`.
+fn count_requests(hub: &FakeWebServer, part: &str) -> usize {
+    let state = hub.state();
+    state
+        .requests
+        .iter()
+        .filter(|(url, _)| url.contains(part))
+        .count()
+}
+
+async fn list_tree(fs: &Client) -> Vec<String> {
+    let entries = fs.list(&p("/m"), ListOptions::new().recursive(true));
+    let paths = entries.map_ok(|entry| entry.path.to_string());
+    paths.try_collect().await.unwrap()
+}
+
+/// Loads `/m`, and returns how often the load waited for a rate limit.
+async fn load_model(fs: &Client) -> usize {
+    let mut events = fs.load(vec![p("/m")], LoadOptions::new());
+    let mut waits = 0;
+    while let Some(event) = events.try_next().await.unwrap() {
+        match event {
+            LoadEvent::File(file) => assert!(file.error.is_none(), "{file:?}"),
+            LoadEvent::RateLimited(_) => waits += 1,
+            _ => {}
+        }
+    }
+    waits
+}
+
+#[tokio::test]
+async fn hub_commit_is_listed_once_for_all_clients() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    let hub = FakeWebServer::start().await.unwrap();
+    let large = vec![7; 20 << 20];
+    hub.commit(
+        "org/model",
+        "main",
+        &[("a/f", b"a"), ("b/f", b"b"), ("large", &large)],
+    );
+    admin
+        .mount(request(&hub, "/m", "hf://org/model"))
+        .await
+        .unwrap();
+    assert_eq!(count_requests(&hub, "/tree/"), 2, "a page has two files");
+    hub.state().requests.clear();
+
+    let token = cluster.add_user("reader", false, &[]).await;
+    cluster.grant("reader", "/m", Access::Read).await;
+    for (fs, dir) in [
+        (cluster.client().await, "a"),
+        (cluster.connect_as(&token).await, "b"),
+    ] {
+        let path = p(&format!("/m/{dir}/f"));
+        let stat = StatOptions::new;
+        for options in [stat().resolve_link(true), stat().resolve_headers(true)] {
+            assert_eq!(fs.stat(&path, options).await.unwrap().size, 1);
+        }
+        assert_eq!(read(&fs, path.as_str()).await, dir);
+        assert!(!fs.exists(format!("/m/{dir}/missing")).await.unwrap());
+        assert_eq!(list_tree(&fs).await.len(), 5);
+        // In another store, a cache hit in a partly cached file would revalidate the file.
+        let options = OpenOptions::new().revalidate(true);
+        let file = fs.open_with(&p("/m/large"), options).await.unwrap();
+        assert_eq!(file.read_at(1 << 20, 1).await.unwrap()[..], [7]);
+    }
+    admin.copy("/m/a/f", "/data/copy").await.unwrap();
+    assert_eq!(count_requests(&hub, "/api/"), 0);
+}
+
+#[tokio::test]
+async fn r3_cached_hub_commit_needs_no_requests_even_after_a_restart() {
+    let mut cluster = TestCluster::start().await;
+    let hub = FakeWebServer::start().await.unwrap();
+    hub.commit("org/model", "main", &[("dir/f", b"content")]);
+    let fs = cluster.client().await;
+    fs.mount(request(&hub, "/m", "hf://org/model"))
+        .await
+        .unwrap();
+    let mut conf = PathConf::default();
+    conf.set("sync.interval", "0").unwrap();
+    fs.set_conf(&p("/"), conf, Vec::new()).await.unwrap();
+    fs.close().await.unwrap();
+    cluster.stop_all().await;
+    cluster.start_all().await;
+    hub.state().requests.clear();
+    load_model(&cluster.client().await).await;
+
+    hub.state().throttled_requests = usize::MAX;
+    let fs = cluster.client().await;
+    assert_eq!(read(&fs, "/m/dir/f").await, "content");
+    assert!(!fs.exists("/m/dir/missing").await.unwrap());
+    assert_eq!(list_tree(&fs).await, ["/m/dir", "/m/dir/f"]);
+    assert_eq!(count_requests(&hub, ""), 1, "only the load's download");
+    let conf = fs.conf(&p("/m/dir")).await.unwrap();
+    assert_eq!(conf.effective.sync_interval, Some(SyncInterval::Never));
+
+    // A mount inside the commit is not immutable.
+    fs.mount(MountRequest::new(p("/m/inner"), "mem://inner"))
+        .await
+        .unwrap();
+    let conf = fs.conf(&p("/m/inner")).await.unwrap();
+    assert_eq!(
+        conf.effective.sync_interval,
+        Some(SyncInterval::Every(Duration::ZERO))
+    );
+}
+
+#[tokio::test]
+async fn new_hub_commit_replaces_all_files_and_is_never_mixed_with_the_old_one() {
+    let cluster = TestCluster::start().await;
+    let hub = FakeWebServer::start().await.unwrap();
+    hub.commit(
+        "org/model",
+        "main",
+        &[("dir/f", b"old"), ("removed/f", b"x")],
+    );
+    let admin = cluster.client().await;
+    let model = request(&hub, "/m", "hf://org/model");
+    admin.mount(model.clone()).await.unwrap();
+    // This client caches the mount with the old commit.
+    let fs = cluster.client().await;
+    let opened = fs.open("/m/dir/f").await.unwrap();
+
+    hub.commit("org/model", "main", &[("added", b"x"), ("dir/f", b"new")]);
+    admin
+        .update_mount(model.option("commit", ""))
+        .await
+        .unwrap();
+    assert_eq!(read(&fs, "/m/dir/f").await, "new");
+    assert_eq!(opened.read_at(0, 3).await.unwrap(), "old");
+    assert!(!fs.exists("/m/removed/f").await.unwrap());
+    assert_eq!(list_tree(&fs).await, ["/m/added", "/m/dir", "/m/dir/f"]);
+}
+
+#[tokio::test]
+async fn load_waits_for_a_rate_limit_that_outlasts_the_retries_of_a_read() {
+    let cluster = TestCluster::start().await;
+    let hub = FakeWebServer::start().await.unwrap();
+    hub.commit("org/model", "main", &[("f", b"content")]);
+    let fs = cluster.client().await;
+    fs.mount(request(&hub, "/m", "hf://org/model"))
+        .await
+        .unwrap();
+    hub.state().throttled_requests = 3;
+    hub.state().retry_after_seconds = Some(0);
+    assert_eq!(load_model(&fs).await, 1);
+    assert_eq!(read(&fs, "/m/f").await, "content");
+    assert_eq!(count_requests(&hub, "/resolve/"), 4);
 }
 
 #[tokio::test]

@@ -117,6 +117,13 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     let (known, range) =
         entries_in_range(txn, &dir, &request.range, ctx.limits.max_merged_entries)?;
     let mut listed = group_by_name(&dir.path, &request.entries, &range);
+    if dir.is_immutable() {
+        // The store has no links or headers, so a `HEAD` would add nothing to the listing.
+        for file in listed.values_mut().filter_map(|entry| entry.file.as_mut()) {
+            file.maybe_link = false;
+            file.headers.get_or_insert_default();
+        }
+    }
     let seen = if ctx.mutations.has(Mutation::MergeWithoutIndexes) {
         LogIndex::new(u64::MAX)
     } else {

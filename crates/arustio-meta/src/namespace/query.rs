@@ -12,7 +12,7 @@ use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
-use arustio_types::meta::setting::PathConf;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::store_access::StoreAccessMode;
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
@@ -25,7 +25,7 @@ use super::{
     guard, inode, listing, mount_table, nodes, parents, pending_ops, pins, settings, tree, uploads,
     usage,
 };
-use crate::engine::record::{IdentityRecord, InodeRecord, Record as _};
+use crate::engine::record::{IdentityRecord, InodeRecord, Loaded, Record as _};
 use crate::engine::{Family, key};
 use crate::state_machine::Applied;
 
@@ -154,10 +154,17 @@ fn on_path(
     } else {
         settings::effective(&view.txn, &first_missing(&missing)?)?
     };
+    let conf = with_mount_overrides(conf, &missing.dir);
+    let is_final = missing.dir.is_immutable()
+        && missing
+            .dir
+            .dir()
+            .is_some_and(|dir| dir.loaded == Loaded::Complete);
+    let mount = missing.dir.mount_ctx.as_ref().map(MountContext::id);
     let absent = QueryResponse::Absent(Absent {
         dir: missing.dir.path.clone(),
         dir_inode: missing.dir.id,
-        mount: missing.dir.mount_ctx.as_ref().map(MountContext::id),
+        mount: mount.filter(|_| !is_final),
         name: missing.name().to_owned(),
         position: view.applied.position.index,
         interval: conf.effective_sync_interval(),
@@ -165,6 +172,15 @@ fn on_path(
         unloaded_since: missing.dir.unloaded_since(),
     });
     Ok(denied_if(lookup.hidden, absent))
+}
+
+/// Returns `conf` with the settings that the mount of `resolved` determines: the metadata of an
+/// immutable store never expires.
+fn with_mount_overrides(mut conf: PathConf, resolved: &ResolvedPath) -> PathConf {
+    if resolved.is_immutable() {
+        conf.sync_interval = Some(SyncInterval::Never);
+    }
+    conf
 }
 
 /// Returns whether the caller may see only the settings that a missing path inherits from its
@@ -178,18 +194,22 @@ fn conf(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
     let mut own = settings::own(txn, path)?;
     let mut source = path.clone();
     let mut hidden = false;
-    if !view.caller.is_admin() {
-        let lookup = view.caller.find(txn, path)?;
-        if let Resolution::MissingPath(missing) = lookup.resolution
-            && hides_settings(view, &missing, lookup.hidden)
-        {
-            (own, source, hidden) = (PathConf::default(), missing.dir.path, lookup.hidden);
-        }
+    let lookup = view.caller.find(txn, path)?;
+    if !view.caller.is_admin()
+        && let Resolution::MissingPath(missing) = &lookup.resolution
+        && hides_settings(view, missing, lookup.hidden)
+    {
+        own = PathConf::default();
+        source = missing.dir.path.clone();
+        hidden = lookup.hidden;
     }
+    let deepest = lookup.resolution.deepest();
+    let mut origins = settings::origins(txn, &source)?;
+    origins.retain(|origin| !(deepest.is_immutable() && origin.key == "sync.interval"));
     let conf = QueryResponse::Conf {
         own,
-        effective: settings::effective(txn, &source)?,
-        origins: settings::origins(txn, &source)?,
+        effective: with_mount_overrides(settings::effective(txn, &source)?, deepest),
+        origins,
     };
     Ok(denied_if(hidden, conf))
 }
@@ -218,6 +238,7 @@ fn status_response(
     with_headers: bool,
 ) -> Read<QueryResponse> {
     let conf = settings::effective(&view.txn, &resolved.path)?;
+    let conf = with_mount_overrides(conf, &resolved);
     let mut status = inode::status(&resolved, &conf, view.identity.incarnation);
     if let Some(file) = resolved.file().filter(|_| with_headers) {
         status.headers = inode::headers_of(file)?.map(Into::into);

@@ -166,6 +166,12 @@ pub(crate) struct ResolvedPath {
 }
 
 impl ResolvedPath {
+    /// Returns whether the path is in a mount whose store never changes.
+    pub(crate) fn is_immutable(&self) -> bool {
+        let mount_ctx = self.mount_ctx.as_ref();
+        mount_ctx.is_some_and(|mount_ctx| mount_ctx.entry.spec.is_immutable())
+    }
+
     pub(crate) fn file_id(&self) -> FileId {
         self.inode.file_id(self.id)
     }

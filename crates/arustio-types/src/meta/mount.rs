@@ -95,6 +95,15 @@ impl MountSpec {
     /// The mount option that is `true` for an Azure account with a hierarchical namespace.
     pub const HIERARCHY_OPTION: &str = "hierarchical_namespace";
 
+    /// The mount option that pins a versioned store to one commit.
+    pub const COMMIT_OPTION: &str = "commit";
+
+    /// Returns whether the mount is pinned to a commit. Its metadata then never expires, and it has
+    /// neither symbolic links nor headers.
+    pub fn is_immutable(&self) -> bool {
+        self.options.contains_key(Self::COMMIT_OPTION)
+    }
+
     /// Returns whether the store has real directories instead of key prefixes. They exist
     /// independently of their contents, and can be deleted only when they are empty.
     pub fn has_real_directories(&self) -> bool {

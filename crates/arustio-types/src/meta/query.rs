@@ -234,6 +234,7 @@ pub struct Absent {
     /// The inode of `dir`.
     pub dir_inode: InodeId,
     /// The mount that contains `dir`. If `None`, no store can have the path, so it does not exist.
+    /// That includes a completely listed directory of an immutable mount.
     pub mount: Option<MountId>,
     /// The first missing path component, which is a child of `dir`.
     pub name: String,

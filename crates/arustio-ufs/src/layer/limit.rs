@@ -195,7 +195,10 @@ impl ConcurrencyLimiter {
 }
 
 fn is_congestion(error: &UfsError) -> bool {
-    matches!(error, UfsError::Busy { .. } | UfsError::Timeout { .. })
+    matches!(
+        error,
+        UfsError::Busy { .. } | UfsError::RateLimited { .. } | UfsError::Timeout { .. }
+    )
 }
 
 #[cfg(test)]

@@ -105,7 +105,18 @@ impl Loader<'_> {
     ) -> Result<()> {
         let mut last_progress = Instant::now();
         loop {
-            let round = self.run_round(&mut run).await?;
+            let round = match self.run_round(&mut run).await {
+                Ok(round) => round,
+                Err(error) => {
+                    // The round has released its fill leases, so the wait blocks no reader.
+                    self.job.wait_for_rate_limit(error).await?;
+                    last_progress = Instant::now();
+                    continue;
+                }
+            };
+            if round.loaded_bytes > 0 {
+                self.job.rate_limit.lock().record_progress();
+            }
             run.retain(|block| !block.missing.is_empty());
             if report_progress {
                 self.job.report_progress(round.loaded_bytes).await;

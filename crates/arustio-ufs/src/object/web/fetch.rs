@@ -184,8 +184,11 @@ impl Fetcher {
             Err(_) => None,
         };
         if let Some(seconds) = delay {
-            self.throttle
-                .delay(url, Duration::from_secs(seconds.into()));
+            let delay = Duration::from_secs(seconds.into());
+            return Err(UfsError::RateLimited {
+                at: at.clone(),
+                retry_after: self.throttle.delay(url, delay),
+            });
         }
         result.map_err(|fault| self.context(at, url).into_error(fault))
     }

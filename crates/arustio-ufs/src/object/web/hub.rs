@@ -1,7 +1,10 @@
 //! The `hf://` backend: one commit of a model or data set on the Hugging Face Hub.
 //!
 //! A commit never changes, so its file list is fetched once and serves all listings and `HEAD`
-//! calls. The requests are those of the `huggingface_hub` library; see
+//! calls. A read of a given version needs no file list, because the version contains the commit and
+//! the size. It also succeeds for a version of another commit than the mount's (ADR 0090).
+//!
+//! The requests are those of the `huggingface_hub` library; see
 //! <https://huggingface.co/docs/hub/api>.
 
 use std::collections::BTreeMap;
@@ -108,11 +111,7 @@ struct TreeEntry {
 }
 
 /// The files of one commit.
-#[derive(Debug)]
-struct Snapshot {
-    commit: String,
-    files: BTreeMap<UfsKey, ObjectEntry>,
-}
+type Snapshot = BTreeMap<UfsKey, ObjectEntry>;
 
 #[derive(Debug)]
 struct Repository {
@@ -129,7 +128,7 @@ struct Repository {
     snapshot: OnceCell<Snapshot>,
     /// Where the Hub last redirected each file. Requests to the Hub count toward its rate limit, and
     /// those to its CDN do not.
-    redirects: Mutex<LruCache<UfsKey, Target>>,
+    redirects: Mutex<LruCache<Url, Target>>,
 }
 
 impl Repository {
@@ -250,6 +249,13 @@ impl Repository {
         self.snapshot.get_or_try_init(|| self.load()).await
     }
 
+    /// Returns one page of the file list, and the link to the next page.
+    async fn tree_page(&self, url: &Url) -> Result<(Vec<TreeEntry>, Option<String>)> {
+        let response = self.get(&self.root(), url.clone()).await?;
+        let link = next_link(response.headers()).map(str::to_owned);
+        Ok((self.parse(response).await?, link))
+    }
+
     async fn load(&self) -> Result<Snapshot> {
         let at = self.root();
         let revision = self.revision().await?;
@@ -259,23 +265,23 @@ impl Repository {
         let mut url = append(&self.api_url, ["tree", &commit]);
         url.set_query(Some("recursive=true"));
         for _ in 0..MAX_TREE_PAGES {
-            let response = self.get(&at, url.clone()).await?;
+            // A retry by the caller would start again at the first page.
+            let (entries, link) = with_retries(|| self.tree_page(&url)).await?;
             // Only the link's query is used, so that it cannot lead to another host.
-            let next = next_link(response.headers()).map(|link| url.join(link));
-            let entries: Vec<TreeEntry> = self.parse(response).await?;
+            let next = link.map(|link| url.join(&link));
             for file in entries.iter().filter(|entry| entry.kind == "file") {
                 if !is_valid_path(&file.path) || !is_object_id(&file.oid) {
                     return Err(invalid_response(&at, "a file has an invalid path or ID"));
                 }
                 let key = UfsKey::new(&file.path);
-                let version = ObjectVersion::new(&file.oid);
+                let version = encode_version(file, &commit);
                 files.insert(key.clone(), file_entry(&key, file.size, modified, version));
             }
             match next {
                 _ if files.len() > MAX_FILES => break,
                 Some(Ok(next)) => url.set_query(next.query()),
                 Some(Err(_)) => return Err(invalid_response(&at, "it has an invalid link")),
-                None => return Ok(Snapshot { commit, files }),
+                None => return Ok(files),
             }
         }
         Err(UfsError::Unsupported {
@@ -293,20 +299,25 @@ impl FileSource for Repository {
     }
 
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
-        Ok(self.snapshot().await?.files.get(key).cloned())
+        Ok(self.snapshot().await?.get(key).cloned())
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let at = self.description.location(key);
-        let snapshot = self.snapshot().await?;
-        let required = options.required.as_ref();
-        let is_required = |file: &&ObjectEntry| required.is_none_or(|it| *it == file.version);
-        let Some(entry) = snapshot.files.get(key).filter(is_required).cloned() else {
-            return Err(missing_file(at, &options));
+        let listed = match &options.required {
+            Some(_) => None,
+            None => self.head(key).await?,
         };
+        let modified = listed.as_ref().map(|file| file.modified);
+        let version = options.required.clone().or(listed.map(|file| file.version));
+        let version = version.filter(|_| is_valid_path(key.as_str()));
+        let missing = || missing_file(at.clone(), &options);
+        let version = version.ok_or_else(missing)?;
+        let (commit, size) = decode_version(&version).ok_or_else(missing)?;
+        let entry = file_entry(key, size, modified, version.clone());
         let range = resolve_range(at.clone(), options.range, entry.size)?;
         let partial = (range != (0..entry.size)).then(|| range_header(&range));
-        let path = [snapshot.commit.as_str()].into_iter();
+        let path = [commit].into_iter();
         let url = append(&self.download_url, path.chain(key.as_str().split('/')));
         let headers = optional_headers([(header::RANGE, partial)]);
         let stream = |response: HttpResponse| {
@@ -316,11 +327,11 @@ impl FileSource for Repository {
                 .fetcher
                 .stream(at.clone(), response, range.clone(), entry.size)?;
             if let Some(target) = target {
-                self.redirects.lock().put(key.clone(), target);
+                self.redirects.lock().put(url.clone(), target);
             }
             Ok::<_, UfsError>(body)
         };
-        let cached = self.redirects.lock().get(key).cloned();
+        let cached = self.redirects.lock().get(&url).cloned();
         if let Some(target) = cached {
             let sent = self
                 .fetcher
@@ -329,19 +340,32 @@ impl FileSource for Repository {
                 return Ok(ReadBody { entry, range, body });
             }
             // A signed URL expires, and the Hub then issues a new one.
-            self.redirects.lock().pop(key);
+            self.redirects.lock().pop(&url);
         }
-        let body = stream(self.fetcher.send(&at, Method::GET, url, headers).await?)?;
+        let sent = self.fetcher.send(&at, Method::GET, url.clone(), headers);
+        let body = stream(sent.await?)?;
         Ok(ReadBody { entry, range, body })
     }
 
     async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage> {
-        let files = &self.snapshot().await?.files;
+        let files = self.snapshot().await?;
         let after = options.start_after.as_ref();
         let (found, mut page) = options.select_page(files, after, limit.min(LIST_PAGE_SIZE));
         page.entries = found.into_iter().map(|(_, file)| file.clone()).collect();
         Ok(page)
     }
+}
+
+/// Returns the version of `file` in `commit`, which has the form `OID.COMMIT.SIZE`.
+fn encode_version(file: &TreeEntry, commit: &str) -> ObjectVersion {
+    ObjectVersion::new(&format!("{}.{commit}.{}", file.oid, file.size))
+}
+
+/// Returns the commit and the size in a version from [`encode_version`].
+fn decode_version(version: &ObjectVersion) -> Option<(&str, u64)> {
+    let mut fields = version.identity.as_str().split('.').skip(1);
+    let commit = fields.next().filter(|commit| is_object_id(commit))?;
+    Some((commit, fields.next()?.parse().ok()?))
 }
 
 /// Returns whether `uri` refers to a data set, its `OWNER/REPO`, and its revision.

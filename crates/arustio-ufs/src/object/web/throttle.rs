@@ -23,13 +23,16 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 pub(super) struct Throttle(Mutex<Option<(String, Instant)>>);
 
 impl Throttle {
-    /// Delays all requests to the origin of `url` by `delay`, or at most [`MAX_DELAY`].
-    pub(super) fn delay(&self, url: &Url, delay: Duration) {
-        let until = Instant::now() + delay.min(MAX_DELAY);
-        *self.0.lock() = Some((url.origin().ascii_serialization(), until));
+    /// Delays all requests to the origin of `url` by `delay`, or at most [`MAX_DELAY`]. Returns the
+    /// delay in effect.
+    pub(super) fn delay(&self, url: &Url, delay: Duration) -> Duration {
+        let delay = delay.min(MAX_DELAY);
+        *self.0.lock() = Some((url.origin().ascii_serialization(), Instant::now() + delay));
+        delay
     }
 
-    /// Waits until a request to `url` may be sent. Fails with `Busy` if that would take too long.
+    /// Waits until a request to `url` may be sent. Fails with `RateLimited` if that would take too
+    /// long.
     pub(super) async fn wait(&self, at: &KeyLocation, url: &Url) -> Result<()> {
         let delayed = self.0.lock().clone();
         let delayed = delayed.filter(|(origin, _)| *origin == url.origin().ascii_serialization());
@@ -38,10 +41,9 @@ impl Throttle {
         };
         let time_left = until.saturating_duration_since(Instant::now());
         if time_left > MAX_WAIT {
-            let seconds = time_left.as_secs() + 1;
-            return Err(UfsError::Busy {
+            return Err(UfsError::RateLimited {
                 at: at.clone(),
-                detail: format!("its rate limit is exceeded; retry in {seconds} s"),
+                retry_after: time_left,
             });
         }
         tokio::time::sleep_until(until).await;
