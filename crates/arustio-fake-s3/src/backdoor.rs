@@ -4,6 +4,7 @@
 //! calls are not counted, are not subject to faults, and check no preconditions.
 
 use std::collections::HashMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use super::blob::Blob;
 use super::condition::Conditions;
 use super::object::{Object, ObjectAttributes};
-use super::store::Store;
+use super::store::{Store, SyntheticDataSet};
 
 /// Direct access to the objects of one S3 server. Clones access the same objects.
 #[derive(Clone, Debug)]
@@ -98,6 +99,18 @@ impl Backdoor {
         self.put_blob(bucket, key, blob, ObjectAttributes::default())
     }
 
+    /// Adds the objects of `data_set`, which take no memory, in place of any earlier data set. They
+    /// can be overwritten and deleted like other objects. Creates the bucket if necessary.
+    pub fn put_synthetic(&self, bucket: &str, data_set: SyntheticDataSet) {
+        self.store.create_bucket(bucket);
+        let put = self.store.write(bucket, |bucket| {
+            bucket.objects.set_synthetic(data_set);
+            Ok(())
+        });
+        // This fails only if the bucket is deleted concurrently.
+        drop(put);
+    }
+
     /// Returns the extents of a [sparse object](Self::put_sparse) or of its copy, if it exists. An
     /// extent that crosses the boundary of a copied part is split there.
     #[must_use]
@@ -175,7 +188,7 @@ impl Backdoor {
     pub fn delete(&self, bucket: &str, key: &str) -> bool {
         let deleted = self
             .store
-            .write(bucket, |bucket| Ok(bucket.objects.remove(key).is_some()));
+            .write(bucket, |bucket| Ok(bucket.objects.remove(key)));
         deleted.unwrap_or(false)
     }
 
@@ -188,11 +201,11 @@ impl Backdoor {
     #[must_use]
     pub fn list(&self, bucket: &str, prefix: &str) -> Vec<String> {
         let keys = self.store.read(bucket, |bucket| {
-            let from = bucket.objects.range(prefix.to_owned()..);
+            let from = bucket.objects.iter_from(Bound::Included(prefix));
             let keys = from
                 .map(|(key, _)| key)
                 .take_while(|key| key.starts_with(prefix));
-            Ok(keys.cloned().collect())
+            Ok(keys.collect())
         });
         keys.unwrap_or_default()
     }

@@ -57,3 +57,4 @@ pub use self::operation::S3Operation;
 pub use self::profile::Profile;
 pub use self::server::{S3Server, S3ServerBuilder, StartError};
 pub use self::stats::{OperationStats, Stats, StatsSnapshot};
+pub use self::store::{DataSetLayout, SyntheticDataSet};

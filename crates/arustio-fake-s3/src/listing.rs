@@ -9,13 +9,13 @@
 //! sorts at or before the start key. Both behaviors are available, because clients must handle
 //! both.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::object::Object;
+use super::store::Objects;
 
 /// The parameters for one page of a listing.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Page {
 }
 
 /// Returns one page of the listing of `objects`.
-pub(crate) fn list(objects: &BTreeMap<String, Arc<Object>>, request: &ListRequest<'_>) -> Page {
+pub(crate) fn list(objects: &Objects, request: &ListRequest<'_>) -> Page {
     let mut page = Page {
         entries: Vec::new(),
         truncated: false,
@@ -80,46 +80,37 @@ pub(crate) fn list(objects: &BTreeMap<String, Arc<Object>>, request: &ListReques
     if request.max_entries == 0 {
         return page;
     }
-    let mut from = first_bound(request);
-    while let Some((key, object)) = first_from(objects, &from, request.prefix) {
-        let group = group_of(key, request);
+    let mut rest = objects.iter_from(first_bound(request)).peekable();
+    while let Some((key, object)) = rest.next_if(|(key, _)| key.starts_with(request.prefix)) {
+        let group = group_of(&key, request);
         let skipped = group.is_some_and(|group| is_skipped(group, &request.resume));
         if !skipped && page.entries.len() == request.max_entries {
             page.truncated = true;
             break;
         }
-        from = match group {
-            Some(group) => bound_after_group(objects, group),
-            None => Bound::Excluded(key.clone()),
-        };
+        if let Some(group) = group {
+            let end = format!("{group}{}", char::MAX);
+            rest = objects.iter_from(Bound::Excluded(&end)).peekable();
+            // A key of the group can sort even after `end`.
+            while rest.next_if(|(key, _)| key.starts_with(group)).is_some() {}
+        }
         if !skipped {
             page.entries.push(match group {
                 Some(group) => Entry::Group(group.to_owned()),
-                None => Entry::Object(key.clone(), Arc::clone(object)),
+                None => Entry::Object(key, object),
             });
         }
     }
     page
 }
 
-fn first_bound(request: &ListRequest<'_>) -> Bound<String> {
+fn first_bound<'a>(request: &'a ListRequest<'_>) -> Bound<&'a str> {
     match &request.resume {
         Resume::After(key) | Resume::Past(key) if key.as_str() >= request.prefix => {
-            Bound::Excluded(key.clone())
+            Bound::Excluded(key)
         }
-        Resume::Start | Resume::After(_) | Resume::Past(_) => {
-            Bound::Included(request.prefix.to_owned())
-        }
+        Resume::Start | Resume::After(_) | Resume::Past(_) => Bound::Included(request.prefix),
     }
-}
-
-fn first_from<'a>(
-    objects: &'a BTreeMap<String, Arc<Object>>,
-    from: &Bound<String>,
-    prefix: &str,
-) -> Option<(&'a String, &'a Arc<Object>)> {
-    let mut range = objects.range::<str, _>((from.as_ref().map(String::as_str), Bound::Unbounded));
-    range.next().filter(|(key, _)| key.starts_with(prefix))
 }
 
 /// Returns the common prefix that `key` is grouped under, if any.
@@ -134,17 +125,6 @@ fn group_of<'a>(key: &'a str, request: &ListRequest<'_>) -> Option<&'a str> {
 
 fn is_skipped(group: &str, resume: &Resume) -> bool {
     matches!(resume, Resume::Past(last) if group <= last.as_str())
-}
-
-/// Returns a lower bound that skips every key with the prefix `group`. The bound is normally
-/// `group` followed by `char::MAX`. If keys with the prefix sort even after that string, the bound
-/// is moved past them.
-fn bound_after_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<String> {
-    let mut from = Bound::Excluded(format!("{group}{}", char::MAX));
-    while let Some((key, _)) = first_from(objects, &from, group) {
-        from = Bound::Excluded(key.clone());
-    }
-    from
 }
 
 /// The characters that are percent-encoded for `encoding-type=url`: everything except ASCII

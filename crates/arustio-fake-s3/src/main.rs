@@ -11,7 +11,7 @@ use std::num::NonZeroU64;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Server};
+use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, Profile, S3Server, SyntheticDataSet};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -37,6 +37,12 @@ struct Arguments {
     /// Create this bucket at startup; can be repeated.
     #[arg(long = "bucket", value_name = "NAME")]
     buckets: Vec<String>,
+    /// Start each bucket with this many objects of 8 KiB under `set/`, which take no memory.
+    #[arg(long, value_name = "COUNT", default_value_t = 0)]
+    synthetic_objects: u32,
+    /// Layout of the keys of the synthetic objects.
+    #[arg(long, value_enum, default_value = "classes")]
+    synthetic_layout: DataSetLayout,
     /// Object store to emulate where S3 implementations differ.
     #[arg(long, value_enum, default_value = "aws")]
     profile: ProfileName,
@@ -110,7 +116,7 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_fake_s3::StartE
         .profile(arguments.profile.into())
         .credentials(arguments.access_key, arguments.secret_key)
         .listen(arguments.listen);
-    for bucket in arguments.buckets {
+    for bucket in &arguments.buckets {
         builder = builder.bucket(bucket);
     }
     if let Some(address) = arguments.stats_listen {
@@ -120,6 +126,14 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_fake_s3::StartE
         builder = builder.connection_bandwidth(bytes_per_second);
     }
     let server = builder.start().await?;
+    let data_set = SyntheticDataSet {
+        layout: arguments.synthetic_layout,
+        objects: arguments.synthetic_objects,
+        object_bytes: 8 << 10,
+    };
+    for bucket in &arguments.buckets {
+        server.backdoor().put_synthetic(bucket, data_set);
+    }
     server.copy_rate().set(arguments.copy_rate);
     if arguments.delay_ms > 0 {
         let delay = Duration::from_millis(arguments.delay_ms);

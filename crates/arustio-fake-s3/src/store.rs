@@ -3,6 +3,8 @@
 //! Each change checks its precondition and swaps an `Arc` under the write lock. Bodies are received
 //! and hashed beforehand, so the lock is held only for a map operation.
 
+mod objects;
+mod synthetic;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -12,6 +14,8 @@ use std::time::SystemTime;
 use parking_lot::RwLock;
 use s3s::{S3Result, s3_error};
 
+pub(crate) use self::objects::Objects;
+pub use self::synthetic::{DataSetLayout, SyntheticDataSet};
 use self::versions::Versions;
 use super::clock_and_ids::now;
 use super::condition::Conditions;
@@ -24,8 +28,7 @@ use super::upload::Uploads;
 #[derive(Debug)]
 pub(crate) struct Bucket {
     pub(crate) created: SystemTime,
-    /// The objects, sorted by key in byte order, as S3 lists them.
-    pub(crate) objects: BTreeMap<String, Arc<Object>>,
+    pub(crate) objects: Objects,
     pub(crate) uploads: Uploads,
     pub(crate) versions: Versions,
 }
@@ -34,7 +37,7 @@ impl Bucket {
     fn new() -> Self {
         Self {
             created: now(),
-            objects: BTreeMap::new(),
+            objects: Objects::new(),
             uploads: Uploads::default(),
             versions: Versions::default(),
         }
@@ -47,7 +50,7 @@ impl Bucket {
         object: Arc<Object>,
         conditions: &Conditions,
     ) -> S3Result<()> {
-        conditions.check_write(self.objects.get(&key).map(AsRef::as_ref))?;
+        conditions.check_write(self.objects.get(&key).as_deref())?;
         self.versions.record(&key, &object);
         self.objects.insert(key, object);
         Ok(())
@@ -56,7 +59,7 @@ impl Bucket {
     /// Deletes the object at `key` if the preconditions hold. Deleting a missing object without
     /// preconditions succeeds.
     pub(crate) fn delete(&mut self, key: &str, conditions: &Conditions) -> S3Result<()> {
-        conditions.check_delete(self.objects.get(key).map(AsRef::as_ref))?;
+        conditions.check_delete(self.objects.get(key).as_deref())?;
         self.objects.remove(key);
         Ok(())
     }
@@ -168,7 +171,7 @@ impl Store {
                     .objects
                     .get(key)
                     .ok_or_else(|| s3_error!(NoSuchKey))?;
-                return Ok((Arc::clone(object), newest.map(|version| version.id.clone())));
+                return Ok((object, newest.map(|version| version.id.clone())));
             };
             let found = bucket.versions.of(key).find(|version| version.id == id);
             let found = found.ok_or_else(|| s3_error!(NoSuchVersion))?;
@@ -179,8 +182,7 @@ impl Store {
     /// Returns the current object at `key`, or fails with `NoSuchKey` or `NoSuchBucket`.
     pub(crate) fn object(&self, bucket: &str, key: &str) -> S3Result<Arc<Object>> {
         self.read(bucket, |bucket| {
-            let object = bucket.objects.get(key);
-            object.map(Arc::clone).ok_or_else(|| s3_error!(NoSuchKey))
+            bucket.objects.get(key).ok_or_else(|| s3_error!(NoSuchKey))
         })
     }
 }

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use clap::ValueEnum as _;
+
 use super::*;
 use crate::blob::Blob;
 use crate::object::ObjectAttributes;
+use crate::store::{DataSetLayout, SyntheticDataSet};
 
 const KEYS: &[&str] = &[
     "",
@@ -27,15 +30,20 @@ const KEYS: &[&str] = &[
     "\u{e4}",
 ];
 
-fn objects() -> BTreeMap<String, Arc<Object>> {
-    let object = Arc::new(Object::new(
+fn empty_object() -> Arc<Object> {
+    Arc::new(Object::new(
         Blob::default(),
         [0; 16],
         ObjectAttributes::default(),
-    ));
-    KEYS.iter()
-        .map(|key| ((*key).to_owned(), Arc::clone(&object)))
-        .collect()
+    ))
+}
+
+fn objects() -> Objects {
+    let mut objects = Objects::new();
+    for key in KEYS {
+        objects.insert((*key).to_owned(), empty_object());
+    }
+    objects
 }
 
 fn names(page: &Page) -> Vec<String> {
@@ -109,5 +117,77 @@ fn keys_are_form_encoded_except_for_slashes() {
 fn invalid_continuation_tokens_are_rejected() {
     for token in ["", "x00", "pzz", "aff", "p0"] {
         assert_eq!(decode_token(token), None, "{token:?}");
+    }
+}
+
+fn data_sets(objects: u32) -> impl Iterator<Item = SyntheticDataSet> {
+    DataSetLayout::value_variants()
+        .iter()
+        .map(move |&layout| SyntheticDataSet {
+            layout,
+            objects,
+            object_bytes: 100,
+        })
+}
+
+#[test]
+fn synthetic_objects_are_listed_and_changed_like_stored_ones() {
+    for data_set in data_sets(2500) {
+        let mut synthetic = Objects::new();
+        synthetic.set_synthetic(data_set);
+        let mut stored = Objects::new();
+        for index in 0..data_set.objects {
+            stored.insert(data_set.key(index), empty_object());
+        }
+        for objects in [&mut synthetic, &mut stored] {
+            objects.insert(data_set.key(2), empty_object());
+            for key in (0..6).map(|index| data_set.key(index)) {
+                assert!(objects.remove(&key));
+                assert!(objects.get(&key).is_none() && !objects.remove(&key));
+            }
+            for key in [
+                data_set.key(5),
+                data_set.key(9),
+                data_set.key(9) + "x",
+                "z".to_owned(),
+            ] {
+                objects.insert(key.clone(), empty_object());
+                assert_eq!(objects.get(&key).unwrap().blob.len(), 0);
+            }
+        }
+        for prefix in ["", "set/", &data_set.key(700)[..8]] {
+            for delimiter in [None, Some("/")] {
+                let mut next = Some(Resume::Start);
+                while let Some(resume) = next {
+                    let request = ListRequest {
+                        prefix,
+                        delimiter,
+                        resume,
+                        max_entries: 333,
+                    };
+                    let page = list(&stored, &request);
+                    assert_eq!(names(&list(&synthetic, &request)), names(&page));
+                    next = page.next();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_hundred_million_synthetic_objects_can_be_listed_from_any_key() {
+    for data_set in data_sets(100_000_000) {
+        let mut objects = Objects::new();
+        objects.set_synthetic(data_set);
+        let request = ListRequest {
+            prefix: "",
+            delimiter: None,
+            resume: Resume::After(data_set.key(99_999_998)),
+            max_entries: 1000,
+        };
+        let last = data_set.key(99_999_999);
+        assert_eq!(names(&list(&objects, &request)), [last.as_str()]);
+        let contents = objects.get(&last).unwrap().blob.to_bytes();
+        assert_eq!(contents, format!("{last:\0<100}"));
     }
 }
