@@ -5,6 +5,7 @@ mod cache;
 mod epoch;
 mod failover;
 mod meta;
+mod metadata_size;
 mod mount;
 mod namespace;
 mod read_many;
@@ -13,6 +14,7 @@ mod stalled_node;
 mod startup;
 mod stores;
 mod tls;
+mod training;
 mod transfer;
 mod trees;
 mod workloads;
@@ -22,6 +24,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, bail};
 use arustio_testkit::processes::S3Choice;
+use arustio_testkit::s3::DataSetLayout;
 use clap::Args;
 
 use crate::catalog::Benchmark;
@@ -41,12 +44,14 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// The number of files in the epoch and read-many (default 10,000), trees (3,000), mount
-    /// (5,000), reader (5,000) and workloads (2,000) benchmarks
+    /// (5,000), reader (5,000), workloads (2,000), metadata-size (1,000,000) and training
+    /// (1,280,000) benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
-    /// cold-read, concurrent-cold-read, epoch, reader, trees, mount and workloads benchmarks. By
-    /// default, trees runs with both 0 and 30 ms, and reader and workloads with 30 ms
+    /// cold-read, concurrent-cold-read, epoch, reader, trees, mount, workloads, metadata-size and
+    /// training benchmarks. By default, trees runs with both 0 and 30 ms, and reader, workloads and
+    /// training with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
@@ -65,17 +70,26 @@ pub(crate) struct RunOptions {
 }
 
 impl RunOptions {
+    /// Returns the number of files in a synthetic data set: `--files`, or else `default`.
+    fn synthetic_files(self, default: u64) -> Result<u32> {
+        let files = u32::try_from(self.files.unwrap_or(default)).ok();
+        files
+            .filter(|files| *files > 0)
+            .context("the number of files must be from 1 to 4 billion")
+    }
+
     /// Returns the duration of one measurement, in milliseconds.
     fn millis(self) -> u64 {
         (self.seconds * 1e3) as u64
     }
 }
 
-/// Options that shorten the `mount` and `workloads` benchmarks.
+/// Options that select parts of the long benchmarks.
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
     /// Run only these parts of a benchmark. The mount benchmark has large, small, list, write and
-    /// create. The workloads benchmark has model, query, epoch, records and checkpoint
+    /// create. The workloads benchmark has model, query, epoch, records and checkpoint. The training
+    /// benchmark has walk, cold, warm, and the controls direct and never
     #[arg(
         long,
         value_name = "PART,...",
@@ -94,9 +108,24 @@ pub(crate) struct Selection {
     /// idle machine
     #[arg(long)]
     no_idle_wait: bool,
+    /// The layouts of the data set in the training (default: all) and metadata-size (classes and
+    /// hashed) benchmarks
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    layouts: Vec<DataSetLayout>,
+    #[command(flatten)]
+    training: training::TrainingOptions,
 }
 
 impl Selection {
+    /// Returns the layouts in `--layouts`, or else `default`.
+    fn layouts_or<'a>(&'a self, default: &'a [DataSetLayout]) -> &'a [DataSetLayout] {
+        if self.layouts.is_empty() {
+            default
+        } else {
+            &self.layouts
+        }
+    }
+
     /// Fails if `--only` names a part that is not in `known`.
     fn check(&self, known: &[&str]) -> Result<()> {
         let mut names = self.only.iter();
@@ -217,6 +246,8 @@ async fn measure(
         Benchmark::Trees => trees::measure(bin_dir, options).await,
         Benchmark::Mount => mount::measure(bin_dir, options, selection).await,
         Benchmark::Workloads => workloads::measure(bin_dir, options, selection).await,
+        Benchmark::MetadataSize => metadata_size::measure(bin_dir, options, selection).await,
+        Benchmark::Training => training::measure(bin_dir, options, selection).await,
         _ => measure_with_fixture(bin_dir, benchmark, options).await,
     }
 }
@@ -228,7 +259,6 @@ async fn measure_with_fixture(
     options: RunOptions,
 ) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
-        Benchmark::MetadataSize => &namespace::SMALL_MEMORY,
         Benchmark::Epoch | Benchmark::ReadMany | Benchmark::Reader => &epoch::CACHE_SETTINGS,
         _ => &[],
     };
@@ -251,7 +281,6 @@ async fn measure_with_fixture(
         Benchmark::Create => meta::create(&fixture, options).await,
         Benchmark::Rename => namespace::rename(&fixture, options).await,
         Benchmark::List => namespace::list(&mut fixture, options).await,
-        Benchmark::MetadataSize => namespace::metadata_size(&mut fixture, options).await,
         Benchmark::Epoch => epoch::measure(&fixture, options).await,
         Benchmark::ReadMany => read_many::measure(&fixture, options).await,
         Benchmark::Tls => tls::measure(&fixture, options).await,

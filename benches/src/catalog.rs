@@ -41,7 +41,7 @@ pub(crate) enum Benchmark {
     /// Listings of a directory with a million entries
     #[value(alias = "11")]
     List,
-    /// Metadata disk space and server memory per file
+    /// Rate, server memory and disk space of a recursive sync of a large bucket
     #[value(alias = "12")]
     MetadataSize,
     /// Hit ratio of the cache's eviction policy, compared with foyer
@@ -75,6 +75,8 @@ pub(crate) enum Benchmark {
     Mount,
     /// Applications on the FUSE mount, compared with a local disk, rclone and s3fs (needs root)
     Workloads,
+    /// Minutes of shuffled reads of a large data set through FUSE, Python and S3 (needs root)
+    Training,
 }
 
 impl fmt::Display for Benchmark {

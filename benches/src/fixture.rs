@@ -1,5 +1,7 @@
 //! The benchmark fixture: real server processes on free ports, which are stopped at the end.
 
+pub(crate) mod synthetic;
+
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -29,7 +31,8 @@ pub(crate) struct Fixture {
     /// The endpoint of the S3 server's request counters, or `None` if it has none.
     stats: Option<String>,
     cli: ArustioCommand,
-    s3: Process,
+    /// The S3 server, or `None` if it runs in this process.
+    s3: Option<Process>,
     /// The Arustio server, or `None` while it is stopped so that its data can be inspected.
     server: Option<Process>,
 }
@@ -85,7 +88,7 @@ impl Fixture {
         let (s3, BuiltinS3Endpoints { endpoint, stats }) =
             processes::start_builtin_s3(&tools_dir()?, BUCKET, link).await?;
         Self::with_store(
-            s3,
+            Some(s3),
             endpoint,
             Some(stats),
             create_temp_dir()?,
@@ -108,11 +111,11 @@ impl Fixture {
         let temp_dir = create_temp_dir()?;
         let objects = temp_dir.path().join("store");
         let (s3, endpoint) = processes::start_s3(s3, &tools_dir()?, &objects, BUCKET).await?;
-        Self::with_store(s3, endpoint, None, temp_dir, bin_dir, &[]).await
+        Self::with_store(Some(s3), endpoint, None, temp_dir, bin_dir, &[]).await
     }
 
     async fn with_store(
-        s3: Process,
+        s3: Option<Process>,
         endpoint: String,
         stats: Option<String>,
         temp_dir: tempfile::TempDir,
@@ -198,12 +201,10 @@ impl Fixture {
         Ok(())
     }
 
-    /// Returns the server's current resident memory, in bytes.
-    pub(crate) fn server_memory(&self) -> Result<u64> {
+    /// Returns the server's peak resident memory, in bytes.
+    pub(crate) fn server_peak_memory(&self) -> Result<u64> {
         let id = self.server.as_ref().and_then(Process::id);
-        let path = format!("/proc/{}/status", id.context("the server is not running")?);
-        let status = std::fs::read_to_string(&path)?;
-        memory_line(&status, "VmRSS:").context("the process status has no VmRSS line")
+        peak_memory_of(id.context("the server is not running")?)
     }
 
     /// Returns the path of `name` in the fixture's temporary directory.
@@ -225,7 +226,7 @@ impl Fixture {
     /// Returns the CLI together with the processes whose CPU time is measured: the Arustio and S3
     /// servers.
     pub(crate) fn service(&self) -> Service<'_> {
-        let servers = self.server.iter().chain([&self.s3]);
+        let servers = self.server.iter().chain(&self.s3);
         Service {
             cli: &self.cli,
             processes: servers.filter_map(Process::id).collect(),
@@ -343,7 +344,9 @@ impl Fixture {
         if let Some(server) = self.server {
             server.stop().await?;
         }
-        self.s3.stop().await?;
+        if let Some(s3) = self.s3 {
+            s3.stop().await?;
+        }
         self.temp_dir
             .close()
             .context("cannot remove the temporary directory")

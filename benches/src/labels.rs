@@ -12,7 +12,6 @@ pub(crate) fn label(name: &str) -> &str {
         "engine rate" => "lookup rate",
         "fail-over" => "slowest failover",
         "start-up" => "server startup",
-        "daemon's memory" => "server memory",
         "a stopped node" => "p99 read latency",
         "copy up" => "upload, peak memory",
         "copy down" => "download, peak memory",

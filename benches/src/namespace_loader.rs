@@ -24,16 +24,12 @@ use arustio_types::{
     FsPath, LogIndex, ObjectVersion, RequestId, SessionId, SystemClock, Timestamp, WallClock as _,
     WriteId,
 };
-use futures::future::try_join_all;
 use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::echo::MessageSizes;
 
-/// The number of merges (commands that add a listing of entries to the namespace) in flight at a
-/// time.
-const MERGE_CONCURRENCY: usize = 8;
 /// The timeout for one merge (a command that adds a listing of entries to the namespace), including
 /// retries.
 const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -192,19 +188,7 @@ impl NamespaceLoader {
 
     /// Adds one generated file to `dir` for each number in the range. `dir` must be under a mount.
     /// Afterward the namespace treats the directory as completely listed from the store.
-    pub(crate) async fn add_files(&self, dir: &FsPath, add_files: Range<u64>) -> Result<()> {
-        let mut session = self.session().await?;
-        self.add_files_in_session(&mut session, dir, add_files)
-            .await?;
-        session.close().await
-    }
-
-    async fn add_files_in_session(
-        &self,
-        session: &mut Session<'_>,
-        dir: &FsPath,
-        files: Range<u64>,
-    ) -> Result<()> {
+    pub(crate) async fn add_files(&self, dir: &FsPath, files: Range<u64>) -> Result<()> {
         let page = MAX_MERGE_ENTRIES as u64;
         let starts = files.clone().step_by(MAX_MERGE_ENTRIES);
         let pages = starts.map(|start| {
@@ -220,59 +204,8 @@ impl NamespaceLoader {
             };
             (range, entries)
         });
-        self.merge(session, dir, pages).await
-    }
-
-    /// Creates `count` subdirectories (`part-000000` and so on) in `dir`, which must be under a
-    /// mount.
-    pub(crate) async fn directories(&self, dir: &FsPath, count: u64) -> Result<()> {
-        let starts = (0..count).step_by(MAX_MERGE_ENTRIES);
-        let pages = starts.map(|start| {
-            let end = count.min(start + MAX_MERGE_ENTRIES as u64);
-            let entries = (start..end).map(|n| MergeEntry {
-                name: directory(n),
-                kind: MergeKind::Directory { marker: None },
-            });
-            let range = KeyRange {
-                from: match start {
-                    0 => String::new(),
-                    start => directory(start),
-                },
-                to: (end < count).then(|| directory(end)),
-            };
-            (range, entries.collect())
-        });
         let mut session = self.session().await?;
         self.merge(&mut session, dir, pages).await?;
-        session.close().await
-    }
-
-    /// Adds `files_per_dir` files to each subdirectory of `dir` whose index is in `directories`.
-    pub(crate) async fn tree(
-        &self,
-        dir: &FsPath,
-        directories: Range<u64>,
-        files_per_dir: u64,
-    ) -> Result<()> {
-        let workers = (0..MERGE_CONCURRENCY as u64).map(|worker| {
-            let indexes = (directories.start + worker..directories.end).step_by(MERGE_CONCURRENCY);
-            self.fill_directories(dir, indexes, files_per_dir)
-        });
-        try_join_all(workers).await.map(drop)
-    }
-
-    async fn fill_directories(
-        &self,
-        dir: &FsPath,
-        indexes: impl Iterator<Item = u64>,
-        files_per_dir: u64,
-    ) -> Result<()> {
-        let mut session = self.session().await?;
-        for n in indexes {
-            let dir = dir.join(&directory(n))?;
-            let files = n * files_per_dir..(n + 1) * files_per_dir;
-            self.add_files_in_session(&mut session, &dir, files).await?;
-        }
         session.close().await
     }
 
@@ -348,11 +281,6 @@ fn mkdir(path: &FsPath) -> Command {
         proofs: Vec::new(),
         guards: Vec::new(),
     }
-}
-
-/// Returns the name of the `n`th generated directory.
-pub(crate) fn directory(n: u64) -> String {
-    format!("part-{n:06}")
 }
 
 fn name(n: u64) -> String {

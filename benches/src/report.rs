@@ -147,6 +147,14 @@ impl ReportLine {
         self
     }
 
+    /// Makes the benchmark fail if this result exceeds `budget`. The ratio is at most 1,000, so that
+    /// it is finite for a result of zero.
+    pub(crate) fn with_budget(self, name: &str, budget: f64) -> Result<Self> {
+        let ratio = budget / self.rate.max(budget / 1e3);
+        let line = self.with_baseline(name, &[budget], &[ratio])?;
+        Ok(line.with_threshold(1.0, 1.0))
+    }
+
     /// Returns whether the ratio to the baseline is below its threshold by more than the
     /// measurement noise (`spread`).
     pub(crate) fn failed(&self) -> bool {
@@ -227,7 +235,7 @@ fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "B/s" => format!("{:.0} MB/s", value / 1e6),
         "B" => format!("{:.1} MiB", value / f64::from(1 << 20)),
-        "op/s" | "entries/s" | "requests" => format!("{value:.0} {unit}"),
+        "op/s" | "files/s" | "entries/s" | "requests" => format!("{value:.0} {unit}"),
         unit => format!("{value:.3} {unit}"),
     }
 }
@@ -238,7 +246,8 @@ fn sorted(values: &[f64]) -> Vec<f64> {
     sorted
 }
 
-fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
+/// Returns the quantile `fraction` of `values`. Fails if `values` is empty.
+pub(crate) fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
     let sorted = sorted(values);
     let last = sorted
         .len()
@@ -296,7 +305,7 @@ mod tests {
         let all = Benchmark::value_variants().iter().copied();
         assert_eq!(
             all.map(former_identifier).collect::<Vec<_>>().join(" "),
-            "1 2 3 4 5 6 7 8 9 10 11 12 13 14 read-many tls reader stores 15 16 stop memory trees mount workloads"
+            "1 2 3 4 5 6 7 8 9 10 11 12 13 14 read-many tls reader stores 15 16 stop memory trees mount workloads training"
         );
     }
 

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 const SCRIPT: &str = include_str!("workloads.py");
 /// The timeout for one run of the workload script. It only detects a hung mount: the slowest run
 /// takes a few minutes.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// An application that the `workloads` benchmark runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,21 +142,35 @@ async fn script<T: DeserializeOwned>(
     directory: &Path,
     argument: Option<&OsStr>,
 ) -> Result<T> {
+    let mut arguments = vec![
+        verb.as_ref(),
+        workload.name().as_ref(),
+        directory.as_os_str(),
+    ];
+    arguments.extend(argument);
+    let output = run_python(SCRIPT, &arguments, SCRIPT_TIMEOUT).await;
+    output.with_context(|| format!("cannot {verb} {}", workload.name()))
+}
+
+/// Runs the Python program `source`, and parses its output as JSON.
+pub(crate) async fn run_python<T: DeserializeOwned>(
+    source: &str,
+    arguments: &[&OsStr],
+    time_limit: Duration,
+) -> Result<T> {
     let mut command = Command::new("python3");
-    command.args(["-c", SCRIPT, verb, workload.name()]);
-    command.arg(directory).args(argument);
+    command.args(["-c", source]).args(arguments);
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = timeout(SCRIPT_TIMEOUT, command.output())
+    let output = timeout(time_limit, command.output())
         .await
-        .with_context(|| format!("the workload did not finish within {SCRIPT_TIMEOUT:?}"))?
+        .with_context(|| format!("the workload did not finish within {time_limit:?}"))?
         .context("cannot start python3; install Python 3.9 or later")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
-        "cannot {verb} {} ({}): {}",
-        workload.name(),
+        "the workload failed ({}): {}",
         output.status,
         stderr.trim()
     );
-    serde_json::from_slice(&output.stdout).context("cannot parse the output of workloads.py")
+    serde_json::from_slice(&output.stdout).context("cannot parse the workload's output")
 }

@@ -1,5 +1,4 @@
-//! Namespace scale benchmarks: renaming and listing large directories, and the metadata size per
-//! file.
+//! Namespace scale benchmarks: renaming and listing large directories.
 //!
 //! `--scale` multiplies the number of files. The thresholds for one million files also apply to ten
 //! million.
@@ -14,23 +13,13 @@ use crate::engine;
 use crate::fixture::Fixture;
 use crate::report::{ReportLine, median};
 
-/// The number of files per directory in the metadata size benchmark.
-const FILES_PER_DIR: u64 = 1_000;
-/// The number of files in the listing and metadata size benchmarks, before it is multiplied by the
-/// `--scale` option.
+/// The number of files in the listing benchmark, before it is multiplied by the `--scale` option.
 const FILES: u64 = 1_000_000;
 /// The number of entries in the large directory of the rename benchmark, before it is multiplied by
 /// the `--scale` option.
 const LARGE_DIR_ENTRIES: u64 = 100_000;
 /// The number of renames in one measurement.
 const RENAMES: &str = "200";
-
-/// Server settings with small memory limits, for the metadata size benchmark. The limits ensure
-/// that all caches and buffers are full before half of the files are loaded.
-pub(crate) const SMALL_MEMORY: [(&str, &str); 2] = [
-    ("ARUSTIO_METADATA__STATE__BLOCK_CACHE", "32MiB"),
-    ("ARUSTIO_METADATA__STATE__WRITE_BUFFER", "16MiB"),
-];
 
 /// Compares the rename latency of a large directory with that of a directory with 10 entries.
 pub(crate) async fn rename(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
@@ -133,64 +122,6 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
                 &ratios_to_budget(memory, &peak),
             )?
             .with_threshold(1.0, 1.0),
-    ])
-}
-
-/// Measures the disk space and the server memory that the metadata of one file takes.
-pub(crate) async fn metadata_size(
-    fixture: &mut Fixture,
-    options: RunOptions,
-) -> Result<Vec<ReportLine>> {
-    let directories = FILES * options.scale / FILES_PER_DIR;
-    let dir = "/data/many";
-    create_unsynced_dir(fixture, dir).await?;
-    let path = FsPath::new(dir)?;
-    let loader = fixture.loader().await?;
-    loader.directories(&path, directories).await?;
-    let empty = engine::disk_bytes(&fixture.state_dir())?;
-    let half = directories / 2;
-    loader.tree(&path, 0..half, FILES_PER_DIR).await?;
-    let before = fixture.server_memory()?;
-    loader.tree(&path, half..directories, FILES_PER_DIR).await?;
-    let after = fixture.server_memory()?;
-    let growth_per_file =
-        after.saturating_sub(before) as f64 / ((directories - half) * FILES_PER_DIR) as f64;
-    fixture.stop_server().await?;
-    let dir = fixture.state_dir();
-    engine::compact(&dir).await?;
-    let files = directories * FILES_PER_DIR;
-    let bytes = engine::disk_bytes(&dir)? as f64 / files as f64;
-    fixture.start_server(&[]).await?;
-    let params = json!({
-        "files": files,
-        "per_directory": FILES_PER_DIR,
-        "settings": SMALL_MEMORY.iter().map(|(key, value)| json!({*key: value})).collect::<Vec<_>>(),
-        "rss_half": before,
-        "rss_full": after,
-        "disk_before": empty,
-    });
-    // Count zero growth as one byte, so that the ratio is finite.
-    let growth_per_file = growth_per_file.max(1.0);
-    let line = |workload, value: f64, name, baseline: f64, goal: f64| {
-        ReportLine::new(
-            Benchmark::MetadataSize,
-            workload,
-            params.clone(),
-            value,
-            "B/file",
-        )
-        .with_baseline(name, &[baseline], &[baseline / value])
-        .map(|line| line.with_threshold(1.0, baseline / goal))
-    };
-    Ok(vec![
-        line("disk", bytes, "allowed 160 B", 160.0, 100.0)?,
-        line(
-            "daemon's memory",
-            growth_per_file,
-            "allowed 60 B",
-            60.0,
-            10.0,
-        )?,
     ])
 }
 

@@ -1,0 +1,389 @@
+//! The training benchmark: worker processes read a large data set in random order, for long enough
+//! that its metadata expires several times.
+//!
+//! Every run through Arustio has its own server, so that none profits from the metadata that
+//! another has fetched. The exception is the control with `sync.interval=never`, which follows its
+//! warm run.
+
+mod job;
+
+use std::num::{NonZeroU32, NonZeroU64};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use arustio_client::{CacheControl as _, FsPath, LoadEvent, LoadOptions};
+use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
+use arustio_testkit::s3::{DataSetLayout, SyntheticDataSet};
+use clap::{Args, ValueEnum};
+use futures::TryStreamExt as _;
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use self::job::JobResult;
+use super::{RunOptions, Selection};
+use crate::catalog::Benchmark;
+use crate::fixture::BUCKET;
+use crate::fixture::synthetic::{DATA_SET_DIR, SyntheticFixture};
+use crate::mounter::{Host, Mounter};
+use crate::report::ReportLine;
+use crate::workload::{SCRIPT_TIMEOUT, run_python};
+
+/// The default number of files, as in ImageNet.
+const FILES: u64 = 1_280_000;
+const FILE_BYTES: u32 = 8 << 10;
+const STORE_DELAY_MILLIS: u64 = 30;
+/// The maximum size of the data set that is walked. A larger one measures the kernel's `readdir`
+/// instead of the waits for the store.
+const MAX_WALKED_FILES: u32 = 20_000;
+/// The maximum number of files that a cold run reads, which bounds the memory of their keys.
+const MAX_COLD_FILES: u32 = 2_000_000;
+
+/// How the workers read from Arustio.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum Interface {
+    Fuse,
+    Python,
+    S3,
+}
+
+/// The options that only this benchmark has.
+#[derive(Debug, Args)]
+pub(crate) struct TrainingOptions {
+    /// The interfaces that the training benchmark reads through [default: all that are installed]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    interfaces: Vec<Interface>,
+    /// The duration of each run of the training benchmark. Rates are reported for each minute, or
+    /// for each fifth of a shorter run
+    #[arg(long, value_name = "SECONDS", default_value = "300")]
+    duration: NonZeroU64,
+    /// The number of worker processes in the training benchmark
+    #[arg(long, default_value = "8")]
+    workers: NonZeroU32,
+    /// Limit all workers of the training benchmark together to this many files per second
+    #[arg(long, value_name = "RATE")]
+    pace: Option<NonZeroU32>,
+    /// The number of files that a warm run of the training benchmark caches and reads. They are a
+    /// random sample of the data set
+    #[arg(long, value_name = "FILES", default_value = "120000")]
+    working_set: NonZeroU32,
+}
+
+impl TrainingOptions {
+    /// Returns the length of the intervals for which rates are reported, in seconds.
+    fn interval_seconds(&self) -> u64 {
+        (self.duration.get() / 5).clamp(1, 60)
+    }
+
+    /// Returns the interfaces to measure. Fails if one was requested that is not installed.
+    async fn available_interfaces(&self) -> Result<Vec<Interface>> {
+        let mut interfaces = Interface::value_variants().to_vec();
+        interfaces.retain(|it| self.interfaces.is_empty() || self.interfaces.contains(it));
+        let import = run_python::<Value>("import arustio; print(0)", &[], SCRIPT_TIMEOUT);
+        if interfaces.contains(&Interface::Python) && import.await.is_err() {
+            let reason = "python3 cannot import arustio; install the result of `cargo xtask wheel`";
+            ensure!(self.interfaces.is_empty(), reason);
+            eprintln!("skipping the Python interface: {reason}");
+            interfaces.retain(|it| *it != Interface::Python);
+        }
+        Ok(interfaces)
+    }
+}
+
+/// The files that the workers of one run read.
+#[derive(Debug, Clone, Copy)]
+enum Reads {
+    /// Any files, each at most once.
+    FirstEpoch,
+    /// The working set, in a new order for each epoch.
+    WorkingSet,
+}
+
+/// The runs on one layout.
+struct Training<'a> {
+    bin_dir: &'a Path,
+    selection: &'a Selection,
+    data_set: SyntheticDataSet,
+    store_delay_millis: u64,
+}
+
+/// Measures the selected parts for each layout and interface.
+pub(crate) async fn measure(
+    bin_dir: &Path,
+    options: RunOptions,
+    selection: &Selection,
+) -> Result<Vec<ReportLine>> {
+    selection.check(&["walk", "direct", "cold", "warm", "never"])?;
+    let interfaces = selection.training.available_interfaces().await?;
+    let mut lines = Vec::new();
+    // The whole benchmark takes hours, so each result is also shown as progress.
+    let mut record = |measured: Vec<ReportLine>| {
+        for line in measured {
+            eprintln!("finished {}", line.to_text());
+            lines.push(line);
+        }
+    };
+    for &layout in selection.layouts_or(DataSetLayout::value_variants()) {
+        let training = Training {
+            bin_dir,
+            selection,
+            data_set: SyntheticDataSet {
+                layout,
+                objects: options.synthetic_files(FILES)?,
+                object_bytes: FILE_BYTES,
+            },
+            store_delay_millis: options.store_delay.unwrap_or(STORE_DELAY_MILLIS),
+        };
+        if selection.includes("walk") && interfaces.contains(&Interface::Fuse) {
+            record(vec![training.walk().await?]);
+        }
+        let mut direct_rate = None;
+        if selection.includes("direct") {
+            let direct = training.direct().await?;
+            direct_rate = Some(direct.rate);
+            record(vec![direct]);
+        }
+        for &interface in &interfaces {
+            if selection.includes("cold") {
+                record(training.cold(interface, direct_rate).await?);
+            }
+            if selection.includes("warm") || selection.includes("never") {
+                record(training.warm(interface).await?);
+            }
+        }
+    }
+    Ok(lines)
+}
+
+impl Training<'_> {
+    /// Measures the first `os.walk` through a FUSE mount.
+    async fn walk(&self) -> Result<ReportLine> {
+        let objects = self.data_set.objects.min(MAX_WALKED_FILES);
+        let data_set = SyntheticDataSet {
+            objects,
+            ..self.data_set
+        };
+        let servers = SyntheticFixture::start(self.bin_dir, data_set).await?;
+        servers.set_store_delay(self.store_delay_millis);
+        let mounted = Mounter::Arustio
+            .mount(&servers.fixture, Host::BlockNode)
+            .await?;
+        let job = json!({"walk": mounted.dir.join("set")});
+        let walk = JobResult::measure(&servers.store, &job, Duration::ZERO).await?;
+        mounted.unmount().await?;
+        servers.stop().await?;
+        ensure!(
+            walk.files == u64::from(objects),
+            "the walk found {} of {objects} files",
+            walk.files
+        );
+        let mut line = self.line("first walk", Some(Interface::Fuse), walk.seconds, "s");
+        line.params["files"] = objects.into();
+        walk.describe(line).with_budget("allowed 5 s", 5.0)
+    }
+
+    /// Measures reads from the store itself. Their rate is constant, so one interval is enough.
+    async fn direct(&self) -> Result<ReportLine> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let source = json!({
+            "endpoint": servers.store.endpoint(),
+            "access_key_id": ACCESS_KEY,
+            "secret_access_key": SECRET_KEY,
+            "root": format!("/{BUCKET}"),
+        });
+        let seconds = self.selection.training.interval_seconds();
+        let direct = self
+            .run_workers(&servers, source, Reads::WorkingSet, seconds)
+            .await?;
+        servers.stop().await?;
+        Ok(direct.describe(self.line("direct", None, direct.mean_rate(), "files/s")))
+    }
+
+    /// Measures a first epoch, with neither data nor metadata in the cache.
+    async fn cold(
+        &self,
+        interface: Interface,
+        direct_rate: Option<f64>,
+    ) -> Result<Vec<ReportLine>> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let cold = self.read(&servers, interface, Reads::FirstEpoch).await?;
+        servers.stop().await?;
+        let rate = self.line("cold", Some(interface), cold.mean_rate(), "files/s");
+        let cost = self.line("cold, cost", Some(interface), cold.cost(), "GETs/file");
+        Ok(vec![
+            compare(cold.describe(rate), "direct", direct_rate)?,
+            cost.with_budget("allowed 1.5", 1.5)?,
+        ])
+    }
+
+    /// Measures reads of cached files, with default settings and with `sync.interval=never`.
+    async fn warm(&self, interface: Interface) -> Result<Vec<ReportLine>> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let cli = servers.fixture.cli();
+        let set_never = ["fs", "set-conf", "/data", "sync.interval=never"];
+        // The setting also shortens the preparation.
+        cli.run(&set_never).await?;
+        self.load_working_set(&servers).await?;
+        let mut warm = None;
+        if self.selection.includes("warm") {
+            cli.run(&["fs", "set-conf", "--unset", "sync.interval", "/data"])
+                .await?;
+            warm = Some(self.read(&servers, interface, Reads::WorkingSet).await?);
+        }
+        let mut never = None;
+        if self.selection.includes("never") {
+            cli.run(&set_never).await?;
+            never = Some(self.read(&servers, interface, Reads::WorkingSet).await?);
+        }
+        servers.stop().await?;
+
+        let rate_line = |workload, result: &JobResult| {
+            result.describe(self.line(workload, Some(interface), result.final_rate(), "files/s"))
+        };
+        let mut lines = Vec::new();
+        if let Some(warm) = warm {
+            let control = never.as_ref().map(JobResult::final_rate);
+            lines.push(compare(
+                rate_line("warm", &warm),
+                "sync.interval=never",
+                control,
+            )?);
+            let cost = warm.cost_after_scan(self.data_set.objects);
+            let cost = self.line(
+                "warm, cost after one scan",
+                Some(interface),
+                cost,
+                "GETs/file",
+            );
+            lines.push(cost.with_budget("allowed 0.1", 0.1)?);
+        }
+        lines.extend(never.map(|never| rate_line("sync.interval=never", &never)));
+        Ok(lines)
+    }
+
+    /// Syncs the whole data set, and loads the working set into the cache.
+    async fn load_working_set(&self, servers: &SyntheticFixture) -> Result<()> {
+        servers
+            .fixture
+            .cli()
+            .run(&["fs", "sync", "-r", DATA_SET_DIR])
+            .await?;
+        let keys = self.shuffled_keys(Reads::WorkingSet);
+        let paths = keys.iter().map(|key| FsPath::new(&format!("/data/{key}")));
+        let client = servers.connect().await?;
+        let mut events = client.load(paths.collect::<Result<_, _>>()?, LoadOptions::new());
+        while let Some(event) = events.try_next().await? {
+            if let LoadEvent::File(file) = event
+                && let Some(error) = file.error
+            {
+                return Err(error.into());
+            }
+        }
+        Ok(client.close().await?)
+    }
+
+    /// Runs the workers on `interface`.
+    async fn read(
+        &self,
+        servers: &SyntheticFixture,
+        interface: Interface,
+        reads: Reads,
+    ) -> Result<JobResult> {
+        let fixture = &servers.fixture;
+        let seconds = self.selection.training.duration.get();
+        let run = |source| self.run_workers(servers, source, reads, seconds);
+        match interface {
+            Interface::Fuse => {
+                let mounted = Mounter::Arustio.mount(fixture, Host::BlockNode).await?;
+                let result = run(json!({"root": mounted.dir})).await?;
+                mounted.unmount().await?;
+                Ok(result)
+            }
+            Interface::Python => {
+                run(json!({"server": fixture.cli().server(), "root": "/data"})).await
+            }
+            Interface::S3 => {
+                let mut source = fixture.measure(&["s3", "credentials"]).await?;
+                source["root"] = "/data".into();
+                run(source).await
+            }
+        }
+    }
+
+    async fn run_workers(
+        &self,
+        servers: &SyntheticFixture,
+        source: Value,
+        reads: Reads,
+        seconds: u64,
+    ) -> Result<JobResult> {
+        let options = &self.selection.training;
+        let keys = servers.fixture.path("keys");
+        std::fs::write(&keys, self.shuffled_keys(reads).join("\n"))?;
+        let job = json!({
+            "source": source,
+            "keys": keys,
+            "repeats": matches!(reads, Reads::WorkingSet),
+            "file_bytes": FILE_BYTES,
+            "workers": options.workers,
+            "pace": options.pace,
+            "seconds": seconds,
+            "interval_seconds": options.interval_seconds(),
+        });
+        servers.set_store_delay(self.store_delay_millis);
+        JobResult::measure(&servers.store, &job, Duration::from_secs(seconds)).await
+    }
+
+    /// Returns the keys of `reads`, in the same random order at every call.
+    fn shuffled_keys(&self, reads: Reads) -> Vec<String> {
+        let count = match reads {
+            Reads::FirstEpoch => MAX_COLD_FILES,
+            Reads::WorkingSet => self.selection.training.working_set.get(),
+        };
+        let objects = self.data_set.objects as usize;
+        let mut rng = SmallRng::seed_from_u64(1);
+        let indexes = rand::seq::index::sample(&mut rng, objects, objects.min(count as usize));
+        indexes
+            .iter()
+            .map(|index| self.data_set.key(index as u32))
+            .collect()
+    }
+
+    fn line(
+        &self,
+        workload: &'static str,
+        interface: Option<Interface>,
+        value: f64,
+        unit: &'static str,
+    ) -> ReportLine {
+        let options = &self.selection.training;
+        let mut params = json!({
+            "layout": self.data_set.layout,
+            "files": self.data_set.objects,
+            "store_delay_ms": self.store_delay_millis,
+            "workers": options.workers,
+            "interval_seconds": options.interval_seconds(),
+        });
+        if let Some(interface) = interface {
+            params["interface"] = json!(interface);
+        }
+        if let Some(pace) = options.pace {
+            params["pace"] = json!(pace);
+        }
+        ReportLine::new(Benchmark::Training, workload, params, value, unit)
+    }
+}
+
+/// Compares the rate in `line` with that of the control `name`, if it was measured.
+fn compare(line: ReportLine, name: &str, control: Option<f64>) -> Result<ReportLine> {
+    let Some(control) = control else {
+        return Ok(line);
+    };
+    let ratio = line.rate / control;
+    Ok(line
+        .with_baseline(name, &[control], &[ratio])?
+        .with_threshold(0.9, 1.0))
+}
