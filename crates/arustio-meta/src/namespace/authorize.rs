@@ -6,7 +6,7 @@
 //! exist, with one exception: a writer cannot use or move a path that leads to a nested mount.
 
 use arustio_types::meta::command::{BeginWrite, CommitWrite, PendingOp};
-use arustio_types::meta::merge::MergeReport;
+use arustio_types::meta::merge::{KeyRange, MergeKind, MergeReport};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Rejection};
@@ -107,6 +107,16 @@ fn requirement(command: &Command) -> Requirement<'_> {
     }
 }
 
+/// Returns whether `command` only records the headers of regular files where they are unknown (S8).
+fn only_adds_headers(command: &Command) -> bool {
+    let Command::Merge(merge) = command else {
+        return false;
+    };
+    let mut kinds = merge.entries.iter().map(|entry| &entry.kind);
+    merge.range == KeyRange::none()
+        && kinds.all(|kind| matches!(kind, MergeKind::File { target: None, .. }))
+}
+
 fn changes_quota(set: &PathConf, unset: &[String]) -> bool {
     let is_quota = |key: &String| PathConf::canonical(key) == Some("cache.quota");
     set.cache_quota.is_some() || unset.iter().any(is_quota)
@@ -157,6 +167,12 @@ pub(crate) fn check_target(
             let source = check_path(txn, ctx, caller, from, PathUse::Remove)?;
             check_path(txn, ctx, caller, to, PathUse::Create)?;
             Ok(source)
+        }
+        // The endpoint has received these headers from the store. The key's user cannot send them.
+        Requirement::Listing(mount)
+            if caller.is_delegated && caller.can_see(mount) && only_adds_headers(command) =>
+        {
+            Ok(None)
         }
         Requirement::Listing(mount) => {
             let moved_on = MergeReport {

@@ -2,6 +2,7 @@
 
 use arustio_types::MountId;
 use arustio_types::access::{Access, Permissions};
+use arustio_types::meta::merge::{KeyRange, MergeKind};
 use arustio_types::meta::s3_keys::{MAX_USER_S3_KEYS, S3KeyChange, S3KeyRecord};
 use arustio_types::meta::users::AccessChange;
 use arustio_types::meta::{Command, Outcome, Query};
@@ -151,5 +152,35 @@ fn s6_an_s3_key_allows_the_file_operations_of_its_user_and_nothing_else() {
             is_denied(&mut world, "keep"),
             "{user} used a server's session"
         );
+    }
+}
+
+#[test]
+fn s8_only_an_endpoint_records_headers_for_a_reader_and_it_merges_nothing_else() {
+    const SETUP: &str = "
+        c1 mount /a mem://a
+        c1 merge /a f=F
+        c1 access add-user nogrant
+        c1 access add-user reader
+        c1 access grant reader /a read";
+    for (login, range, link, is_allowed) in [
+        ("s3 reader", KeyRange::none(), None, true),
+        ("s3 reader", KeyRange::none(), Some("/etc/passwd"), false),
+        ("s3 reader", KeyRange::all(), None, false),
+        ("s3 nogrant", KeyRange::none(), None, false),
+        ("user reader", KeyRange::none(), None, false),
+    ] {
+        let mut world = World::default();
+        run(&mut world, SETUP);
+        run(&mut world, &format!("login u2 {login}\nu2 open"));
+        let mut command = world.parse_command("c1 merge /a f=F");
+        if let Command::Merge(merge) = &mut command
+            && let MergeKind::File { target, .. } = &mut merge.entries[0].kind
+        {
+            merge.range = range;
+            *target = link.map(str::to_owned);
+        }
+        let outcome = world.send("u2", &command);
+        assert_eq!(outcome.is_denied(), !is_allowed, "{login}: {command:?}");
     }
 }
