@@ -270,23 +270,8 @@ impl FileSystem for Client {
     }
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
-        let freshness = if options.refresh {
-            SyncPolicy::Always
-        } else if options.stale_ok {
-            SyncPolicy::StaleOk
-        } else {
-            SyncPolicy::IfExpired
-        };
         let status = self.query(path, |it, path| async move {
-            let namespace = &it.namespace;
-            let guards = &options.guards;
-            if options.resolve_headers {
-                namespace.stat_with_headers(&path, freshness, guards).await
-            } else if options.resolve_link {
-                namespace.stat_resolved(&path, freshness, guards).await
-            } else {
-                namespace.stat_guarded(&path, freshness, guards).await
-            }
+            Ok(it.namespace.stat_with(&path, &options).await?.status)
         });
         let status = status.instrument(timing::operation("stat", path)).await;
         status.map_err(|error| error.at(path).during("stat"))
@@ -447,7 +432,9 @@ impl MountControl for Client {
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let synced = self.query(path, |it, path| async move {
-            it.namespace.sync(&path, options).await
+            let synced = it.namespace.sync(&path, options).await;
+            it.namespace.statuses.invalidate_tree(&path);
+            synced
         });
         synced.await.map_err(|error| error.at(path).during("sync"))
     }

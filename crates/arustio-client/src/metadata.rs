@@ -16,6 +16,7 @@ pub mod request_error;
 mod s3_keys;
 mod server_directory;
 pub(crate) mod session;
+pub(crate) mod status_cache;
 mod store_access;
 mod usage_report;
 

@@ -508,24 +508,36 @@ impl MountTable {
     /// The result comes from the cache where possible. An expired entry is revalidated in the
     /// background, so that open files keep working while the metadata service is down.
     pub(crate) async fn check_still_mounted(self: &Arc<Self>, mount: MountId) -> Result<()> {
-        match self.cached_entry(mount) {
-            Some((checked_at, _)) if checked_at.elapsed() < self.revalidate_after => return Ok(()),
-            Some((_, mounted)) => {
-                // Reset the entry's age first, so that only one task revalidates it and a failure
-                // is not retried immediately.
-                self.cache(Arc::clone(&mounted));
-                let table = Arc::clone(self);
-                let refresh = async move { drop(table.fetch_mount(mount, Some(mounted)).await) };
-                self.tasks.background(refresh);
-                return Ok(());
-            }
-            None => {}
+        if self.revalidate_in_background(mount, self.revalidate_after) {
+            return Ok(());
         }
         match self.mounted(mount).await {
             Err(error) if error.kind() == ErrorKind::Stale => Err(error),
             // Any other problem surfaces in the read itself.
             Ok(_) | Err(_) => Ok(()),
         }
+    }
+
+    /// Returns whether `mount` is open. If so, [`mounted`](Self::mounted) does not wait for the
+    /// metadata service during the next half of a session TTL.
+    pub(crate) fn keep_open(self: &Arc<Self>, mount: MountId) -> bool {
+        self.revalidate_in_background(mount, self.revalidate_after / 2)
+    }
+
+    /// Starts to revalidate `mount` if it is older than `max_age`. Returns whether it is open.
+    fn revalidate_in_background(self: &Arc<Self>, mount: MountId, max_age: Duration) -> bool {
+        let Some((checked_at, mounted)) = self.cached_entry(mount) else {
+            return false;
+        };
+        if checked_at.elapsed() >= max_age {
+            // Reset the entry's age first, so that only one task revalidates it and a failure is
+            // not retried immediately.
+            self.cache(Arc::clone(&mounted));
+            let table = Arc::clone(self);
+            let refresh = async move { drop(table.fetch_mount(mount, Some(mounted)).await) };
+            self.tasks.background(refresh);
+        }
+        true
     }
 
     /// Converts a store error like `store_failed`, and adds `path` to it.

@@ -9,6 +9,7 @@ pub(crate) mod list;
 mod markers;
 mod mount;
 mod pins;
+mod stat;
 mod usage;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::fs::{
     DeleteOptions, DeleteSummary, MkdirOptions, ObjectsMove, RenameOptions, RenameSummary,
     SyncOptions, SyncSummary,
 };
+use crate::metadata::status_cache::StatusCache;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
 use crate::namespace::commands::{CommandRunner, ExecutedCommand};
@@ -88,6 +90,7 @@ pub(crate) struct NamespaceOps {
     pub(crate) ufs_sync: Arc<UfsSync>,
     pub(crate) effects: Arc<EffectRunner>,
     pub(crate) commands: CommandRunner,
+    pub(crate) statuses: Arc<StatusCache>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,
 }
@@ -206,53 +209,18 @@ impl NamespaceOps {
         Err(not_found(path))
     }
 
-    /// Returns the status of a path. For a file that is known only from a store listing, and so may
-    /// be a symbolic link (`maybe_link`), it first checks the store to find out.
-    pub(crate) async fn stat_resolved(
-        &self,
-        path: &FsPath,
-        sync_policy: SyncPolicy,
-        guards: &[Guard],
-    ) -> Result<FileStatus> {
-        let mut status = self.stat_guarded(path, sync_policy, guards).await?;
-        self.ufs_sync.count_link_lookup(path);
-        for _ in 0..MAX_HEAD_CHECKS {
-            if !status.maybe_link {
-                break;
-            }
-            let resolved = self.ufs_sync.resolve_link(path).await;
-            resolved.map_err(|error| error.unguarded(guards))?;
-            status = self
-                .stat_guarded(path, SyncPolicy::IfExpired, guards)
-                .await?;
-        }
-        Ok(status)
-    }
-
     /// Returns the status of a path, with the headers if it is a file (guarantee S8). The `HEAD`
     /// that returns the headers also shows whether the file is a symbolic link.
     pub(crate) async fn stat_with_headers(
         &self,
         path: &FsPath,
-        sync_policy: SyncPolicy,
-        guards: &[Guard],
-    ) -> Result<FileStatus> {
-        let (status, _) = self.lookup_headers(path, sync_policy, guards).await?;
-        Ok(status)
-    }
-
-    /// Implements [`stat_with_headers`](Self::stat_with_headers), and also returns whether it had
-    /// to request the headers from the store.
-    pub(crate) async fn lookup_headers(
-        &self,
-        path: &FsPath,
         mut sync_policy: SyncPolicy,
         guards: &[Guard],
-    ) -> Result<(FileStatus, bool)> {
-        for checks in 0..MAX_HEAD_CHECKS {
+    ) -> Result<FileStatus> {
+        for _ in 0..MAX_HEAD_CHECKS {
             let status = self.lookup(path, sync_policy, guards, true).await?;
             if status.is_dir() || status.headers.is_some() {
-                return Ok((status, checks > 0));
+                return Ok(status);
             }
             let resolved = self.ufs_sync.resolve_headers(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;

@@ -133,7 +133,7 @@ impl ArustioStore {
         change: impl Fn(Vec<Guard>) -> F,
     ) -> Result<()> {
         for _ in 0..MAX_LOOKUPS {
-            let status = match self.stat_file(path, StatOptions::new()).await {
+            let status = match self.stat_file(path, StatOptions::new().current(true)).await {
                 Err(error) if is_absent(&error) => {
                     self.stat_file(path, StatOptions::new().refresh(true))
                         .await?

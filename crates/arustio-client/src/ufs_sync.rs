@@ -18,6 +18,7 @@
 //! - [`new_paths`] remembers the directories that this client is populating.
 //! - [`report`] finds keys that are not valid paths (U3).
 //! - [`links`] finds the symbolic links among listed files, and fetches their headers.
+//! - [`read_headers`] takes the same information from the responses to reads.
 //! - [`delegated`] has a server do all this for a client with only a read grant.
 
 mod delegated;
@@ -31,6 +32,7 @@ mod open_dir;
 pub(crate) mod order;
 mod outage;
 pub(crate) mod probe;
+mod read_headers;
 pub(crate) mod report;
 pub(crate) mod revalidate;
 pub(crate) mod tree;
@@ -82,6 +84,7 @@ pub(crate) struct UfsSync {
     store_checks: StoreChecks,
     background_syncs: Arc<Semaphore>,
     link_checks: LinkChecks,
+    read_headers: read_headers::ReadHeaders,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
     config: SyncConfig,
@@ -190,6 +193,7 @@ impl UfsSync {
             store_checks: StoreChecks::default(),
             background_syncs: Arc::new(Semaphore::new(MAX_BACKGROUND_SYNCS)),
             link_checks: LinkChecks::default(),
+            read_headers: read_headers::ReadHeaders::default(),
         }
     }
 

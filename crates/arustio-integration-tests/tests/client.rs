@@ -23,6 +23,7 @@ mod load;
 mod markers;
 mod mounts;
 mod multipart;
+mod names_ttl;
 mod namespace;
 mod no_blocks;
 mod nodes;

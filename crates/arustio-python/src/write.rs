@@ -41,7 +41,7 @@ pub(crate) async fn append(
 ) -> Result<(Box<dyn FileWriter>, u64), FsError> {
     let options = CreateOptions::new().parents(true);
     let old = match client
-        .open_with(path, OpenOptions::new().revalidate(true))
+        .open_with(path, OpenOptions::new().current(true).revalidate(true))
         .await
     {
         Err(error) if error.kind() == ErrorKind::NotFound => {

@@ -250,7 +250,10 @@ impl TreeRunner<'_> {
                 CopySource::Local(Box::new(LocalSource::open(path.clone()).await?))
             }
             TreePath::Namespace(path) => {
-                let reader = self.fs.open_with(path, OpenOptions::default()).await?;
+                let reader = self
+                    .fs
+                    .open_with(path, OpenOptions::new().current(true))
+                    .await?;
                 let bytes = reader.stream(0..u64::MAX);
                 CopySource::Namespace { reader, bytes }
             }

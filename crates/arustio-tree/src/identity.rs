@@ -51,7 +51,7 @@ impl SideIdentity {
         let TreePath::Namespace(top) = place else {
             return Ok(identity);
         };
-        identity.top = match fs.stat(top, StatOptions::default()).await {
+        identity.top = match fs.stat(top, StatOptions::new().current(true)).await {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             status => Some(status?.id),
         };

@@ -374,7 +374,7 @@ impl<'a> TreeRunner<'a> {
 
     /// Returns whether `path` is a directory inside a mount.
     async fn is_stored_directory(&self, path: &FsPath) -> bool {
-        let status = self.fs.stat(path, StatOptions::default()).await;
+        let status = self.fs.stat(path, StatOptions::new().current(true)).await;
         status.is_ok_and(|status| status.is_dir() && status.mount.is_some())
     }
 
@@ -420,7 +420,7 @@ impl<'a> TreeRunner<'a> {
         consequence: &'static str,
         summary: &mut TreeSummary,
     ) {
-        let status = self.fs.stat(path, StatOptions::default()).await;
+        let status = self.fs.stat(path, StatOptions::new().current(true)).await;
         if status.is_ok_and(|status| status.mount_point) {
             // Renaming a mount point is rejected anyway, so skip the listing of the whole store.
             return;

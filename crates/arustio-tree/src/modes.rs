@@ -157,7 +157,10 @@ async fn set_mode(runner: &TreeRunner<'_>, place: &TreePath, mode: u32) -> Resul
     let TreePath::Namespace(path) = place else {
         return Ok(());
     };
-    let status = runner.fs.stat(path, StatOptions::default()).await?;
+    let status = runner
+        .fs
+        .stat(path, StatOptions::new().current(true))
+        .await?;
     if !status.is_dir() || status.mount_point || status.mode != DEFAULT_MODE {
         return Ok(());
     }

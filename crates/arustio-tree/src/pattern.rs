@@ -266,7 +266,7 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
     if !only_directories && !input.contains(['*', '?']) {
         return Ok(vec![literal]);
     }
-    match fs.stat(&literal, StatOptions::default()).await {
+    match fs.stat(&literal, StatOptions::new().current(true)).await {
         Ok(status) if only_directories && !status.is_dir() => {
             let message = "it is a file, but the trailing slash requires a directory";
             return Err(FsError::on(ErrorKind::NotADirectory, &literal, message));
@@ -323,7 +323,7 @@ async fn existing(
 ) -> Result<Vec<FsPath>> {
     let mut matches = Vec::new();
     for path in paths {
-        match fs.stat(&path, StatOptions::default()).await {
+        match fs.stat(&path, StatOptions::new().current(true)).await {
             Ok(status) if only_directories && !status.is_dir() => {}
             Ok(_) => matches.push(path),
             Err(error) if is_missing(&error) => {}

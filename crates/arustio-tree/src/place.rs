@@ -48,7 +48,7 @@ impl TreePath {
                 Err(error) if is_missing(&error) => Ok(None),
                 Err(error) => Err(local::local_error("stat", path, &error)),
             },
-            Self::Namespace(path) => match fs.stat(path, StatOptions::default()).await {
+            Self::Namespace(path) => match fs.stat(path, StatOptions::new().current(true)).await {
                 Ok(status) => Ok(Some(TreeEntry::from_status(String::new(), &status))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(error),

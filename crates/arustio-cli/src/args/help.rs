@@ -122,7 +122,7 @@ pub const PATH_SETTINGS: [(&str, &str); 6] = [
     ),
     (
         "names.ttl",
-        "How long a FUSE mount may cache directory entries, such as 1h. Use it for data \
+        "How long FUSE mounts and libraries may cache metadata, such as 1h. Use it for data \
       that rarely changes.",
     ),
     (

@@ -28,6 +28,7 @@ use crate::config::{ClientConfig, Verify, env_var};
 use crate::effects::{EffectRunner, RunnerServices, WaitNotifier, WaitPolicy};
 use crate::error::Result;
 use crate::metadata::session::{SessionConfig, Sessions};
+use crate::metadata::status_cache::StatusCache;
 use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::NamespaceOps;
@@ -179,7 +180,7 @@ impl Builder {
     }
 
     /// Sets the kind of program that `arustio admin clients` shows for the client. The default is
-    /// [`ClientKind::Library`].
+    /// [`ClientKind::Library`]. Only that kind and Python cache statuses under `names.ttl`.
     #[must_use]
     pub fn kind(mut self, kind: ClientKind) -> Self {
         self.kind = kind;
@@ -350,7 +351,9 @@ impl Builder {
             Some(registry) => registry,
             None => Arc::new(UfsRegistry::with_all(entropy.bits() as u64)),
         };
+        let statuses = Arc::new(StatusCache::for_client(self.kind));
         let sessions = Sessions::new(SessionConfig {
+            statuses: Arc::clone(&statuses),
             metadata: Arc::clone(&metadata),
             identity,
             principal: self.principal,
@@ -390,15 +393,18 @@ impl Builder {
                 trusted_stores: self.trusted_stores,
             },
         ));
-        let ufs_sync = Arc::new(UfsSync::new(
-            Arc::clone(&metadata),
-            sessions.clone(),
-            Arc::clone(&mounts),
-            Arc::clone(&cache),
-            tasks.clone(),
-            Arc::clone(&entropy),
-            config.sync.clone(),
-        ));
+        let ufs_sync = Arc::new(
+            UfsSync::new(
+                Arc::clone(&metadata),
+                sessions.clone(),
+                Arc::clone(&mounts),
+                Arc::clone(&cache),
+                tasks.clone(),
+                Arc::clone(&entropy),
+                config.sync.clone(),
+            )
+            .for_client(self.kind),
+        );
         let effects = EffectRunner::start(
             RunnerServices {
                 metadata: Arc::clone(&metadata),
@@ -425,6 +431,7 @@ impl Builder {
             ufs_sync: Arc::clone(&ufs_sync),
             effects: Arc::clone(&effects),
             commands,
+            statuses,
             entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
         });

@@ -410,7 +410,7 @@ impl Client {
     async fn remove(&self, path: &FsPath, removal: Removal) -> Result<()> {
         let is_tree = removal == Removal::Tree;
         for _ in 0..MAX_REMOVE_ATTEMPTS {
-            let status = self.stat(path, StatOptions::new().resolve_link(is_tree));
+            let status = self.stat(path, StatOptions::new().current(true).resolve_link(is_tree));
             let status = status.await.map_err(|error| error.as_part_of("remove"))?;
             if let Some((kind, message)) = removal.rejects(&status) {
                 return Err(FsError::on(kind, path, message).during("remove"));

@@ -25,6 +25,8 @@ pub struct OpenOptions {
     /// Allows any metadata server to respond from its local state, however stale it is. Default:
     /// `false`.
     pub stale_ok: bool,
+    /// Bypasses the cache for `names.ttl`, as [`StatOptions::current`] does. Default: `false`.
+    pub current: bool,
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
     pub version: Option<Arc<FileStatus>>,
@@ -44,6 +46,7 @@ pub struct OpenOptions {
 
 setters!(OpenOptions {
     prefetch: bool,
+    current: bool,
     revalidate: bool,
     resolve_headers: bool,
     stale_ok: bool,
@@ -153,6 +156,9 @@ impl Precondition {
 pub struct StatOptions {
     /// Allows any metadata server to respond from its local state, however stale it is.
     pub stale_ok: bool,
+    /// Queries the metadata service even if the client has cached the status under `names.ttl`
+    /// (guarantee R10). Set it if a change depends on the result. `refresh` and `guards` imply it.
+    pub current: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
     /// If `true`, and the file may be a symbolic link ([`FileStatus::maybe_link`]), checks the
@@ -165,12 +171,19 @@ pub struct StatOptions {
     /// listing, this takes one `HEAD` request, which is sent even with `stale_ok` and whose result
     /// all clients share (guarantee S8).
     pub resolve_headers: bool,
+    /// Saves the `HEAD` for a caller that resolves the status again after it has read the file,
+    /// since a read from the store returns the same information. `resolve_headers` then returns
+    /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
+    /// sample of the directory has no link.
+    pub defer_to_read: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
 }
 
 setters!(StatOptions {
+    current: bool,
+    defer_to_read: bool,
     stale_ok: bool,
     refresh: bool,
     resolve_link: bool,

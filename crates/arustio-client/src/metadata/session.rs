@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::Instant;
 
+use super::status_cache::StatusCache;
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
 use crate::error::{FsError, Result};
 use crate::fs::LeaseHolder;
@@ -39,6 +40,7 @@ const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub(crate) struct SessionConfig {
     pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) statuses: Arc<StatusCache>,
     pub(crate) identity: ClusterIdentity,
     pub(crate) principal: Principal,
     pub(crate) clock: Arc<dyn WallClock>,
@@ -362,7 +364,9 @@ impl Sessions {
             };
             let _in_flight = InFlightRequestGuard { sessions: self, id };
             let context = self.0.context(id);
+            let mut invalidation = self.0.config.statuses.invalidate_after(command);
             let reply = self.0.config.metadata.propose(&context, command).await;
+            let reply = reply.inspect(|reply| invalidation.set_outcome(&reply.outcome));
             reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
         })
     }

@@ -7,8 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arustio_types::ErrorKind;
 use arustio_types::meta::FileStatus;
+use arustio_types::{ErrorKind, ObjectHeaders};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -39,21 +39,34 @@ impl ArustioStore {
             let source = "Arustio has no object versions; use `if_match` with an ETag".into();
             return Err(Error::NotSupported { source });
         }
-        let get = |status: FileStatus| async move {
-            let meta = object_meta(key.clone(), &status);
+        let select = |status: &FileStatus| -> object_store::Result<_> {
+            let meta = object_meta(key.clone(), status);
             options.check_preconditions(&meta)?;
             let range = match &options.range {
                 Some(range) => range.as_range(meta.size).map_err(generic_error)?,
                 None => 0..meta.size,
             };
-            let attributes = from_headers(status.headers.as_deref().cloned().unwrap_or_default());
-            let body = if options.head {
-                Ok(stream::empty().boxed())
-            } else {
-                self.start_body(status, range.clone()).await
+            Ok((meta, range))
+        };
+        let get = |status: FileStatus| async move {
+            let selected = select(&status);
+            let read = async {
+                let body = match &selected {
+                    Ok((_, range)) if !options.head => {
+                        self.start_body(status.clone(), range.clone()).await?
+                    }
+                    _ => stream::empty().boxed(),
+                };
+                Ok((body, self.headers_of(status).await?))
             };
+            let (body, headers) = match read.await {
+                Ok(read) => read,
+                Err(error) => return Ok(Err(error)),
+            };
+            let (meta, range) = selected?;
+            let attributes = from_headers(headers);
             let key = key.clone();
-            Ok(body.map(|body| GetResult {
+            Ok(Ok(GetResult {
                 payload: GetResultPayload::Stream(
                     body.map_err(move |error| read_error(&key, error)).boxed(),
                 ),
@@ -63,7 +76,8 @@ impl ArustioStore {
                 extensions: Extensions::new(),
             }))
         };
-        self.read_current_version(key, StatOptions::new().resolve_headers(true), get)
+        let lookup = StatOptions::new().resolve_headers(true);
+        self.read_current_version(key, lookup.defer_to_read(!options.head), get)
             .await
     }
 
@@ -113,6 +127,19 @@ impl ArustioStore {
                 result => return result.map_err(|error| read_error(key, error)),
             }
         }
+    }
+
+    /// Returns the headers of the version `status`. After a read, that needs no store request.
+    async fn headers_of(&self, status: FileStatus) -> Result<ObjectHeaders> {
+        let mut status = Arc::new(status);
+        if status.headers.is_none() {
+            let options = OpenOptions::new().version(Arc::clone(&status));
+            let open = self
+                .client
+                .open_with(&status.path, options.resolve_headers(true));
+            status = open.await?.status();
+        }
+        Ok(status.headers.as_deref().cloned().unwrap_or_default())
     }
 
     async fn open_version(&self, status: FileStatus) -> Result<Box<dyn FileReader>> {

@@ -6,6 +6,8 @@
 //! syncing, cache fills and fallbacks are implemented once. A batched file is one block of one
 //! content id, so it cannot mix versions (R1).
 
+mod cached_statuses;
+
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -78,15 +80,7 @@ impl ReadPath {
         paths: &[FsPath],
         metadata_error: &OnceLock<FsError>,
     ) -> Vec<Result<Bytes>> {
-        if let Some(error) = metadata_error.get() {
-            return vec![Err(error.clone()); paths.len()];
-        }
-        let statuses = match self.stat_batch(paths).await {
-            Ok(statuses) => statuses,
-            Err(error) => {
-                return vec![Err(metadata_error.get_or_init(|| error).clone()); paths.len()];
-            }
-        };
+        let statuses = self.stat_batch_cached(paths, metadata_error).await;
         let cached = self.read_cached_files(&statuses).await;
         self.prepare_store_reads(&statuses, &cached).await;
         let mut results = Vec::with_capacity(paths.len());

@@ -319,6 +319,10 @@ impl Fetcher {
         if read.entry.link && !content.status.is_link() {
             self.record_symlink().await;
         }
+        if !object.noncurrent {
+            let ufs_sync = &self.read_path.ufs_sync;
+            ufs_sync.observe_read(&content.mounted, &content.status, &read.entry);
+        }
         Ok(StoreRangeReader {
             cacheable: self.read_path.config.cache && !read.entry.recently_modified,
             is_load: self.counters.is_prefetch,
@@ -367,7 +371,10 @@ impl Fetcher {
             if error.kind() != ErrorKind::Stale {
                 return Err(error);
             }
-            self.content.relocate(&self.read_path, object).await
+            let relocated = self.content.relocate(&self.read_path, object).await;
+            let statuses = &self.read_path.namespace.statuses;
+            statuses.invalidate(&self.content.status.path);
+            relocated
         })
     }
 

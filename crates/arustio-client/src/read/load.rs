@@ -98,6 +98,7 @@ async fn run(
         // files are polled while `emit` waits for the consumer.
         let work = AbortOnDropHandle::new(tokio::spawn(async move {
             job.read_path.cache.require_fill(&file).await?;
+            job.read_path.ufs_sync.limit_queued_headers().await;
             Ok(job.load_and_report(file).await)
         }));
         async move { work.await.map_err(|_| task_panicked_error())? }
@@ -108,7 +109,9 @@ async fn run(
             job.emit(LoadEvent::File(file)).await;
             Ok(())
         })
-        .await
+        .await?;
+    job.read_path.ufs_sync.flush_read_headers().await;
+    Ok(())
 }
 
 fn task_panicked_error() -> FsError {

@@ -20,7 +20,7 @@ use super::open_content::{Counters, OpenContent};
 use super::plan::{self, AccessPattern};
 use super::stream;
 use crate::error::{FsError, Result};
-use crate::fs::{FileReader, OpenOptions, ReadStats};
+use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
 use crate::telemetry::timing;
@@ -41,35 +41,23 @@ impl ReadPath {
         path: &FsPath,
         options: OpenOptions,
     ) -> Result<Reader> {
-        let freshness = if options.stale_ok {
-            SyncPolicy::StaleOk
-        } else {
-            SyncPolicy::IfExpired
-        };
+        let lookup = StatOptions::new()
+            .stale_ok(options.stale_ok)
+            .current(options.current)
+            .resolve_headers(options.resolve_headers);
         let started = Instant::now();
         let mut has_requested_headers = false;
         let has_explicit_version = options.version.is_some();
         let status = match options.version {
             Some(version) if options.resolve_headers && version.headers.is_none() => {
-                let current = self
-                    .namespace
-                    .stat_with_headers(&version.path, freshness, &[]);
-                let current = current.await?;
-                if current.content_id() != version.content_id() {
-                    let message = "the file was replaced, so the headers of the requested version \
-                                   are unknown; open it again";
-                    return Err(FsError::on(ErrorKind::Stale, path, message));
-                }
-                current
+                self.with_headers(&version, lookup).await?
             }
             Some(version) => FileStatus::clone(&version),
-            None if options.resolve_headers => {
-                let lookup = self.namespace.lookup_headers(path, freshness, &[]);
-                let (status, is_from_store) = lookup.await?;
-                has_requested_headers = is_from_store;
-                status
+            None => {
+                let found = self.namespace.stat_with(path, &lookup).await?;
+                has_requested_headers = found.has_requested_headers;
+                found.status
             }
-            None => self.namespace.stat(path, freshness).await?,
         };
         if has_explicit_version && let Some(mount) = status.mount {
             // The path was not looked up, so check that its mount still exists. This does not wait
@@ -96,6 +84,26 @@ impl ReadPath {
             ..Counters::default()
         };
         Ok(self.reader(pinned, counters))
+    }
+
+    /// Returns `version` with its headers. Fails with `Stale` if they can no longer be determined.
+    async fn with_headers(&self, version: &FileStatus, lookup: StatOptions) -> Result<FileStatus> {
+        let mut status = version.clone();
+        self.ufs_sync.complete_from_reads(&mut status, true);
+        if status.headers.is_some() {
+            return Ok(status);
+        }
+        let path = &version.path;
+        let current = self
+            .namespace
+            .stat_with(path, &lookup.current(true))
+            .await?;
+        if current.status.content_id() != version.content_id() {
+            let message = "the file was replaced, so the headers of the requested version are \
+                           unknown; open it again";
+            return Err(FsError::on(ErrorKind::Stale, path, message));
+        }
+        Ok(current.status)
     }
 
     /// Opens the version of a file that `status` describes. The first read switches to the current

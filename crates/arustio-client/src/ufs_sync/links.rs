@@ -8,6 +8,10 @@
 //!
 //! The same `HEAD` returns the file's headers (S8). A lookup that needs those shares the requests
 //! in flight, but does not check other files.
+//!
+//! A caller that verifies each file when it reads it can rely on a [`sample`] instead.
+
+mod sample;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -58,6 +62,10 @@ struct Directory {
     choosing: tokio::sync::Mutex<()>,
     /// The files being checked. Each channel closes when its batch has ended.
     in_flight: Mutex<HashMap<FsPath, watch::Receiver<()>>>,
+    /// Held while a sample is taken. Locked before all other locks.
+    sampling: tokio::sync::Mutex<()>,
+    /// Locked before the map of directories.
+    sample: Mutex<sample::LinkSample>,
 }
 
 /// The files that one caller checks for being symbolic links. Dropping it wakes the callers that
@@ -96,15 +104,16 @@ impl LinkChecks {
     /// Lets the next batch of symbolic link checks in the directory of `path` include `count` more
     /// files.
     pub(super) fn add_credits(&self, path: &FsPath, count: usize) {
-        let directory = path
-            .parent()
-            .and_then(|dir| self.0.lock().get(&dir).cloned());
-        if let Some(directory) = directory {
+        if let Some(directory) = path.parent().and_then(|dir| self.tracked(&dir)) {
             let earn = |credits: usize| Some(credits.saturating_add(count).min(MAX_BATCH));
             let credits = &directory.credits;
             // The closure never returns `None`, so this cannot fail.
             let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earn);
         }
+    }
+
+    fn tracked(&self, path: &FsPath) -> Option<Arc<Directory>> {
+        self.0.lock().get(path).cloned()
     }
 
     fn directory(&self, path: &FsPath) -> Arc<Directory> {

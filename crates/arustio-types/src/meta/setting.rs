@@ -53,7 +53,7 @@ pub struct PathConf {
     pub sync_interval: Option<SyncInterval>,
     /// `block.size`: the size of the blocks into which files are split for caching.
     pub block_size: Option<BlockSize>,
-    /// `names.ttl`: how long a FUSE mount may cache directory entries and the files that they
+    /// `names.ttl`: how long a client may cache directory entries and the files that they
     /// resolve to. Intended for trees that rarely change (guarantee M7).
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.

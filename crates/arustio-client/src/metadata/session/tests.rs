@@ -116,6 +116,7 @@ impl Fixture {
         let metadata: Arc<dyn MetadataClient> = Arc::<FakeService>::clone(&service);
         let sessions = Sessions::new(SessionConfig {
             metadata,
+            statuses: Arc::default(),
             identity: ClusterIdentity::default(),
             principal: Principal::default(),
             clock: Arc::new(SystemClock),

@@ -1,0 +1,130 @@
+//! The lookup behind an application's `stat` and `open`.
+//!
+//! It adds two things to the lookups that the client makes for itself: the cache for `names.ttl`
+//! (R10), and the link target and headers of a file that is known only from a listing (U2, S8).
+
+use arustio_types::FsPath;
+use arustio_types::meta::FileStatus;
+
+use super::{MAX_HEAD_CHECKS, NamespaceOps, SyncPolicy};
+use crate::error::Result;
+use crate::fs::StatOptions;
+use crate::metadata::status_cache::LookupStart;
+
+/// The result of [`NamespaceOps::stat_with`].
+pub(crate) struct FoundStatus {
+    pub(crate) status: FileStatus,
+    /// Whether the lookup had to request the headers from the store.
+    pub(crate) has_requested_headers: bool,
+}
+
+impl NamespaceOps {
+    /// Returns the status of `path` as `options` specify.
+    pub(crate) async fn stat_with(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+    ) -> Result<FoundStatus> {
+        let bypasses_cache = options.current || options.refresh || !options.guards.is_empty();
+        if !bypasses_cache && let Some(status) = self.cached_status(path, options) {
+            return Ok(FoundStatus {
+                status,
+                has_requested_headers: false,
+            });
+        }
+        let start = self.statuses.start_lookup();
+        let found = Box::pin(self.stat_uncached(path, options)).await;
+        if bypasses_cache {
+            // Later lookups must not return anything older than this one.
+            self.statuses.invalidate(path);
+        } else if !options.stale_ok
+            && let Ok(found) = &found
+        {
+            self.cache_status(&found.status, start).await;
+        }
+        found
+    }
+
+    /// Returns the cached status of `path`, if it has everything that `options` request.
+    pub(crate) fn cached_status(&self, path: &FsPath, options: &StatOptions) -> Option<FileStatus> {
+        let mut status = self.statuses.get(path)?;
+        // An unmount or a revoked grant closes the mount.
+        if !self.mounts.keep_open(status.mount?) {
+            return None;
+        }
+        status.headers.take_if(|_| !options.resolve_headers);
+        self.ufs_sync
+            .complete_from_reads(&mut status, options.resolve_headers);
+        let is_incomplete = (options.resolve_headers && status.headers.is_none())
+            || (options.resolve_link && status.maybe_link);
+        (!is_incomplete).then_some(status)
+    }
+
+    /// Caches the result of a lookup, if it is a file under `names.ttl`.
+    pub(crate) async fn cache_status(&self, status: &FileStatus, start: LookupStart) {
+        if let Some(mount) = status.mount
+            && self.statuses.accepts(status)
+            && self.mounts.mounted(mount).await.is_ok()
+        {
+            self.statuses.insert(status, start);
+        }
+    }
+
+    async fn stat_uncached(&self, path: &FsPath, options: &StatOptions) -> Result<FoundStatus> {
+        let policy = if options.refresh {
+            SyncPolicy::Always
+        } else if options.stale_ok {
+            SyncPolicy::StaleOk
+        } else {
+            SyncPolicy::IfExpired
+        };
+        let guards = &options.guards;
+        let headers = options.resolve_headers;
+        let mut status = self.lookup(path, policy, guards, headers).await?;
+        self.ufs_sync.complete_from_reads(&mut status, headers);
+        let has_requested_headers =
+            headers && !options.defer_to_read && !status.is_dir() && status.headers.is_none();
+        if has_requested_headers {
+            let resolved = self.ufs_sync.resolve_headers(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            let lookup = self.stat_with_headers(path, SyncPolicy::IfExpired, guards);
+            status = lookup.await?;
+        } else if options.resolve_link && !headers {
+            status = self.check_link(status, options).await?;
+        }
+        Ok(FoundStatus {
+            status,
+            has_requested_headers,
+        })
+    }
+
+    /// Checks in the store whether `status` is a symbolic link, if that is unknown, and returns the
+    /// resulting status.
+    async fn check_link(
+        &self,
+        mut status: FileStatus,
+        options: &StatOptions,
+    ) -> Result<FileStatus> {
+        let path = &status.path.clone();
+        let guards = &options.guards;
+        if !options.defer_to_read {
+            self.ufs_sync.count_link_lookup(path);
+        } else if self.ufs_sync.may_skip_link_check(&status).await {
+            return Ok(status);
+        }
+        for _ in 0..MAX_HEAD_CHECKS {
+            if !status.maybe_link {
+                break;
+            }
+            let resolved = self.ufs_sync.resolve_link(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            status = self
+                .stat_guarded(path, SyncPolicy::IfExpired, guards)
+                .await?;
+        }
+        if status.is_link() {
+            self.ufs_sync.distrust_link_sample(path);
+        }
+        Ok(status)
+    }
+}
