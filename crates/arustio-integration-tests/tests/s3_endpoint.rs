@@ -9,6 +9,7 @@ mod fixture;
 mod http;
 mod listing;
 mod objects;
+mod request_counts;
 mod revalidation;
 mod role;
 mod tls;

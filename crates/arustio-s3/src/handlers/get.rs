@@ -52,9 +52,18 @@ pub(crate) async fn find(
     key: &str,
     refresh: bool,
 ) -> S3Result<FileStatus> {
+    find_with(context, bucket, key, StatOptions::new().refresh(refresh)).await
+}
+
+async fn find_with(
+    context: &Context,
+    bucket: &str,
+    key: &str,
+    options: StatOptions,
+) -> S3Result<FileStatus> {
     // A key that is not a valid path cannot exist.
     if let Ok(path) = names::object_path(bucket, key) {
-        let options = StatOptions::new().resolve_headers(true).refresh(refresh);
+        let options = options.resolve_headers(true);
         match context.client().stat(&path, options).await {
             Ok(status) if !key.ends_with('/') && !status.is_dir() => return Ok(status),
             Ok(status) if key.ends_with('/') => {
@@ -103,13 +112,21 @@ pub(crate) async fn open<T>(
 ) -> S3Result<OpenObject<T>> {
     for _ in 0..MAX_VERSIONS_TRIED {
         // A read that has failed with `Stale` has refreshed the entry.
-        let status = Arc::new(find(context, bucket, key, false).await?);
-        let (range, selection) = select(&status)?;
+        let lookup = StatOptions::new().defer_to_read(true);
+        let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
+        let mut selected = select(&status);
+        if selected.is_err() && status.headers.is_none() {
+            // No read follows, and a `304 Not Modified` has the object's headers too.
+            status = Arc::new(find(context, bucket, key, false).await?);
+            selected = select(&status);
+        }
+        let (range, mut selection) = selected?;
+        let had_headers = status.headers.is_some();
         let may_switch = is_first_read(context, &range) || names_version(context);
         let data = if status.is_dir() {
             None
         } else {
-            match read(context, &status, range).await {
+            match read_with_headers(context, &mut status, range).await {
                 Err(error) if error.kind() == ErrorKind::Stale && may_switch => continue,
                 // Clients retry a 5xx status, and would then get a range of the new version.
                 Err(error) if error.kind() == ErrorKind::Stale => {
@@ -123,6 +140,9 @@ pub(crate) async fn open<T>(
                 result => Some(result.map_err(from_fs)?),
             }
         };
+        if !had_headers {
+            (_, selection) = select(&status)?;
+        }
         return Ok(OpenObject {
             status,
             selection,
@@ -133,6 +153,24 @@ pub(crate) async fn open<T>(
         SlowDown,
         "the object is being replaced faster than it can be read; retry later"
     ))
+}
+
+/// Starts a [`read`], and adds the headers to `status` if it has none. If the read has reached the
+/// store, they come from its response (S8).
+async fn read_with_headers(
+    context: &Context,
+    status: &mut Arc<FileStatus>,
+    range: Range<u64>,
+) -> arustio_client::Result<(Arc<dyn FileReader>, RangeReader)> {
+    let data = read(context, status, range).await?;
+    if status.headers.is_none() {
+        let options = OpenOptions::new().version(Arc::clone(status));
+        let open = context
+            .client()
+            .open_with(&status.path, options.resolve_headers(true));
+        *status = open.await?.status();
+    }
+    Ok(data)
 }
 
 /// Starts to read `range` of exactly the version that `status` describes.
