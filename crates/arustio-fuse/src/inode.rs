@@ -293,6 +293,14 @@ impl Inode {
         self.state.lock().version.clone()
     }
 
+    /// Returns whether this file may still turn out to be a symbolic link. A file that was read or
+    /// written has been verified by its `open`.
+    pub(crate) fn may_be_link(&self) -> bool {
+        let is_unresolved = self.version().is_some_and(|version| version.maybe_link);
+        let io = self.io();
+        is_unresolved && !io.was_read && io.staging.is_none()
+    }
+
     pub(crate) fn settings(&self) -> Settings {
         self.state.lock().settings
     }

@@ -77,7 +77,7 @@ use inode::InodeTable;
 use locks::{NameLocks, UploadGate};
 use namespace::Namespace;
 use operations::entries::Entries;
-use operations::files::Files;
+use operations::files::{FetchCredits, Files};
 use operations::rotation::KernelRetries;
 use prefetch::Prefetcher;
 use publish::Publisher;
@@ -402,6 +402,7 @@ fn compose(
         kernel,
         passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
         umask: config.umask,
+        fetch_credits: FetchCredits::default(),
         prefetched: parking_lot::Mutex::default(),
     });
     Session {

@@ -41,6 +41,16 @@ pub(crate) struct Namespace {
     pub(crate) reads: ReadLog,
 }
 
+/// How a lookup determines whether a file that is known only from a listing is a symbolic link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkCheck {
+    Exact,
+    /// A scan of a large directory may rely on a sample.
+    Sampled,
+    /// The caller determines it.
+    Skip,
+}
+
 impl Namespace {
     /// Returns the retry state for one operation, whose deadline starts now.
     pub(crate) fn retry(&self) -> Retry {
@@ -107,11 +117,22 @@ impl Namespace {
         entry: &Entry,
         refresh: bool,
     ) -> Result<Option<FileStatus>, FsError> {
+        self.stat_with(entry, refresh, LinkCheck::Exact).await
+    }
+
+    /// Returns what is at `entry` like [`stat`](Self::stat), with the given check for a link.
+    pub(crate) async fn stat_with(
+        &self,
+        entry: &Entry,
+        refresh: bool,
+        check: LinkCheck,
+    ) -> Result<Option<FileStatus>, FsError> {
         let stat = |path, guards| async move {
             let options = StatOptions::new()
                 .guards(guards)
                 .refresh(refresh)
-                .resolve_link(true);
+                .resolve_link(check != LinkCheck::Skip)
+                .defer_to_read(check == LinkCheck::Sampled);
             self.fs.stat(&path, options).await
         };
         match self.retry().run(|| self.at(entry, stat)).await {

@@ -243,6 +243,9 @@ impl Filesystem for Session {
         let attributes = Arc::clone(&self.attributes);
         self.reply_attr(reply, async move {
             let inode = inode?;
+            if !inode.is_open() {
+                files.entries.verify_regular_file(&inode).await?;
+            }
             if let Some(size) = size {
                 if kill_suid_gid {
                     files.drop_privileges(&inode);

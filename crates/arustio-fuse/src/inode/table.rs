@@ -407,7 +407,7 @@ impl InodeTable {
         }
         let is_contended = !index.contended.is_empty()
             && (state.entry.as_ref()).is_some_and(|e| index.contended.contains_key(&e.key()));
-        // Only a lookup finds out whether such a file is a symbolic link.
+        // A later lookup may find that such a file is a symbolic link.
         let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
         let may_cache = matches!(source, Source::Listing) || !state.settings.names_ttl.is_zero();
         if may_cache && !is_contended && !is_unresolved {

@@ -17,7 +17,7 @@ use crate::contents::Contents;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, InodeTable, Observed, ROOT};
 use crate::locks::NameLocks;
-use crate::namespace::{IfPruned, Namespace};
+use crate::namespace::{IfPruned, LinkCheck, Namespace};
 use crate::operations::rotation::{KernelRetries, Try};
 use crate::publish::Publisher;
 use crate::read_log::Destruction;
@@ -38,6 +38,11 @@ pub(crate) struct Entries {
 impl Entries {
     /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        self.lookup_with(entry, LinkCheck::Sampled).await
+    }
+
+    /// Looks up `entry` like [`lookup`](Self::lookup), with the given check for a symbolic link.
+    pub(crate) async fn lookup_with(&self, entry: &Entry, check: LinkCheck) -> Result<Arc<Inode>> {
         self.recovery.wait_for(entry).await;
         let mut is_repeated = false;
         loop {
@@ -51,7 +56,7 @@ impl Entries {
             let observed = Observed::now();
             let status = self
                 .namespace
-                .stat(entry, false)
+                .stat_with(entry, false, check)
                 .await
                 .map_err(errno::log)?;
             if !is_repeated && self.restore_if_written(entry, status.as_ref()).await? {
@@ -114,6 +119,27 @@ impl Entries {
         Err(Errno::STALE)
     }
 
+    /// Fails with `ESTALE` if a file that a lookup has not checked is a symbolic link (M16). The
+    /// kernel then repeats the lookup and follows the link.
+    pub(crate) async fn verify_regular_file(&self, inode: &Arc<Inode>) -> Result<()> {
+        if !inode.may_be_link() {
+            return Ok(());
+        }
+        let _name = inode.lock_shared(&self.locks).await;
+        let Some(entry) = inode.entry() else {
+            return inode.is_open().then_some(()).ok_or(Errno::STALE);
+        };
+        let observed = Observed::now();
+        let status = self.namespace.stat(&entry, false).await;
+        let is_same_file = |status: &FileStatus| status.id == inode.id() && !status.is_link();
+        let Some(status) = status.map_err(errno::log)?.filter(is_same_file) else {
+            self.inodes.outdated(inode);
+            return Err(Errno::STALE);
+        };
+        self.inodes.refresh(inode, status, observed);
+        Ok(())
+    }
+
     /// Refreshes the attributes of an inode if they have expired. If another host has replaced the
     /// file, an open file keeps its old attributes, and the call fails with `ESTALE` for a file
     /// that is not open.
@@ -136,7 +162,8 @@ impl Entries {
                 return Ok(());
             };
             let observed = Observed::now();
-            is_current = match self.namespace.stat(&entry, false).await {
+            let stat = self.namespace.stat_with(&entry, false, LinkCheck::Sampled);
+            is_current = match stat.await {
                 Ok(status) => status.is_some_and(|s| self.inodes.refresh(inode, s, observed)),
                 Err(error) if error.kind() == ErrorKind::Moved => false,
                 Err(error) => return Err(errno::log(error)),

@@ -3,6 +3,8 @@
 //! A reader sees the version that it opened, plus appends. The first write gives the inode a staging
 //! file, which every handle of the inode then reads.
 
+mod links;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 use tokio::time::{Instant, sleep};
 
+pub(crate) use self::links::FetchCredits;
 use crate::attributes::{Attributes, Grant, Kind, Permissions, User};
 use crate::contents::{Contents, is_gone};
 use crate::errno::{self, Result, disk_error};
@@ -98,6 +101,7 @@ pub(crate) struct Files {
     pub(crate) umask: u32,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
+    pub(crate) fetch_credits: FetchCredits,
 }
 
 impl Files {
@@ -108,7 +112,7 @@ impl Files {
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
         let retry = self.contents.namespace.retry();
         loop {
-            let inode = self.entries.lookup(entry).await?;
+            let inode = self.lookup_for_read(entry).await?;
             let version = version_to_fetch(&inode).filter(|_| self.inodes.is_contended(entry));
             let Some(version) = version else {
                 return Ok(inode);
@@ -147,6 +151,11 @@ impl Files {
         let mode = request.write_mode();
         let grant = request.grant(inode.attributes().permissions.uid, self.umask);
         self.entries.validate(&inode, mode.is_some()).await?;
+        if mode.is_some() {
+            self.entries.verify_regular_file(&inode).await?;
+        } else {
+            self.fetch_and_verify(&inode).await?;
+        }
         if let Some(entry) = inode.entry() {
             this_try.check_path(&entry).map_err(errno::log)?;
         }
@@ -283,6 +292,7 @@ impl Files {
         }
         match version_to_fetch(inode).filter(|_| request.write_mode().is_none()) {
             Some(version) => {
+                self.fetch_credits.record_open(&version);
                 let fetched = self.contents.fetch_head(inode, &version).await;
                 fetched.map_err(|error| self.read_failed(inode, error))
             }

@@ -30,4 +30,5 @@ mod pruning;
 mod publishing;
 mod resources;
 mod restarts;
+mod small_files;
 mod stale_reads;

@@ -1,0 +1,105 @@
+//! Listed files that are small enough to be symbolic links (M16).
+
+use std::fs;
+
+use arustio_testkit::s3::S3Operation;
+
+use crate::fixture::{BUCKET, Cluster, append, eventually, read};
+use crate::isolation::isolated;
+use crate::syscalls::truncate;
+
+const FILES: u64 = 200;
+
+fn put_labels(cluster: &Cluster, dir: &str) {
+    for number in 0..FILES {
+        cluster.put(&format!("{dir}/{number:03}.txt"), "label");
+    }
+}
+
+fn put_link(cluster: &Cluster, key: &str, target: &'static str) {
+    let metadata = [("mode".to_owned(), "41471".to_owned())].into();
+    cluster
+        .s3
+        .backdoor()
+        .put_with_metadata(BUCKET, key, target, metadata);
+}
+
+fn list_bucket(cluster: &Cluster) {
+    cluster.cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
+    cluster.cli(&["fs", "sync", "-r", "/data"]);
+    cluster.s3.stats().reset();
+}
+
+fn requests(cluster: &Cluster, operation: S3Operation) -> u64 {
+    cluster.s3.stats().snapshot().requests(operation)
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        put_labels(&cluster, "set");
+        put_link(&cluster, "set/190-latest", "000.txt");
+        list_bucket(&cluster);
+        let mount = cluster.mount("mount");
+        let started = tokio::time::Instant::now();
+        assert!(mount.shell("ls -l set").contains("190-latest -> 000.txt"));
+        // One lookup per second is checked, and so are the ten files after the link.
+        let heads = requests(&cluster, S3Operation::HeadObject);
+        assert!(heads <= 32 + started.elapsed().as_secs(), "{heads}");
+        assert_eq!(requests(&cluster, S3Operation::GetObject), 1);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m16_a_link_that_the_sample_missed_is_followed() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        for dir in ["read", "append", "truncate", "stat"] {
+            put_labels(&cluster, dir);
+            put_link(&cluster, &format!("{dir}/120.txt"), "000.txt");
+        }
+        list_bucket(&cluster);
+        let mount = cluster.mount("mount");
+        let scanned_link = |dir: &str| {
+            mount.shell(&format!("ls -l {dir}"));
+            mount.path(&format!("{dir}/120.txt"))
+        };
+        assert_eq!(read(scanned_link("read")), "label");
+        append(scanned_link("append"), "!").unwrap();
+        assert_eq!(cluster.text("append/000.txt"), "label!");
+        truncate(&scanned_link("truncate"), 2).unwrap();
+        cluster.wait_for_text("truncate/000.txt", "la");
+        let link = scanned_link("stat");
+        eventually(|| fs::read_link(&link));
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m16_shuffled_cold_reads_cost_one_request_per_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        put_labels(&cluster, "flat");
+        for number in 0..FILES {
+            cluster.put(&format!("samples/{number}/label"), "label");
+        }
+        put_link(&cluster, "samples/latest", "7");
+        list_bucket(&cluster);
+        let mount = cluster.mount("mount");
+        for number in (0..FILES).map(|index| index * 77 % FILES) {
+            assert_eq!(read(mount.path(&format!("flat/{number:03}.txt"))), "label");
+            assert_eq!(
+                read(mount.path(&format!("samples/{number}/label"))),
+                "label"
+            );
+        }
+        assert_eq!(requests(&cluster, S3Operation::GetObject), 2 * FILES);
+        // The first eight reads, and one sample.
+        let heads = requests(&cluster, S3Operation::HeadObject);
+        assert!(heads <= 8 + 16, "{heads}");
+        assert_eq!(read(mount.path("samples/latest/label")), "label");
+    });
+}
