@@ -118,6 +118,10 @@ async fn hub_commit_is_listed_once_for_all_clients() {
 #[tokio::test]
 async fn r3_cached_hub_commit_needs_no_requests_even_after_a_restart() {
     let mut cluster = TestCluster::start().await;
+    // Only a wiped server has an engine that survives a restart.
+    cluster.stop_all().await;
+    cluster.servers[0].wipe();
+    cluster.start_all().await;
     let hub = FakeWebServer::start().await.unwrap();
     hub.commit("org/model", "main", &[("dir/f", b"content")]);
     let fs = cluster.client().await;
