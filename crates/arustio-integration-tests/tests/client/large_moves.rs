@@ -84,7 +84,8 @@ impl SteppedMove {
         put_large(&cluster, "a", Self::SIZE);
         cluster.fault(on_parts(FaultAction::SlowDown));
         let mover = fs.clone();
-        let task = tokio::spawn(async move { mover.mv("/data/a", "/data/b").await.unwrap() });
+        // The timeout of the `mv` helper would expire during the skipped time.
+        let task = tokio::spawn(async move { mover.rename("/data/a", "/data/b").await.unwrap() });
         wait_for_progress(&fs, 0, Self::SIZE).await;
         Self {
             cluster,
