@@ -330,7 +330,9 @@ impl WritePath {
             .transpose()?;
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
-        let replaced = self.file_to_replace(path, &options).await?;
+        let replaced = self.file_to_replace(path, &options).await;
+        // A caller whose precondition fails must find the current version when it retries (R11).
+        let replaced = replaced.inspect_err(|_| self.namespace.statuses.invalidate(path))?;
         let edited = options.precondition.version();
         let (write_id, content) =
             upload.unwrap_or_else(|| (self.entropy.write_id(), self.entropy.content_id()));

@@ -10,6 +10,7 @@ use arustio_client::{
     MkdirOptions, OpenOptions, Precondition, ReadStats, RenameOptions, Result,
 };
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::path::MAX_TARGET;
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -200,7 +201,7 @@ impl TreeRunner<'_> {
         overwrite: bool,
         keep_links: bool,
     ) -> Result<JobOutcome> {
-        let (from, to, size, replaces, link) = match step {
+        let (from, to, size, replaces, mut link) = match step {
             CopyStep::File {
                 from,
                 to,
@@ -226,6 +227,16 @@ impl TreeRunner<'_> {
             }
         };
         let _permit = self.acquire_permits(size).await;
+        if self.preserve_links
+            && link.is_none()
+            && matches!(from, TreePath::Local(_))
+            && size.is_some_and(|size| size <= MAX_TARGET as u64)
+        {
+            // A FUSE mount may show a link as a small file until it is opened (M16). The copy
+            // reports any error.
+            drop(self.open(&from).await);
+            link = self.preserved_link(&from)?.and_then(|entry| entry.target);
+        }
         // Try an exclusive create first: most targets are new, and an overwrite has to check the
         // existing object in the store. This does not work for a pipe, whose data can be read only
         // once.

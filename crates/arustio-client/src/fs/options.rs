@@ -157,7 +157,7 @@ pub struct StatOptions {
     /// Allows any metadata server to respond from its local state, however stale it is.
     pub stale_ok: bool,
     /// Queries the metadata service even if the client has cached the status under `names.ttl`
-    /// (guarantee R10). Set it if a change depends on the result. `refresh` and `guards` imply it.
+    /// (guarantee R11). Set it if a change depends on the result. `refresh` and `guards` imply it.
     pub current: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
@@ -174,7 +174,7 @@ pub struct StatOptions {
     /// Saves the `HEAD` for a caller that resolves the status again after it has read the file,
     /// since a read from the store returns the same information. `resolve_headers` then returns
     /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
-    /// sample of the directory has no link.
+    /// sample of the directory has no link, or if the store is down.
     pub defer_to_read: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.

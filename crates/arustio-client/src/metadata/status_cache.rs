@@ -1,4 +1,4 @@
-//! Caches the status of files under a path with `names.ttl` (R10).
+//! Caches the status of files under a path with `names.ttl` (R11).
 //!
 //! Every command of this client invalidates the paths that it may have changed, before its caller
 //! sees the outcome. A lookup that overlaps an invalidation is not cached, because its response may
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn r10_the_cache_stays_within_its_capacity() {
+    fn r11_the_cache_stays_within_its_capacity() {
         let cache = StatusCache {
             capacity_bytes: 10 * entry_bytes(&file("/000")),
             state: Mutex::default(),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn r10_an_invalidation_covers_its_tree_and_the_lookups_in_flight() {
+    fn r11_an_invalidation_covers_its_tree_and_the_lookups_in_flight() {
         let cache = StatusCache::for_client(ClientKind::Library);
         let start = cache.start_lookup();
         for path in ["/a", "/a/b.txt", "/a/b/c", "/a/b/d/e", "/a/b0"] {

@@ -1,7 +1,7 @@
 //! The lookup behind an application's `stat` and `open`.
 //!
 //! It adds two things to the lookups that the client makes for itself: the cache for `names.ttl`
-//! (R10), and the link target and headers of a file that is known only from a listing (U2, S8).
+//! (R11), and the link target and headers of a file that is known only from a listing (U2, S8).
 
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
@@ -90,12 +90,29 @@ impl NamespaceOps {
             let lookup = self.stat_with_headers(path, SyncPolicy::IfExpired, guards);
             status = lookup.await?;
         } else if options.resolve_link && !headers {
-            status = self.check_link(status, options).await?;
+            status = self.check_link_unless_outage(status, options).await?;
         }
         Ok(FoundStatus {
             status,
             has_requested_headers,
         })
+    }
+
+    /// Runs [`check_link`](Self::check_link). A caller that verifies the file when it reads it does
+    /// not wait for a store that is down.
+    async fn check_link_unless_outage(
+        &self,
+        status: FileStatus,
+        options: &StatOptions,
+    ) -> Result<FileStatus> {
+        let may_skip = options.defer_to_read && status.maybe_link;
+        let Some(mount) = status.mount.filter(|_| may_skip) else {
+            return self.check_link(status, options).await;
+        };
+        let check = Box::pin(self.check_link(status.clone(), options));
+        let checked = self.ufs_sync.unless_outage(mount, &status.path, check);
+        let checked = checked.await?;
+        Ok(checked.unwrap_or(status))
     }
 
     /// Checks in the store whether `status` is a symbolic link, if that is unknown, and returns the

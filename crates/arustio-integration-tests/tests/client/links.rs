@@ -8,7 +8,7 @@ use arustio_client::{
     Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
     Precondition, Result, StatOptions,
 };
-use arustio_testkit::s3::S3Operation;
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::{Command, FileStatus};
@@ -188,4 +188,13 @@ async fn u2_resolving_notices_an_object_that_changed_after_the_listing() {
     let replaced = resolved(&fs, 0).await.unwrap();
     assert_eq!((replaced.size, replaced.target), (16, None));
     assert_fails(resolved(&fs, 100).await, ErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn r10_a_link_check_that_can_wait_for_the_read_is_skipped_in_an_outage() {
+    let cluster = listed_directory().await;
+    let fs = cluster.client().await;
+    cluster.fault(FaultRule::new(FaultAction::Hang));
+    let options = StatOptions::new().resolve_link(true).defer_to_read(true);
+    assert!(fs.stat(&p("/data/001"), options).await.unwrap().maybe_link);
 }

@@ -1,8 +1,9 @@
-//! R10: a client caches the status of files under `names.ttl`.
+//! R11: a client caches the status of files under `names.ttl`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arustio_admin::JoinRoles;
 use arustio_client::{
     CacheControl as _, Client, CreateOptions, ErrorKind, FileSystem as _, LoadOptions,
     MountControl as _, OpenOptions, Precondition, StatOptions,
@@ -51,7 +52,7 @@ async fn size(fs: &Client, path: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn r10_only_files_under_the_setting_are_looked_up_without_a_request() {
+async fn r11_only_files_under_the_setting_are_looked_up_without_a_request() {
     let (cluster, other) = TestCluster::mounted().await;
     create_data_set(&cluster, &other, HOUR).await;
     other.write("/data/outside", "old").await.unwrap();
@@ -81,7 +82,7 @@ async fn r10_only_files_under_the_setting_are_looked_up_without_a_request() {
 }
 
 #[tokio::test]
-async fn r10_a_cached_status_expires() {
+async fn r11_a_cached_status_expires() {
     let ttl = Duration::from_millis(200);
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, ttl).await;
@@ -97,7 +98,7 @@ async fn r10_a_cached_status_expires() {
 }
 
 #[tokio::test]
-async fn r10_a_client_sees_its_own_changes_immediately() {
+async fn r11_a_client_sees_its_own_changes_immediately() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     let [a, b, c] = FILES;
@@ -116,7 +117,7 @@ async fn r10_a_client_sees_its_own_changes_immediately() {
 }
 
 #[tokio::test]
-async fn r10_changes_use_the_current_version() {
+async fn r11_changes_use_the_current_version() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     read_in_every_way(&fs).await;
@@ -139,7 +140,7 @@ async fn r10_changes_use_the_current_version() {
 }
 
 #[tokio::test]
-async fn r10_a_read_that_finds_its_version_missing_drops_the_cached_status() {
+async fn r11_a_read_that_finds_its_version_missing_drops_the_cached_status() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     cluster.put("set/cold", "old");
@@ -160,7 +161,7 @@ async fn reader(cluster: &TestCluster) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r10_a_revoked_grant_ends_the_use_of_cached_statuses() {
+async fn r11_a_revoked_grant_ends_the_use_of_cached_statuses() {
     let (cluster, admin) = TestCluster::mounted().await;
     create_data_set(&cluster, &admin, HOUR).await;
     let fs = reader(&cluster).await;
@@ -170,9 +171,13 @@ async fn r10_a_revoked_grant_ends_the_use_of_cached_statuses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r10_cached_files_stay_readable_without_a_quorum() {
+async fn r11_cached_files_stay_readable_without_a_quorum() {
     let mut cluster = TestCluster::bootstrapped(3).await;
-    let mut node = cluster.block_node(|_| ());
+    // Users connect only to a node that has joined with a token, and so has a certificate.
+    let operator = cluster.admin();
+    let join = operator.create_join_token(JoinRoles::Block, HOUR).await;
+    let token = join.unwrap().token;
+    let mut node = cluster.block_node(|config| config.cluster.token = Some(token.into()));
     node.start().await;
     let admin = cluster.client().await;
     cluster
@@ -182,7 +187,14 @@ async fn r10_cached_files_stay_readable_without_a_quorum() {
     create_data_set(&cluster, &admin, HOUR).await;
     admin.close().await.unwrap();
     let fs = reader(&cluster).await;
-    read_in_every_way(&fs).await;
+    // The node accepts block tokens only after its first heartbeat.
+    eventually(async || {
+        cluster.s3.stats().reset();
+        read_in_every_way(&fs).await;
+        let requests = cluster.s3.stats().snapshot().total().requests;
+        (requests == 0).then_some(()).ok_or("not from the cache")
+    })
+    .await;
     for server in &mut cluster.servers[1..] {
         server.stop().await;
     }

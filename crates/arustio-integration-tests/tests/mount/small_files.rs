@@ -57,7 +57,7 @@ fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
 fn m16_a_link_that_the_sample_missed_is_followed() {
     isolated(|| {
         let cluster = Cluster::start();
-        for dir in ["read", "append", "truncate", "stat"] {
+        for dir in ["read", "append", "truncate", "stat", "mirror"] {
             put_labels(&cluster, dir);
             put_link(&cluster, &format!("{dir}/120.txt"), "000.txt");
         }
@@ -74,6 +74,10 @@ fn m16_a_link_that_the_sample_missed_is_followed() {
         cluster.wait_for_text("truncate/000.txt", "la");
         let link = scanned_link("stat");
         eventually(|| fs::read_link(&link));
+        let from = format!("local:{}", mount.path("mirror").display());
+        let to = format!("local:{}", cluster.path("copy").display());
+        cluster.cli(&["fs", "mirror", "--links", &from, &to]);
+        assert!(cluster.path("copy/120.txt").is_symlink());
     });
 }
 

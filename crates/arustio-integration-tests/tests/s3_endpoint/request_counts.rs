@@ -132,7 +132,7 @@ async fn s8_a_cold_get_of_the_object_store_costs_one_request_and_only_a_writer_r
 }
 
 #[tokio::test]
-async fn s6_r10_the_endpoint_ignores_names_ttl() {
+async fn s6_r11_the_endpoint_ignores_names_ttl() {
     let s3 = listed(&["f"]).await;
     assert_eq!(s3.get("/bucket/f").await.body, "old");
     s3.fs.write("/bucket/f", "new").await.unwrap();

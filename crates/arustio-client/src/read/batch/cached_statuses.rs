@@ -1,4 +1,4 @@
-//! Looks up the files of a batch through the cache for `names.ttl` (R10).
+//! Looks up the files of a batch through the cache for `names.ttl` (R11).
 
 use std::sync::OnceLock;
 

@@ -6,12 +6,13 @@
 //! the type.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
 use arustio_types::path::MAX_TARGET;
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{Files, version_to_fetch};
 use crate::errno::{self, Result};
@@ -25,6 +26,8 @@ const CREDITS_PER_OPEN: u32 = 2;
 const MIN_FETCH_CREDITS: u32 = 16;
 /// Bounds the files that are fetched without being opened after the reads have stopped.
 const MAX_FETCH_CREDITS: u32 = 128;
+/// The time after which lookups stop fetching, because they must not wait out a store outage.
+const LOOKUP_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Predicts whether the lookup of a file that may be a symbolic link is followed by a read.
 #[derive(Debug, Default)]
@@ -59,7 +62,11 @@ impl Files {
                 return Ok(inode);
             }
             self.fetch_credits.record_fetch();
-            let Err(errno) = self.fetch_and_verify(&inode).await else {
+            let verified = timeout(LOOKUP_FETCH_TIMEOUT, self.fetch_and_verify(&inode)).await;
+            if verified.is_err() {
+                *self.fetch_credits.0.lock() = 0;
+            }
+            let Err(errno) = verified.unwrap_or(Err(Errno::STALE)) else {
                 return Ok(inode);
             };
             self.inodes.forget(inode.number, 1);
