@@ -56,6 +56,8 @@ pub(crate) enum SyncPolicy {
     /// Sync if the metadata is older than the path's `sync.interval` (see R3 in
     /// `docs/semantics.md`).
     IfExpired,
+    /// Sync like `IfExpired`, but never accept older metadata, because a change depends on it.
+    Strict,
     /// Sync regardless of the metadata's age.
     Always,
 }
@@ -65,7 +67,7 @@ impl SyncPolicy {
     pub(crate) fn consistency(self) -> Consistency {
         match self {
             Self::StaleOk => Consistency::Stale,
-            Self::IfExpired | Self::Always => Consistency::Linearizable,
+            Self::IfExpired | Self::Strict | Self::Always => Consistency::Linearizable,
         }
     }
 }
@@ -139,6 +141,7 @@ impl NamespaceOps {
             };
         }
         let force = sync_policy == SyncPolicy::Always;
+        let is_strict = sync_policy != SyncPolicy::IfExpired;
         let check = if headers {
             HeaderCheck::Record
         } else {
@@ -167,6 +170,8 @@ impl NamespaceOps {
                     let is_outdated = if force {
                         let outcome = self.ufs_sync.refresh_with(&status, true, check).await;
                         outcome.map(|outcome| outcome != SyncOutcome::Unchanged)
+                    } else if is_strict {
+                        self.ufs_sync.revalidate_strictly(&status, check).await
                     } else {
                         self.ufs_sync.revalidate(&status, check).await
                     };
@@ -180,7 +185,7 @@ impl NamespaceOps {
                     let outcome = if force && !refreshed {
                         self.ufs_sync.sync_missing(&absent, true).await.map(Some)
                     } else {
-                        self.ufs_sync.revalidate_missing(&absent).await
+                        self.ufs_sync.revalidate_missing(&absent, is_strict).await
                     };
                     match outcome.map_err(unguarded)?.ok_or_else(|| not_found(path))? {
                         SyncOutcome::Updated => {}

@@ -280,7 +280,9 @@ impl UfsSync {
                 result => return result,
             }
         }
-        let force = check.max_age.is_zero();
+        // With an interval of zero, the server finds the entry expired anyway.
+        let interval = status.freshness.and_then(|it| it.max_age());
+        let force = check.max_age.is_zero() && interval != Some(Duration::ZERO);
         let scope = match check.headers {
             HeaderCheck::Record if !force => RefreshScope::Headers,
             _ => entry_scope(force),

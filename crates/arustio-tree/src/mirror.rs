@@ -420,8 +420,8 @@ impl TreeRunner<'_> {
             }
         }
         for side in [from, to] {
-            if let TreePath::Namespace(path) = side {
-                self.refresh(path).await?;
+            if let Some(path) = mounts.namespace_path(side)? {
+                self.refresh(&path).await?;
             }
         }
         let top = match from.stat(self.fs).await? {

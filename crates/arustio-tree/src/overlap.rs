@@ -62,6 +62,16 @@ impl MountSnapshot {
         Ok(self.resolve(place)?.location)
     }
 
+    /// Returns the path of `place` in the namespace, also if it is seen through a FUSE mount.
+    pub(crate) fn namespace_path(&self, place: &TreePath) -> Result<Option<FsPath>> {
+        if let TreePath::Namespace(path) = place {
+            return Ok(Some(path.clone()));
+        }
+        let (_, path) = self.stores.locate(place);
+        let mount = containing_mount(self.system_mounts(place)?, &path);
+        Ok(mount.and_then(|mount| shown_by_fuse(mount, &path)))
+    }
+
     /// Fails with `InvalidArgument` if one of `from` and `to` contains the other.
     pub(crate) fn reject_overlap(&self, from: &TreePath, to: &TreePath) -> Result<()> {
         let source = self.locate(from)?;

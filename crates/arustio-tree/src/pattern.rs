@@ -342,7 +342,7 @@ async fn matching(
     let pattern = NamePattern::new(pattern)?;
     let mut matches = Vec::new();
     for directory in directories {
-        let mut entries = fs.list(directory, ListOptions::default());
+        let mut entries = fs.list(directory, ListOptions::new().current(true));
         while let Some(entry) = entries.try_next().await? {
             let name = entry.path.name().unwrap_or_default();
             // Listing a file returns the file itself, which is not a child entry.
@@ -368,7 +368,7 @@ async fn matching_recursively(
     let matcher = NamePattern::new(&pattern)?;
     let mut matches = Vec::new();
     for directory in &directories {
-        let options = ListOptions::new().recursive(true);
+        let options = ListOptions::new().recursive(true).current(true);
         let mut entries = fs.list(directory, options);
         while let Some(entry) = entries.try_next().await? {
             let relative = entry.path.relative_to(directory).unwrap_or_default();

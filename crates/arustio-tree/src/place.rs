@@ -82,6 +82,7 @@ impl TreePath {
             Self::Namespace(path) => path.clone(),
         };
         let options = ListOptions::new()
+            .current(true)
             .recursive(true)
             .skip_mounts(scope == Scope::SameMount);
         let entries = fs.list(&top, options);

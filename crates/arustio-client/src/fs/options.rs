@@ -25,7 +25,7 @@ pub struct OpenOptions {
     /// Allows any metadata server to respond from its local state, however stale it is. Default:
     /// `false`.
     pub stale_ok: bool,
-    /// Bypasses the cache for `names.ttl`, as [`StatOptions::current`] does. Default: `false`.
+    /// Accepts no outdated metadata, as [`StatOptions::current`] does. Default: `false`.
     pub current: bool,
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
@@ -157,7 +157,8 @@ pub struct StatOptions {
     /// Allows any metadata server to respond from its local state, however stale it is.
     pub stale_ok: bool,
     /// Queries the metadata service even if the client has cached the status under `names.ttl`
-    /// (guarantee R11). Set it if a change depends on the result. `refresh` and `guards` imply it.
+    /// (guarantee R11), and accepts nothing older than `sync.interval`, even during an outage (R10).
+    /// Set it if a change depends on the result. `refresh` implies it.
     pub current: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
@@ -201,6 +202,9 @@ pub struct ListOptions {
     /// Allows any metadata server to respond from its local state, however stale it is. The store
     /// is never queried, even for a directory that has not been loaded yet.
     pub stale_ok: bool,
+    /// Fails during an outage of the store instead of returning expired entries (guarantee R10). Set
+    /// it if a change depends on the result.
+    pub current: bool,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
@@ -225,6 +229,7 @@ pub struct ListOptions {
 setters!(ListOptions {
     recursive: bool,
     stale_ok: bool,
+    current: bool,
     skip_mounts: bool,
     start_after: impl Into<Option<String>>,
     seek_in_store: bool,

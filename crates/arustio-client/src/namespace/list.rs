@@ -31,7 +31,7 @@ use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -88,6 +88,8 @@ impl NamespaceOps {
                 skip_mounts: options.skip_mounts,
                 sync_policy: if options.stale_ok {
                     SyncPolicy::StaleOk
+                } else if options.current {
+                    SyncPolicy::Strict
                 } else {
                     SyncPolicy::IfExpired
                 },
@@ -366,22 +368,29 @@ impl<'a> Lister<'a> {
         let Some(max_age) = listing_max_age(&dir, elapsed) else {
             return Ok(None);
         };
+        let is_strict = self.sync_policy == SyncPolicy::Strict;
         let mounts = &self.namespace.mounts;
         if !mounts.mounted(mount).await?.is_reader() {
-            let start = Box::pin(self.start_sync(mount, &dir, max_age, hint));
-            let started = if is_listable_in_outage(&dir) {
+            let start = || self.start_sync(mount, &dir, max_age, hint).boxed();
+            let started = if !is_strict && is_listable_in_outage(&dir) {
                 ufs_sync
                     .unless_outage(mount, &dir.path, start)
                     .await
                     .map(Option::flatten)
             } else {
-                start.await
+                start().await
             };
             match started {
                 Err(error) if mounts.became_reader(mount, &error).await => {}
                 started => return started,
             }
         }
+        // During an outage, a server skips the sync of a loaded directory unless it is forced.
+        let max_age = if is_strict && dir.loaded {
+            Duration::ZERO
+        } else {
+            max_age
+        };
         let scope = if self.recursive {
             RefreshScope::Tree(max_age)
         } else {

@@ -5,6 +5,7 @@
 
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
+use futures::FutureExt as _;
 
 use super::{MAX_HEAD_CHECKS, NamespaceOps, SyncPolicy};
 use crate::error::Result;
@@ -75,6 +76,8 @@ impl NamespaceOps {
             SyncPolicy::Always
         } else if options.stale_ok {
             SyncPolicy::StaleOk
+        } else if options.current {
+            SyncPolicy::Strict
         } else {
             SyncPolicy::IfExpired
         };
@@ -109,9 +112,13 @@ impl NamespaceOps {
         let Some(mount) = status.mount.filter(|_| may_skip) else {
             return self.check_link(status, options).await;
         };
-        let check = Box::pin(self.check_link(status.clone(), options));
+        let check = || self.check_link(status.clone(), options).boxed();
         let checked = self.ufs_sync.unless_outage(mount, &status.path, check);
-        let checked = checked.await?;
+        let checked = match checked.await {
+            // A server has run the check for this reader.
+            Err(error) if error.is_outage() => None,
+            checked => checked?,
+        };
         Ok(checked.unwrap_or(status))
     }
 

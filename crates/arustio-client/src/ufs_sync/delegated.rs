@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use arustio_types::meta::store_access::{ListingHint, RefreshReport, RefreshRequest, RefreshScope};
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
-use arustio_types::{FsPath, MountId};
+use arustio_types::{ErrorKind, FsPath, MountId};
+use futures::FutureExt as _;
 
 use super::revalidate::is_listable_in_outage;
 use super::{HeaderCheck, SyncDir, SyncOutcome, UfsSync};
-use crate::error::{Result, not_found};
+use crate::error::{FsError, Result, not_found};
 use crate::fs::SyncSummary;
 
 impl UfsSync {
@@ -81,7 +82,7 @@ impl UfsSync {
                 let outcome = if force {
                     Some(self.sync_missing(&absent, true).await?)
                 } else {
-                    self.revalidate_missing(&absent).await?
+                    self.revalidate_missing(&absent, false).await?
                 };
                 let exists = outcome.is_some_and(|it| it != SyncOutcome::Unchanged)
                     && matches!(
@@ -112,16 +113,23 @@ impl UfsSync {
             RefreshScope::Link(following) => {
                 self.link_checks
                     .add_credits(&status.path, following as usize);
-                self.resolve_link(&status.path).await?;
+                let check = || self.resolve_link(&status.path).boxed();
+                let checked = self
+                    .unless_outage(request.mount, &status.path, check)
+                    .await?;
+                let message =
+                    "cannot check for a link, because the store does not respond; retry later";
+                checked
+                    .ok_or_else(|| FsError::on(ErrorKind::Unavailable, &status.path, message))?;
             }
             RefreshScope::Directory(max_age) | RefreshScope::Tree(max_age) if status.is_dir() => {
-                let sync = Box::pin(self.list_for_reader(request, &status, max_age));
+                let sync = || self.list_for_reader(request, &status, max_age).boxed();
                 summary = if is_listable_in_outage(&status) && !max_age.is_zero() {
                     self.unless_outage(request.mount, &status.path, sync)
                         .await?
                         .unwrap_or_default()
                 } else {
-                    sync.await?
+                    sync().await?
                 };
             }
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => {

@@ -58,12 +58,17 @@ impl NewPaths {
 
     /// Returns whether `path` or one of its ancestors was found empty within `max_age`.
     pub(super) fn is_free(&self, mount: MountId, path: &FsPath, max_age: Duration) -> bool {
-        let mut empty = self.empty.lock();
-        std::iter::successors(Some(path.clone()), FsPath::parent).any(|path| {
-            empty
-                .get(&(mount, path))
-                .is_some_and(|it| it.checked_at.elapsed() < max_age)
-        })
+        std::iter::successors(Some(path.clone()), FsPath::parent)
+            .any(|path| self.was_empty(mount, path, max_age))
+    }
+
+    /// Returns whether `path` itself was found empty within `max_age`. Whatever the namespace has
+    /// there now is newer than that.
+    pub(super) fn was_empty(&self, mount: MountId, path: FsPath, max_age: Duration) -> bool {
+        self.empty
+            .lock()
+            .get(&(mount, path))
+            .is_some_and(|it| it.checked_at.elapsed() < max_age)
     }
 
     /// Returns whether `dir` was found empty within `max_age` and this client is now creating files

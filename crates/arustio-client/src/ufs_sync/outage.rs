@@ -16,12 +16,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::UfsSync;
 use crate::error::Result;
-use crate::mounts::OpenedMount;
+use crate::mounts::{MountTable, OpenedMount};
 
 /// How long a sync runs before the store is tested, and the interval between tests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a store may take to respond to a test, including retries.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a sync that has failed is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time without a read after which a client stops testing a store that is down.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name that a test requests. It does not have to exist.
@@ -65,16 +67,16 @@ impl StoreCheck {
 impl UfsSync {
     /// Runs `sync`, which revalidates metadata at `path` for a read. Returns `None` instead if the
     /// store of `mount` is down or throttling, immediately if that is already known.
-    pub(crate) async fn unless_outage<T>(
+    pub(crate) async fn unless_outage<'a, T>(
         &self,
         mount: MountId,
         path: &FsPath,
-        sync: BoxFuture<'_, Result<T>>,
+        sync: impl Fn() -> BoxFuture<'a, Result<T>> + Send + Sync,
     ) -> Result<Option<T>> {
         let mounted = self.mounts.mounted(mount).await?;
         if mounted.is_reader() {
             // The server that runs the sync applies this rule.
-            return sync.await.map(Some);
+            return sync().await.map(Some);
         }
         let check = Arc::clone(self.store_checks.0.lock().entry(mount).or_default());
         *check.last_read.lock() = Some(Instant::now());
@@ -82,15 +84,26 @@ impl UfsSync {
             return Ok(None);
         }
         let key = UfsKey::new(&format!("{}{CHECKED_NAME}", mounted.directory_key(path)?));
+        let deadline = Instant::now() + CHECK_INTERVAL + CHECK_TIMEOUT;
+        let attempts = async {
+            loop {
+                match sync().await {
+                    Err(error) if error.is_retryable_store_error() && Instant::now() < deadline => {
+                    }
+                    result => return result,
+                }
+                sleep(self.entropy.jitter(RETRY_DELAY)).await;
+            }
+        };
         let silence = async {
             sleep(CHECK_INTERVAL).await;
-            while check.responds(&mounted, &key).await {
-                sleep(CHECK_INTERVAL).await;
+            while check.responds(&mounted, &key).await || Instant::now() < deadline {
+                sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! {
             biased;
-            result = sync => match result {
+            result = attempts => match result {
                 Err(error) if error.is_retryable_store_error() => {}
                 result => return result.map(Some),
             },
@@ -99,17 +112,29 @@ impl UfsSync {
         if !mounted.usage.has_outage.swap(true, Ordering::Relaxed) {
             let mount = &mounted.entry.spec.path;
             tracing::warn!(%mount, "the store does not respond; serving metadata that may be out of date");
-            self.tasks.background(await_recovery(check, mounted, key));
+            self.tasks.background(await_recovery(
+                check,
+                Arc::clone(&self.mounts),
+                mounted,
+                key,
+            ));
         }
         Ok(None)
     }
 }
 
 /// Ends the outage of `mounted` when its store responds, or when no read depends on it anymore.
-async fn await_recovery(check: Arc<StoreCheck>, mounted: Arc<OpenedMount>, key: UfsKey) {
+async fn await_recovery(
+    check: Arc<StoreCheck>,
+    mounts: Arc<MountTable>,
+    mut mounted: Arc<OpenedMount>,
+    key: UfsKey,
+) {
     sleep(CHECK_INTERVAL).await;
     while check.is_in_use() && !check.responds(&mounted, &key).await {
         sleep(CHECK_INTERVAL).await;
+        // An operator may have given the mount another endpoint.
+        mounted = mounts.mounted(mounted.id()).await.unwrap_or(mounted);
     }
     mounted.usage.has_outage.store(false, Ordering::Relaxed);
 }

@@ -12,6 +12,8 @@ use arustio_types::meta::status::is_within;
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
 use arustio_types::meta::{FileStatus, QueryResponse};
+use arustio_types::path::name_fault;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::listing::{DirWalk, WalkScope};
@@ -45,12 +47,45 @@ impl UfsSync {
         if check.max_age.is_zero() {
             return self.sync_known(status, check).await.map(|_| true);
         }
+        if !status.is_dir()
+            && self
+                .new_paths
+                .was_empty(mount, status.path.clone(), check.max_age)
+        {
+            return Ok(false);
+        }
         check.accepts_object = !status.is_dir();
-        let sync = Box::pin(self.sync_known(status, check));
+        let sync = || self.sync_known(status, check).boxed();
         Ok(self
             .unless_outage(mount, &status.path, sync)
             .await?
             .is_some())
+    }
+
+    /// Revalidates `status` for a read on which a change depends. Neither a large working set nor an
+    /// outage extends its bound.
+    pub(crate) async fn revalidate_strictly(
+        &self,
+        status: &FileStatus,
+        headers: HeaderCheck,
+    ) -> Result<bool> {
+        let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
+            return Ok(false);
+        };
+        let Some(mut max_age) = freshness
+            .interval
+            .max_age()
+            .filter(|max_age| !status.mount_point && !is_within(freshness.age, *max_age))
+        else {
+            return Ok(false);
+        };
+        if self.mounts.mounted(mount).await?.is_reader() {
+            // A server extends the bound of any sync that is not forced.
+            max_age = Duration::ZERO;
+        }
+        self.sync_known(status, EntryCheck::new(max_age, headers))
+            .await
+            .map(|_| true)
     }
 
     /// Returns whether a read can use `status` as it is. If the leader expects more reads after it
@@ -71,7 +106,7 @@ impl UfsSync {
             let this = Arc::clone(self);
             let status = status.clone();
             self.tasks.background(async move {
-                let sync = Box::pin(this.sync_known(&status, check));
+                let sync = || this.sync_known(&status, check).boxed();
                 if let Err(error) = this.unless_outage(mount, &status.path, sync).await {
                     // The first read after the expiry reports it.
                     tracing::debug!(%error, "failed to revalidate metadata before its expiry");
@@ -83,13 +118,18 @@ impl UfsSync {
     }
 
     /// Checks the store for a name that the namespace does not have. Returns `None` if the name
-    /// counts as missing without that.
-    pub(crate) async fn revalidate_missing(&self, absent: &Absent) -> Result<Option<SyncOutcome>> {
+    /// counts as missing without that. With `is_strict`, an outage is an error.
+    pub(crate) async fn revalidate_missing(
+        &self,
+        absent: &Absent,
+        is_strict: bool,
+    ) -> Result<Option<SyncOutcome>> {
         let Some(mount) = absent.mount else {
             return Ok(None);
         };
         let path = absent.dir.join(&absent.name)?;
-        self.mounts.mounted(mount).await?.check_key_len(&path)?;
+        let mounted = self.mounts.mounted(mount).await?;
+        mounted.check_key_len(&path)?;
         self.new_paths.record_missing(&path, absent);
         let max_age = max_age_of_absence(absent);
         if is_within(absent.age, max_age)
@@ -97,9 +137,9 @@ impl UfsSync {
         {
             return Ok(None);
         }
-        let sync = self.sync_missing(absent, false);
-        if max_age.is_zero() || absent.unloaded_since.is_some() {
-            return sync.await.map(Some);
+        let sync = || self.sync_missing(absent, is_strict && mounted.is_reader());
+        if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {
+            return sync().await.map(Some);
         }
         self.unless_outage(mount, &path, sync).await
     }
@@ -123,7 +163,12 @@ impl UfsSync {
     ) -> BoxFuture<'a, Result<Option<(SyncDir, SyncLock)>>> {
         Box::pin(async move {
             let mounted = self.mounts.mounted(mount).await?;
-            let prefix = &hint.name_prefix;
+            // A reader supplies the prefix. With a slash, the listing would omit the subdirectory
+            // that it starts in, and the merge would remove that.
+            let prefix = match name_fault(&hint.name_prefix) {
+                None => hint.name_prefix.as_str(),
+                Some(_) => "",
+            };
             let walk_depth = hint
                 .walk_depth
                 .map(|depth| depth.max(mounted.entry.spec.path.depth()));

@@ -6,9 +6,12 @@ use std::time::Duration;
 
 use arustio_client::internal::key_order::{KeyQuery, KeyWalk};
 use arustio_client::types::access::Access;
+use arustio_client::types::meta::FileStatus;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
+use arustio_client::types::meta::store_access::{ListingHint, RefreshRequest, RefreshScope};
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, SyncOptions,
+    Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, Result, StatOptions,
+    SyncOptions,
 };
 use arustio_meta::MetadataStore as _;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -25,7 +28,12 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts a cluster whose bucket has `keys`, and whose metadata does not expire during a test.
 async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let cluster = TestCluster::bootstrapped(1).await;
+    let fs = cluster.client().await;
+    cluster
+        .mount(&fs, "/data", "s3://test-bucket")
+        .await
+        .unwrap();
     keys.iter().for_each(|key| cluster.put(key, "x"));
     set_interval(&fs, HOUR).await;
     cluster.s3.stats().reset();
@@ -61,9 +69,13 @@ async fn restart(cluster: &mut TestCluster) {
     cluster.start_all().await;
 }
 
+async fn stat(fs: &Client, path: &str) -> Result<FileStatus> {
+    fs.stat(&p(path), StatOptions::new()).await
+}
+
 async fn stat_all(fs: &Client, keys: &[String]) {
     for key in keys {
-        fs.metadata(format!("/data/{key}")).await.unwrap();
+        stat(fs, &format!("/data/{key}")).await.unwrap();
     }
 }
 
@@ -124,7 +136,6 @@ async fn r3_shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
 async fn r3_unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
     let keys = data_set(1_200, 7);
     let (mut cluster, fs) = cluster_with(&keys).await;
-    keys.iter().for_each(|key| cluster.put(key, ""));
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
     take_lists(&cluster);
@@ -176,8 +187,7 @@ async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
         changed.shuffle(&mut rng);
         restart(&mut cluster).await;
         let check = async |key: &String| {
-            let size = fs
-                .metadata(format!("/data/{key}"))
+            let size = stat(&fs, &format!("/data/{key}"))
                 .await
                 .map(|status| status.size);
             assert_eq!(
@@ -231,16 +241,11 @@ async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_t
 async fn l1_a_range_leaves_a_nested_mount_alone() {
     let keys = data_set(200, 2);
     let (cluster, fs) = cluster_with(&keys).await;
-    let inner = tempfile::tempdir().unwrap();
-    std::fs::write(inner.path().join("f"), "inner").unwrap();
-    cluster
-        .mount(
-            &fs,
-            "/data/set/0050-inner",
-            &format!("file://{}", inner.path().display()),
-        )
-        .await
-        .unwrap();
+    cluster.put("inner/f", "inner");
+    let mut inner = cluster.mount_request("/data/set/0050-inner", "s3://test-bucket/inner");
+    inner.readonly = true;
+    fs.mount(inner).await.unwrap();
+    take_lists(&cluster);
     cluster.put("set/0050-inner/hidden", "x");
     stat_all(&fs, &keys).await;
     assert!(take_lists(&cluster) <= 30);
@@ -320,7 +325,7 @@ async fn r3_a_change_appears_during_sustained_reads() {
     set_interval(&fs, Duration::from_secs(1)).await;
     eventually(async || {
         stat_all(&fs, &keys).await;
-        let size = fs.metadata("/data/set/0007/0014").await.unwrap().size;
+        let size = stat(&fs, "/data/set/0007/0014").await.unwrap().size;
         if size == 7 { Ok(()) } else { Err(size) }
     })
     .await;
@@ -336,7 +341,7 @@ async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
         cluster.fault(FaultRule::new(fault));
         for client in [&fs, &reader(&cluster).await] {
             assert_eq!(
-                with_timeout(client.metadata("/data/set/0000/0000"))
+                with_timeout(stat(client, "/data/set/0000/0000"))
                     .await
                     .unwrap()
                     .size,
@@ -363,7 +368,7 @@ async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
         .await;
         cluster.s3.faults().clear();
         eventually(async || {
-            let size = fs.metadata("/data/set/0000/0000").await.unwrap().size;
+            let size = stat(&fs, "/data/set/0000/0000").await.unwrap().size;
             if size == 7 { Ok(()) } else { Err(size) }
         })
         .await;
@@ -378,17 +383,17 @@ async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
 async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_change() {
     let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
     let file = "/data/set/0000/0000";
-    fs.metadata(file).await.unwrap();
+    stat(&fs, file).await.unwrap();
     restart(&mut cluster).await;
     cluster.fault(FaultRule::new(FaultAction::Deny));
-    assert_fails(fs.metadata(file).await, ErrorKind::PermissionDenied);
+    assert_fails(stat(&fs, file).await, ErrorKind::PermissionDenied);
     cluster.s3.faults().clear();
 
     cluster.fault(FaultRule::new(FaultAction::InternalError));
-    fs.metadata(file).await.unwrap();
+    stat(&fs, file).await.unwrap();
     let dir = p("/data/set/0000");
     let (unknown, unlisted, synced, deleted) = tokio::join!(
-        fs.metadata("/data/set/0000/0001"),
+        stat(&fs, "/data/set/0000/0001"),
         fs.list(&dir, ListOptions::new()).try_collect::<Vec<_>>(),
         fs.sync(&dir, SyncOptions::default()),
         fs.rm(file),
@@ -398,5 +403,63 @@ async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_ch
     assert_fails(synced, ErrorKind::Unavailable);
     assert_fails(deleted, ErrorKind::Unavailable);
     set_interval(&fs, Duration::ZERO).await;
-    assert_fails(fs.metadata(file).await, ErrorKind::Unavailable);
+    assert_fails(stat(&fs, file).await, ErrorKind::Unavailable);
+}
+
+#[tokio::test]
+async fn r10_a_few_failed_requests_are_not_an_outage() {
+    let (mut cluster, fs) = cluster_with(&data_set(1, 1)).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    stat(&fs, "/data/set").await.unwrap();
+    cluster.put("set/0000/0000", "changed");
+    cluster.fault(FaultRule::new(FaultAction::InternalError).times(3));
+    assert_eq!(stat(&fs, "/data/set/0000/0000").await.unwrap().size, 7);
+}
+
+#[tokio::test]
+async fn r10_a_read_on_which_a_change_depends_fails_during_an_outage() {
+    let (mut cluster, fs) = cluster_with(&data_set(1, 1)).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    cluster.fault(FaultRule::new(FaultAction::InternalError));
+    for client in [&fs, &reader(&cluster).await] {
+        for path in ["/data/set/0000/0000", "/data/missing"] {
+            let status = client
+                .stat(&p(path), StatOptions::new().current(true))
+                .await;
+            assert_fails(status, ErrorKind::Unavailable);
+        }
+        let entries = client.list(&p("/data"), ListOptions::new().current(true));
+        assert_fails(
+            entries.try_collect::<Vec<_>>().await,
+            ErrorKind::Unavailable,
+        );
+    }
+}
+
+#[tokio::test]
+async fn a6_a_name_prefix_with_a_slash_removes_no_directory() {
+    let (cluster, fs) = cluster_with(&data_set(1, 1)).await;
+    let before = stat(&fs, "/data/set/0000/0000").await.unwrap();
+    let request = RefreshRequest {
+        id: 1,
+        mount: before.mount.unwrap(),
+        path: p("/data"),
+        scope: RefreshScope::Directory(Duration::ZERO),
+        hint: ListingHint {
+            walk_depth: None,
+            name_prefix: "set/".to_owned(),
+        },
+    };
+    cluster
+        .client()
+        .await
+        .refresh_for_reader(&request)
+        .await
+        .unwrap();
+    assert_eq!(
+        stat(&fs, "/data/set/0000/0000").await.unwrap().id,
+        before.id
+    );
 }

@@ -197,7 +197,6 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
 #[tokio::test]
 async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
-    // A page has 1,000 entries, and eight lookups justify listing at most eight pages.
     for i in 0..8_050 {
         cluster.put(&format!("d/f{i:04}"), "x");
     }
@@ -207,7 +206,8 @@ async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
     }
     let stats = cluster.s3.stats().snapshot();
     let lists = stats.requests(S3Operation::ListObjectsV2);
-    assert!((40..60).contains(&lists), "{stats:?}");
+    // Twelve single checks, and three of the nine pages.
+    assert_eq!(lists, 15, "{stats:?}");
 }
 
 #[tokio::test]

@@ -281,8 +281,8 @@ async fn l4_lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
         entry = listing.try_next() => panic!("the lookups outlasted the stall: {entry:?}"),
         () = lookups => {}
     }
-    // Each lookup of a single entry sends one request of each kind.
+    // Each of the first lookups sends one request of each kind. Then a range takes two pages.
     let stats = cluster.s3.stats().snapshot();
-    assert_eq!(stats.requests(S3Operation::HeadObject), 20);
-    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 20);
+    assert_eq!(stats.requests(S3Operation::HeadObject), 11);
+    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 13);
 }

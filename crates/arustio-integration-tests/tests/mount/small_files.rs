@@ -76,7 +76,10 @@ fn m16_a_link_that_the_sample_missed_is_followed() {
         eventually(|| fs::read_link(&link));
         let from = format!("local:{}", mount.path("mirror").display());
         let to = format!("local:{}", cluster.path("copy").display());
+        // T3: the mirror syncs a side that it sees through FUSE.
+        cluster.put("mirror/new", "new");
         cluster.cli(&["fs", "mirror", "--links", &from, &to]);
+        assert_eq!(read(cluster.path("copy/new")), "new");
         assert!(cluster.path("copy/120.txt").is_symlink());
     });
 }

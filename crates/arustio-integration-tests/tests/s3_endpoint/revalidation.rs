@@ -67,7 +67,7 @@ async fn s9_the_first_request_of_a_client_finds_a_replacement() {
         }
         for (user_name, user) in User::both(&s3).await {
             for (index, range) in ["head", "", "0-99", "-100"].into_iter().enumerate() {
-                let name = format!("{user_name}-{index}");
+                let name = format!("{user_name}/{index}");
                 user.put(&name, b'a', SIZE);
                 let cached = if range == "-100" { range } else { "0-99" };
                 user.cache(&name, cached, 100).await;
@@ -81,7 +81,7 @@ async fn s9_the_first_request_of_a_client_finds_a_replacement() {
                 }
                 assert_eq!(user.get(&name, "4194304-").await.body, "b", "{name}");
             }
-            let name = format!("{user_name}-deleted");
+            let name = format!("{user_name}/deleted");
             user.put(&name, b'a', SIZE);
             assert_eq!(user.head(&name).await.status, 200);
             s3.cluster
