@@ -15,6 +15,8 @@ use arustio_types::{Backoff, ErrorKind, FsPath, SessionId, Source, UfsKey};
 use arustio_ufs::{DeleteRequest, DeleteResult, delete_many};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
 
 use super::executor::{Assignment, EffectExecutor, StepResult, StopReason};
 use super::in_flight::RunningGuard;
@@ -33,6 +35,10 @@ use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 /// The maximum number of effects, such as object moves or deletes, that one command executes
 /// concurrently.
 const EFFECT_CONCURRENCY: usize = 128;
+
+/// How long a delete waits for others to share its request. It blocks the reuse of its key, so it
+/// must not wait for a large copy.
+const DELETE_BATCH_DELAY: Duration = Duration::from_secs(5);
 
 /// The backoff between background attempts to finish an abandoned intent or effect, each of which
 /// costs two metadata commands. An operation that needs the path does not wait for the next
@@ -183,7 +189,7 @@ impl EffectRunner {
     }
 
     /// Executes effects that do not depend on each other. If the last step of an effect is to delete
-    /// an object, that delete is postponed, and all such deletes are then sent in batches.
+    /// an object, that delete is sent in a batch with others.
     async fn execute_group(
         self: Arc<Self>,
         mounted: Arc<OpenedMount>,
@@ -200,14 +206,42 @@ impl EffectRunner {
             );
             self.execute_until_delete(executor, effect).boxed()
         };
+        // The channel has room for all deletes, so it never delays the copies.
+        let (sender, ready) = mpsc::channel::<PendingDelete>(effects.len().max(1));
         let executions: Vec<_> = effects.into_iter().map(execute).collect();
         let mut results = futures::stream::iter(executions).buffer_unordered(EFFECT_CONCURRENCY);
+        let copy = async move {
+            let mut first_result = Ok(());
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(Some(delete)) => drop(sender.send(delete).await),
+                    result => first_result = first_result.and(result.map(drop)),
+                }
+            }
+            drop(sender);
+            first_result
+        };
+        let (copied, deleted) = tokio::join!(copy, self.delete_in_batches(&mounted, ready).boxed());
+        copied.and(deleted)
+    }
+
+    /// Executes the deletes from `ready`. A batch ends when the channel closes, or after
+    /// [`DELETE_BATCH_DELAY`].
+    async fn delete_in_batches(
+        self: &Arc<Self>,
+        mounted: &OpenedMount,
+        mut ready: mpsc::Receiver<PendingDelete>,
+    ) -> Result<()> {
         let mut first_result = Ok(());
-        let mut deletes = Vec::new();
-        while let Some(result) = results.next().await {
-            first_result = first_result.and(result.map(|delete| deletes.extend(delete)));
+        while let Some(first) = ready.recv().await {
+            let deadline = Instant::now() + DELETE_BATCH_DELAY;
+            let mut batch = vec![first];
+            while let Ok(Some(delete)) = timeout_at(deadline, ready.recv()).await {
+                batch.push(delete);
+            }
+            first_result = first_result.and(self.delete_batch(mounted, batch).await);
         }
-        first_result.and(self.delete_batch(&mounted, deletes).await)
+        first_result
     }
 
     /// Applies `effect` to the store. If its last step is to delete one object, returns that step.

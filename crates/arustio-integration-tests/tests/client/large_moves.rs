@@ -5,9 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_admin::HealthStatus;
-use arustio_client::{Builder, Client, ErrorKind, PendingKind};
+use arustio_client::{
+    Builder, Client, ErrorKind, FileSystem as _, ObjectsMove, PendingKind, RenameOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, with_timeout};
+use arustio_testkit::test_cluster::{
+    BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
+};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -50,13 +54,18 @@ pub(super) fn on_parts(action: FaultAction) -> FaultRule {
 async fn wait_for_progress(fs: &Client, copied: u64, size: u64) {
     eventually(async || {
         let pending = fs.pending_ops().await;
-        let progress = pending.first().and_then(|item| item.progress.as_ref());
-        match progress.filter(|progress| progress.upload_id.is_some()) {
+        let mut copies = pending.iter().filter_map(|item| item.progress.as_ref());
+        match copies.find(|progress| progress.upload_id.is_some()) {
             Some(progress) if (progress.copied, progress.size) == (copied, size) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     })
     .await;
+}
+
+async fn rename(fs: &Client, from: &str, to: &str, objects: ObjectsMove) {
+    let options = RenameOptions::new().objects(objects);
+    fs.rename_with(&p(from), &p(to), options).await.unwrap();
 }
 
 /// A session TTL that outlasts all the time that a test skips.
@@ -68,12 +77,18 @@ struct SteppedMove {
     fs: Client,
     task: JoinHandle<()>,
     copied: u64,
+    suffix: &'static str,
 }
 
 impl SteppedMove {
     const SIZE: u64 = 5 * PART_BYTES;
 
     async fn start() -> Self {
+        Self::start_with("", &[]).await
+    }
+
+    /// Appends `suffix` to the key of the large object, and also creates the `small` objects.
+    async fn start_with(suffix: &'static str, small: &[&str]) -> Self {
         let (cluster, _) = TestCluster::mounted().await;
         let fs = cluster
             .client_with(|config| {
@@ -81,7 +96,10 @@ impl SteppedMove {
                 config.store_timeout = Some(HANG_TIMEOUT);
             })
             .await;
-        put_large(&cluster, "a", Self::SIZE);
+        put_large(&cluster, &format!("a{suffix}"), Self::SIZE);
+        for key in small {
+            cluster.put(key, "small");
+        }
         cluster.fault(on_parts(FaultAction::SlowDown));
         let mover = fs.clone();
         // The timeout of the `mv` helper would expire during the skipped time.
@@ -92,6 +110,7 @@ impl SteppedMove {
             fs,
             task,
             copied: 0,
+            suffix,
         }
     }
 
@@ -105,7 +124,7 @@ impl SteppedMove {
     async fn finish(&mut self) {
         self.cluster.s3.faults().clear();
         with_timeout(&mut self.task).await.unwrap();
-        assert_large(&self.cluster, "b", Self::SIZE);
+        assert_large(&self.cluster, &format!("b{}", self.suffix), Self::SIZE);
     }
 }
 
@@ -146,6 +165,25 @@ async fn p2_a_command_outwaits_pending_wait_only_while_the_copy_makes_progress()
     let (written, ()) = tokio::join!(fs.write("/data/a", "next"), progress);
     written.unwrap();
     assert_eq!(moving.cluster.object("a").unwrap(), "next");
+}
+
+#[tokio::test]
+async fn p2_the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
+    let mut moving = SteppedMove::start_with("/large", &["a/small"]).await;
+    eventually(async || {
+        let pending = moving.fs.pending_ops().await;
+        let copies = pending.iter().filter(|item| item.progress.is_some());
+        (copies.count() == 1).then_some(()).ok_or("not copied")
+    })
+    .await;
+    skip_time(Duration::from_secs(5)).await;
+    with_timeout(moving.fs.write_new("/data/a/small", "next"))
+        .await
+        .unwrap();
+    assert!(!moving.task.is_finished());
+    moving.finish().await;
+    assert_eq!(moving.cluster.object("a/small").unwrap(), "next");
+    assert_eq!(moving.cluster.object("b/small").unwrap(), "small");
 }
 
 #[tokio::test]
