@@ -833,17 +833,14 @@ fn rejected_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
         rejection().prop_map(Outcome::Rejected),
         (path(), of(NAME)).prop_map(|(dir, name)| Outcome::NeedsSync { dir, name }),
-        (TEXT, TEXT, pending_op(), duration(), any::<u64>()).prop_map(
-            |(on, what, pending_op, claimable_in, copied)| {
-                Outcome::Pending(PendingOn {
-                    copied,
-                    on,
-                    what,
-                    pending_op,
-                    claimable_in,
-                })
-            }
-        ),
+        (TEXT, TEXT, pending_op(), duration()).prop_map(|(on, what, pending_op, claimable_in)| {
+            Outcome::Pending(PendingOn {
+                on,
+                what,
+                pending_op,
+                claimable_in,
+            })
+        }),
         Just(Outcome::Superseded),
         Just(Outcome::SessionExpired),
     ]

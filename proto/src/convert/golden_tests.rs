@@ -821,7 +821,6 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
                 what: "somebody writes it".to_owned(),
                 pending_op: PendingOp::Intent(IntentId::new(4)),
                 claimable_in: Duration::from_millis(2500),
-                copied: 0,
             }),
         ),
         ("superseded", Outcome::Superseded),

@@ -164,7 +164,6 @@ impl From<&PendingOn> for wire::PendingOn {
             what: pending.what.clone(),
             pending_op: Some((&pending.pending_op).into()),
             claimable_in: millis(pending.claimable_in),
-            copied: pending.copied,
         }
     }
 }
@@ -177,7 +176,6 @@ impl TryFrom<wire::PendingOn> for PendingOn {
             what: text(pending.what, MAX_TEXT_LEN, "pending.what")?,
             pending_op: message(pending.pending_op, "pending.pending_op")?,
             claimable_in: required_duration(pending.claimable_in, "pending.claimable_in")?,
-            copied: pending.copied,
         })
     }
 }

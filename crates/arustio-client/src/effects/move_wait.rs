@@ -139,14 +139,7 @@ impl EffectRunner {
     /// listing.
     async fn update_moves(&self) -> Result<Vec<Effect>> {
         let known = self.moves.all_effects();
-        let mut pending = Vec::new();
-        // Intents are listed before effects, so this skips them.
-        let mut after = Some(PendingOp::Effect(EffectId::new(0)));
-        while after.is_some() {
-            let page = self.query_pending(after).await?;
-            pending.extend(page.effects);
-            after = page.next;
-        }
+        let pending = self.pending_effects().await?;
         // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.
         for mount in self.moves.mounts() {
             match self.mounts.confirm_write_access(mount).await {

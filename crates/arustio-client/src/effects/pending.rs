@@ -9,7 +9,7 @@ use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
-use arustio_types::{Backoff, ErrorKind, MountId, SessionId, UfsKey};
+use arustio_types::{Backoff, EffectId, ErrorKind, MountId, SessionId, UfsKey};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
@@ -423,6 +423,19 @@ impl EffectRunner {
         Ok(items)
     }
 
+    /// Lists the pending effects of all clients.
+    pub(super) async fn pending_effects(&self) -> Result<Vec<Effect>> {
+        let mut pending = Vec::new();
+        // Intents are listed before effects, so this skips them.
+        let mut after = Some(PendingOp::Effect(EffectId::new(0)));
+        while after.is_some() {
+            let page = self.query_pending(after).await?;
+            pending.extend(page.effects);
+            after = page.next;
+        }
+        Ok(pending)
+    }
+
     /// Queries the records of the pending operations that follow the cursor `after`.
     pub(super) async fn query_pending(&self, after: Option<PendingOp>) -> Result<PendingRecords> {
         let query = Query::Pending {
@@ -579,7 +592,6 @@ fn describe(kind: &EffectKind) -> (String, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arustio_types::EffectId;
 
     fn work(id: u64) -> PendingOpEntry {
         PendingOpEntry {

@@ -76,6 +76,11 @@ impl EffectProgress {
         }
     }
 
+    /// Returns when `effect` last made progress or was first observed, if it is still pending.
+    pub(super) fn progressed_at(&self, effect: EffectId) -> Option<Instant> {
+        self.0.get(&effect).map(|it| it.progressed_at)
+    }
+
     /// Returns whether `effect` has been observed for at least `timeout` without progress.
     pub fn is_stalled(&self, effect: EffectId, timeout: Duration, now: Instant) -> bool {
         let observation = self.0.get(&effect);

@@ -456,9 +456,10 @@ impl EffectRunner {
         wait: &mut PendingWait,
         blocker: &PendingOn,
     ) -> Result<()> {
+        wait.check_progress(self, blocker).boxed().await?;
         let round = wait.begin_round(self, blocker)?;
         let _phase = crate::telemetry::timing::waiting();
-        if self.running.wait(blocker.pending_op, round.time_left).await {
+        if self.running.wait(blocker.pending_op, round.max_wait).await {
             return Ok(());
         }
         if blocker.claimable_in.is_zero() {

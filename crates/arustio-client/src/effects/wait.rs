@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use arustio_types::Backoff;
 use arustio_types::meta::command::{PendingOn, PendingOp};
+use arustio_types::{Backoff, EffectId};
 use tokio::time::Instant;
 
 use super::origin::EffectOrigin;
+use super::progress::EffectProgress;
 use super::runner::EffectRunner;
 use crate::error::{FsError, Result};
 
@@ -14,6 +15,9 @@ pub(super) const POLL_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(20),
     max: Duration::from_secs(1),
 };
+
+/// How often the pending effects are listed within `pending_wait`. A short wait needs no listing.
+const CHECKS_PER_TIMEOUT: u32 = 10;
 
 /// The state of one command's wait for the intents and effects that block it. The wait has a
 /// timeout, and the user is notified once for each blocking operation.
@@ -24,8 +28,10 @@ pub(crate) struct PendingWait {
     blocked_by_writers: Duration,
     waits: u32,
     last_reported: Option<PendingOp>,
-    /// The last blocking operation, and the number of bytes that it had copied.
-    last_progress: Option<(PendingOp, u64)>,
+    /// The last effect that blocked the command.
+    last_effect: Option<EffectId>,
+    progress: EffectProgress,
+    progress_checked_at: Instant,
     /// The last operation that was taken over and that the store denied, with its error.
     pub(super) denied: Option<(PendingOp, FsError)>,
     /// How a blocking operation is executed if it is taken over.
@@ -36,7 +42,9 @@ pub(crate) struct PendingWait {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Round {
     started: Instant,
-    pub(super) time_left: Duration,
+    time_left: Duration,
+    /// The time after which the next round must start.
+    pub(super) max_wait: Duration,
     is_other_writer: bool,
 }
 
@@ -52,7 +60,9 @@ impl PendingWait {
             blocked_by_writers: Duration::ZERO,
             waits: 0,
             last_reported: None,
-            last_progress: None,
+            last_effect: None,
+            progress: EffectProgress::default(),
+            progress_checked_at: Instant::now(),
             denied: None,
         }
     }
@@ -61,8 +71,40 @@ impl PendingWait {
         self.started = Instant::now();
     }
 
+    /// Restarts the timeout if the previous effect no longer blocks the command, or if `blocker` or the
+    /// work in front of it has advanced.
+    pub(super) async fn check_progress(
+        &mut self,
+        runner: &EffectRunner,
+        blocker: &PendingOn,
+    ) -> Result<()> {
+        let PendingOp::Effect(effect) = blocker.pending_op else {
+            return Ok(());
+        };
+        if self
+            .last_effect
+            .replace(effect)
+            .is_some_and(|last| last != effect)
+        {
+            self.restart_timeout();
+        }
+        let timeout = runner.waits.pending_wait;
+        let is_due = self.progress_checked_at.elapsed() >= timeout / CHECKS_PER_TIMEOUT
+            || self.started.elapsed() >= timeout;
+        if is_due && self.origin.is_awaited() {
+            let pending = runner.pending_effects().await?;
+            let before = self.progress.progressed_at(effect);
+            self.progress_checked_at = Instant::now();
+            self.progress.observe(&pending, self.progress_checked_at);
+            if before.is_some() && before != self.progress.progressed_at(effect) {
+                self.restart_timeout();
+            }
+        }
+        Ok(())
+    }
+
     /// Starts to wait for `blocker`. Fails if the timeout has elapsed, or if the store has denied that
-    /// operation in the last round. The timeout restarts whenever the copy of a file makes progress.
+    /// operation in the last round.
     pub(super) fn begin_round(
         &mut self,
         runner: &EffectRunner,
@@ -71,11 +113,6 @@ impl PendingWait {
         let pending_op = blocker.pending_op;
         if let Some((_, error)) = self.denied.take_if(|(denied, _)| *denied == pending_op) {
             return Err(error);
-        }
-        let previous = self.last_progress.replace((pending_op, blocker.copied));
-        if previous.is_some_and(|previous| previous.0 == pending_op && previous.1 != blocker.copied)
-        {
-            self.restart_timeout();
         }
         let is_other_writer = matches!(pending_op, PendingOp::Intent(_))
             && !blocker.claimable_in.is_zero()
@@ -92,6 +129,10 @@ impl PendingWait {
         Ok(Round {
             started: Instant::now(),
             time_left,
+            max_wait: match pending_op {
+                PendingOp::Effect(_) => time_left.min(timeout / CHECKS_PER_TIMEOUT),
+                PendingOp::Intent(_) => time_left,
+            },
             is_other_writer,
         })
     }

@@ -70,6 +70,7 @@ async fn rename(fs: &Client, from: &str, to: &str, objects: ObjectsMove) {
 
 /// A session TTL that outlasts all the time that a test skips.
 const LONG_SESSION_TTL: Duration = Duration::from_secs(3600);
+const PENDING_WAIT: Duration = Duration::from_secs(90);
 
 /// A move from `a` to `b` whose parts the store copies only when the test allows it.
 struct SteppedMove {
@@ -114,6 +115,21 @@ impl SteppedMove {
         }
     }
 
+    /// Returns a new client, and a notification for each wait that it reports.
+    async fn other_client(&self) -> (Client, Arc<Notify>) {
+        let mut config = self.cluster.client_config();
+        config.session_ttl = LONG_SESSION_TTL;
+        config.pending_wait = PENDING_WAIT;
+        let is_waiting = Arc::new(Notify::new());
+        let notifier = Arc::clone(&is_waiting);
+        let builder = Builder::isolated()
+            .config(config)
+            .runtime(Handle::current());
+        let builder = builder.notice(Arc::new(move |_: &str| notifier.notify_one()));
+        let fs = builder.connect().await.unwrap();
+        (fs, is_waiting)
+    }
+
     async fn copy_one_part(&mut self) {
         self.cluster.s3.faults().clear();
         self.cluster.fault(on_parts(FaultAction::SlowDown).skip(1));
@@ -130,18 +146,8 @@ impl SteppedMove {
 
 #[tokio::test]
 async fn p2_a_command_outwaits_pending_wait_only_while_the_copy_makes_progress() {
-    const PENDING_WAIT: Duration = Duration::from_secs(90);
     let mut moving = SteppedMove::start().await;
-    let mut config = moving.cluster.client_config();
-    config.session_ttl = LONG_SESSION_TTL;
-    config.pending_wait = PENDING_WAIT;
-    let is_waiting = Arc::new(Notify::new());
-    let notifier = Arc::clone(&is_waiting);
-    let builder = Builder::isolated()
-        .config(config)
-        .runtime(Handle::current());
-    let builder = builder.notice(Arc::new(move |_: &str| notifier.notify_one()));
-    let fs = builder.connect().await.unwrap();
+    let (fs, is_waiting) = moving.other_client().await;
 
     let stall = async {
         with_timeout(is_waiting.notified()).await;
@@ -184,6 +190,24 @@ async fn p2_the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
     moving.finish().await;
     assert_eq!(moving.cluster.object("a/small").unwrap(), "next");
     assert_eq!(moving.cluster.object("b/small").unwrap(), "small");
+}
+
+#[tokio::test]
+async fn p2_a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
+    let mut moving = SteppedMove::start_with("/large", &["new/small"]).await;
+    rename(&moving.fs, "/data/new", "/data/a", ObjectsMove::ByClient).await;
+    let (fs, is_waiting) = moving.other_client().await;
+    let progress = async {
+        with_timeout(is_waiting.notified()).await;
+        for _ in 0..4 {
+            skip_time(PENDING_WAIT / 3).await;
+            moving.copy_one_part().await;
+        }
+        moving.finish().await;
+    };
+    let (moved, ()) = tokio::join!(fs.mv("/data/a", "/data/c"), progress);
+    moved.unwrap();
+    assert_eq!(moving.cluster.object("c/small").unwrap(), "small");
 }
 
 #[tokio::test]

@@ -346,7 +346,6 @@ pub(crate) fn pending_outcome(
         what: "the index of intents and effects",
         detail: format!("{pending_op:?} is in the index but has no record"),
     };
-    let mut copied = 0;
     let (target, description, holder, until) = match pending_op {
         PendingOp::Intent(id) => {
             let intent = txn.intent(id)?.ok_or_else(missing)?;
@@ -363,9 +362,6 @@ pub(crate) fn pending_outcome(
                 let rejection = Rejection::new(ErrorKind::PermissionDenied, message);
                 return Ok(Outcome::Rejected(rejection));
             }
-            if let EffectKind::Rename { progress, .. } = &effect.kind {
-                copied = progress.copied;
-            }
             (target, description, effect.executor, effect.in_doubt_until)
         }
     };
@@ -375,7 +371,6 @@ pub(crate) fn pending_outcome(
         what: description,
         pending_op,
         claimable_in: Duration::from_millis(wait),
-        copied,
     }))
 }
 
@@ -505,7 +500,6 @@ pub(crate) fn await_in_doubt_expiry(
         what: "a request that got no response and may still be executed".to_owned(),
         pending_op,
         claimable_in: Duration::from_millis(remaining_millis),
-        copied: 0,
     };
     Err(Outcome::Pending(pending).into())
 }

@@ -671,8 +671,6 @@ pub struct PendingOn {
     /// How long until another session can take over the blocking operation, which is when its
     /// owner's lease expires. Zero if it can be taken over now.
     pub claimable_in: Duration,
-    /// The number of bytes that the blocking operation has copied, if it moves one object in parts.
-    pub copied: u64,
 }
 
 /// The reason why the metadata service rejected a command or query. A rejected command changes
