@@ -153,6 +153,8 @@ impl Client {
     ///
     /// This is meant for daemons that call it periodically. Pass the same `rounds` to every call:
     /// it tracks which operations are not due for another attempt yet. A canceled call resets it.
+    /// Operations that take more than five seconds continue in the background while `rounds` exists,
+    /// and a later call reports them.
     ///
     /// # Errors
     /// Fails if the pending operations cannot be listed. Failures of individual operations are in

@@ -10,8 +10,8 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, EffectId, ErrorKind, MountId, SessionId, UfsKey};
-use futures::StreamExt as _;
-use tokio::time::Instant;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, timeout_at};
 
 use super::order::{FILE_DEPTH, deepest_first, depth_of};
 use super::origin::EffectOrigin;
@@ -22,6 +22,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
 use crate::mounts::path_of;
+use crate::runtime::tasks::CallTask;
 
 /// The exponential backoff before a background scan retries a failed operation.
 const RETRY_BACKOFF: Backoff = Backoff {
@@ -35,6 +36,11 @@ const MAX_RECOVERIES_PER_SCAN: usize = 16;
 /// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.
 pub(super) const TAKEOVER_CONCURRENCY: usize = 32;
+/// How long a scan waits for its takeovers. Slower ones, such as large copies, continue alongside the
+/// following scans.
+const SCAN_WAIT: Duration = Duration::from_secs(5);
+/// The maximum number of takeovers that continue after their scans.
+const MAX_RUNNING_TAKEOVERS: usize = 1024;
 
 /// The fields of a [`QueryResponse::Pending`].
 pub(super) struct PendingRecords {
@@ -56,6 +62,18 @@ pub struct RecoveryScanState {
     last_seen_intent: u64,
     last_seen_effect: u64,
     retries: HashMap<PendingOp, RetrySchedule>,
+    /// The takeovers that have outlasted their scans.
+    running: HashMap<PendingOp, Takeover>,
+}
+
+/// A scan's attempt to complete one operation. Dropping it stops the attempt.
+#[derive(Debug)]
+struct Takeover {
+    pending_op: PendingOp,
+    description: String,
+    task: CallTask<ClaimResult>,
+    /// The result of `task`, once it has ended.
+    result: Option<Result<ClaimResult>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -65,6 +83,28 @@ struct RetrySchedule {
 }
 
 impl RecoveryScanState {
+    /// Returns whether the last scan has left operations running. A later scan reports their results.
+    pub fn has_running_operations(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    /// Adds the result of `takeover` to `report`, or keeps it for the next scan if it has none yet.
+    fn record(&mut self, mut takeover: Takeover, report: &mut PendingReport) {
+        let pending_op = takeover.pending_op;
+        match takeover.result.take() {
+            None => drop(self.running.insert(pending_op, takeover)),
+            Some(Ok(ClaimResult::Completed)) => report.finished += 1,
+            Some(Ok(ClaimResult::RetryAfter(time_left))) => self.postpone(pending_op, time_left),
+            Some(Ok(ClaimResult::Rejected)) => self.record_failure(pending_op),
+            Some(Err(error)) => {
+                self.record_failure(pending_op);
+                report
+                    .failed
+                    .push(format!("{}: {error}", takeover.description));
+            }
+        }
+    }
+
     /// Starts a scan for unfinished operations. An operation's next retry time is kept only if this
     /// scan finds the operation again.
     fn begin_scan(&mut self, now: Instant) -> RecoveryScan {
@@ -202,6 +242,11 @@ impl EffectRunner {
         limit: usize,
     ) -> Result<PendingReport> {
         let mut report = PendingReport::default();
+        for mut takeover in std::mem::take(&mut scan_state.running).into_values() {
+            takeover.result = tokio::task::unconstrained(&mut takeover.task).now_or_never();
+            scan_state.record(takeover, &mut report);
+        }
+        let max_due = limit.min(MAX_RUNNING_TAKEOVERS.saturating_sub(scan_state.running.len()));
         let mut scan = scan_state.begin_scan(Instant::now());
         // Keep only the entries that this scan will try, however many are pending.
         let mut due = Vec::new();
@@ -213,7 +258,9 @@ impl EffectRunner {
             };
             for work in items.into_iter().filter(is_wanted) {
                 report.seen += 1;
-                if scan_state.is_due(&mut scan, &work) && due.len() < limit {
+                let is_running = self.running.contains(work.pending_op)
+                    || scan_state.running.contains_key(&work.pending_op);
+                if scan_state.is_due(&mut scan, &work) && !is_running && due.len() < max_due {
                     due.push(work);
                 }
             }
@@ -222,23 +269,39 @@ impl EffectRunner {
                 break;
             }
         }
-        self.take_over_all(EffectOrigin::Background, due, |work, result| match result {
-            Ok(ClaimResult::Completed) => report.finished += 1,
-            Ok(ClaimResult::RetryAfter(time_left)) => {
-                scan_state.postpone(work.pending_op, time_left)
+        let deadline = Instant::now() + SCAN_WAIT;
+        for group in in_takeover_order(due) {
+            let mut takeovers = futures::stream::iter(group)
+                .map(|work| Arc::clone(self).start_takeover(work, deadline))
+                .buffer_unordered(TAKEOVER_CONCURRENCY);
+            while let Some(takeover) = takeovers.next().await {
+                scan_state.record(takeover?, &mut report);
             }
-            Ok(ClaimResult::Rejected) => scan_state.record_failure(work.pending_op),
-            Err(error) => {
-                scan_state.record_failure(work.pending_op);
-                report
-                    .failed
-                    .push(format!("{}: {error}", work.item.description));
-            }
-        })
-        .await;
+        }
         self.expire_uploads(includes_mount, limit, &mut report)
             .await?;
         Ok(report)
+    }
+
+    /// Takes over `work` in its own task, and waits for the result until `deadline`.
+    async fn start_takeover(
+        self: Arc<Self>,
+        work: PendingOpEntry,
+        deadline: Instant,
+    ) -> Result<Takeover> {
+        let pending_op = work.pending_op;
+        let description = work.item.description.clone();
+        let runner = Arc::clone(&self);
+        let origin = EffectOrigin::Background;
+        let attempt = async move { runner.take_over_if_reachable(origin, &work).await };
+        let mut task = self.tasks.spawn(attempt.boxed())?;
+        let result = timeout_at(deadline, &mut task).await.ok();
+        Ok(Takeover {
+            pending_op,
+            description,
+            task,
+            result,
+        })
     }
 
     /// Completes all intents and effects that have no live owner, for `fs pending --settle`. An
@@ -330,8 +393,7 @@ impl EffectRunner {
         items: Vec<PendingOpEntry>,
         mut on_result: impl FnMut(PendingOpEntry, Result<ClaimResult>),
     ) {
-        let depth = |work: &PendingOpEntry| work.effect.as_ref().map_or(FILE_DEPTH, depth_of);
-        for group in deepest_first(items, depth) {
+        for group in in_takeover_order(items) {
             let mut takeovers = futures::stream::iter(group)
                 .map(|work| async move {
                     let result = self.take_over_if_reachable(origin, &work).await;
@@ -361,7 +423,7 @@ impl EffectRunner {
         let releases = effects.into_iter().map(|effect| async move {
             let release = Command::EffectFailed {
                 effect: effect.id,
-                error: "handed over to a server".to_owned(),
+                error: String::new(),
             };
             match self.sessions.propose_in(session, release).await {
                 Ok(Outcome::Done) => None,
@@ -529,6 +591,12 @@ impl EffectRunner {
         }
         Ok((items, next))
     }
+}
+
+/// Groups `items` so that a directory's contents come before the directory itself.
+fn in_takeover_order(items: Vec<PendingOpEntry>) -> Vec<Vec<PendingOpEntry>> {
+    let depth = |work: &PendingOpEntry| work.effect.as_ref().map_or(FILE_DEPTH, depth_of);
+    deepest_first(items, depth).collect()
 }
 
 /// Periodically completes the intents and effects of dead clients. It covers only the open stores

@@ -211,6 +211,35 @@ async fn p2_a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
 }
 
 #[tokio::test]
+async fn p4_a_large_move_does_not_delay_the_other_work_of_a_server() {
+    const SIZE: u64 = 2 * PART_BYTES;
+    let (cluster, _) = TestCluster::mounted_with(Profile::Aws, |config| {
+        config.recovery.enabled = true;
+        config.recovery.interval = Duration::from_millis(10);
+    })
+    .await;
+    let fs = cluster
+        .client_with(|config| config.session_ttl = LONG_SESSION_TTL)
+        .await;
+    put_large(&cluster, "a", SIZE);
+    cluster.put("c", "small");
+    let hang = cluster.fault(on_parts(FaultAction::Hang));
+    rename(&fs, "/data/a", "/data/b", ObjectsMove::ByServer).await;
+    cluster.wait_for_fault(hang).await;
+    skip_time(Duration::from_secs(5)).await;
+    // The second move shows that the end of the first does not make the server wait either.
+    for (from, to) in [("/data/c", "/data/d"), ("/data/d", "/data/e")] {
+        rename(&fs, from, to, ObjectsMove::ByServer).await;
+        eventually(async || match &fs.pending_ops().await[..] {
+            [large] if large.subject == "/data/b" && large.last_error.is_none() => Ok(()),
+            items => Err(format!("{items:?}")),
+        })
+        .await;
+    }
+    assert_eq!(cluster.keys(), ["a", "e"]);
+}
+
+#[tokio::test]
 async fn o3_a_stalled_move_degrades_health_until_it_makes_progress() {
     let mut moving = SteppedMove::start().await;
     let admin = moving.cluster.admin();

@@ -43,7 +43,7 @@ pub(crate) async fn recover(
             continue;
         }
         // A round can be canceled at any point, because every step can be resumed.
-        let rounds = async { while recovery.round().await == MAX_OPS_PER_ROUND && is_leader() {} };
+        let rounds = async { while recovery.round().await >= MAX_OPS_PER_ROUND && is_leader() {} };
         stop.run_until_cancelled(rounds).await;
     }
     recovery.release().await;
@@ -68,7 +68,7 @@ impl Recovery {
             }
             Err(error) => {
                 tracing::warn!("failed to check for pending operations: {error}");
-                self.release().await;
+                self.release_if_idle().await;
                 0
             }
         }
@@ -106,6 +106,14 @@ impl Recovery {
         // Close the session, so that other clients can take over failed operations without waiting
         // for it to expire.
         if report.finished + report.failed.len() > 0 {
+            self.release_if_idle().await;
+        }
+    }
+
+    /// Closes the client unless it is still working. That would delay the next round until its copies
+    /// have ended.
+    async fn release_if_idle(&mut self) {
+        if !self.rounds.has_running_operations() {
             self.release().await;
         }
     }
@@ -113,6 +121,10 @@ impl Recovery {
     /// Closes the client that performs recovery. This releases any operations that the client took
     /// over but did not finish, so that another client can complete them.
     async fn release(&mut self) {
+        if self.rounds.has_running_operations() {
+            // Dropping the state stops them.
+            self.rounds = RecoveryScanState::default();
+        }
         if let Some(client) = self.client.take()
             && let Err(error) = client.close().await
         {

@@ -320,7 +320,8 @@ pub(crate) fn record_failure(
     error: &str,
 ) -> Step<Outcome> {
     let mut effect = pending_ops::held_effect(txn, ctx, id)?;
-    effect.last_error = Some(error.chars().take(MAX_ERROR_CHARS).collect());
+    // A client that only hands the effect over to a server sends no error.
+    effect.last_error = (!error.is_empty()).then(|| error.chars().take(MAX_ERROR_CHARS).collect());
     effect.executor = SessionId::new(0);
     pending_ops::put_effect(txn, &effect);
     Ok(Outcome::Done)
