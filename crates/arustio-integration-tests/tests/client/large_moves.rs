@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use arustio_admin::HealthStatus;
 use arustio_client::{
-    Builder, Client, ErrorKind, FileSystem as _, ObjectsMove, PendingKind, RenameOptions,
+    Builder, Client, ErrorKind, FileSystem as _, ObjectsMove, PendingKind, RecoveryControl as _,
+    RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{
@@ -237,6 +238,24 @@ async fn p4_a_large_move_does_not_delay_the_other_work_of_a_server() {
         .await;
     }
     assert_eq!(cluster.keys(), ["a", "e"]);
+}
+
+#[tokio::test]
+async fn u4_a_rejected_move_without_a_source_does_not_hide_the_objects_at_its_keys() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("a", "first");
+    rename(&fs, "/data/a", "/data/b", ObjectsMove::ByServer).await;
+    cluster.put("b", "second");
+    cluster.put("a", "third");
+    let report = fs.settle_pending().await.unwrap();
+    assert_eq!(
+        (report.failed.len(), report.lost.len()),
+        (0, 1),
+        "{report:?}"
+    );
+    fs.sync_all("/data").await;
+    assert_eq!(fs.read_to_string("/data/b").await.unwrap(), "second");
+    assert_eq!(fs.read_to_string("/data/a").await.unwrap(), "third");
 }
 
 #[tokio::test]

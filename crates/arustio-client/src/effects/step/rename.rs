@@ -226,32 +226,32 @@ impl<'a> RenameSteps<'a> {
 
     /// Handles a copy that cannot succeed. Only the waiting caller or an operator may undo the rename:
     /// after it has been acknowledged, a program may consider the old path free, and would replace the
-    /// restored file.
+    /// restored file. Any executor drops a move whose source is gone, because its entry is unreadable
+    /// and hides the object at the destination.
     fn reject(&mut self, cause: FsError) -> Action {
-        if !matches!(self.origin, EffectOrigin::Caller | EffectOrigin::Operator) {
-            return self.stay_pending(&cause);
-        }
-        if self.object.is_marker() {
-            return self.request_undo(cause);
+        let may_undo = matches!(self.origin, EffectOrigin::Caller | EffectOrigin::Operator);
+        if self.object.is_marker() && (may_undo || self.object.has_real_directories) {
+            return self.undo_if_allowed(cause);
         }
         self.obstacle = Some(Obstacle::Rejected(cause));
         Action::CheckSource
     }
 
     fn after_source_check(&mut self, found: Result<Option<ObjectEntry>>) -> Action {
-        // Restoring a name is harmless, so do that if the source cannot be checked.
+        // Keeping the entry is harmless, so do that if the source cannot be checked.
         let is_gone = found
             .is_ok_and(|found| found.is_none_or(|source| source.version != *self.object.version));
         match self.obstacle.take() {
-            Some(Obstacle::Rejected(cause)) if !is_gone => self.request_undo(cause),
+            Some(Obstacle::Rejected(cause)) if !is_gone => self.undo_if_allowed(cause),
             _ => self.drop_lost(),
         }
     }
 
-    fn request_undo(&self, cause: FsError) -> Action {
+    fn undo_if_allowed(&self, cause: FsError) -> Action {
         match self.origin {
             EffectOrigin::Caller => Action::CheckCaller(cause),
-            _ => self.undo(cause),
+            EffectOrigin::Operator => self.undo(cause),
+            _ => self.stay_pending(&cause),
         }
     }
 
