@@ -184,9 +184,7 @@ async fn p2_the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
     })
     .await;
     skip_time(Duration::from_secs(5)).await;
-    with_timeout(moving.fs.write_new("/data/a/small", "next"))
-        .await
-        .unwrap();
+    moving.fs.write_new("/data/a/small", "next").await.unwrap();
     assert!(!moving.task.is_finished());
     moving.finish().await;
     assert_eq!(moving.cluster.object("a/small").unwrap(), "next");
@@ -206,8 +204,8 @@ async fn p2_a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
         }
         moving.finish().await;
     };
-    let (moved, ()) = tokio::join!(fs.mv("/data/a", "/data/c"), progress);
-    moved.unwrap();
+    let third = rename(&fs, "/data/a", "/data/c", ObjectsMove::BeforeReturn);
+    tokio::join!(third, progress);
     assert_eq!(moving.cluster.object("c/small").unwrap(), "small");
 }
 
