@@ -461,7 +461,8 @@ impl Mount {
         eventually(|| self.log().contains(text).then_some(()).ok_or(text));
     }
 
-    fn log(&self) -> String {
+    /// Returns what the mount has logged so far.
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
 

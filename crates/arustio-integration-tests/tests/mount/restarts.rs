@@ -105,14 +105,15 @@ fn m21_a_stopping_mount_finishes_the_upload_of_an_unmapped_file() {
         let mut mount = cluster.mount("mount");
         let mut file = File::create_new(mount.path("array")).unwrap();
         file.write_all(b"0000").unwrap();
-        // Closing the client waits for a commit in flight, so delay the request that precedes it.
         let delay = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
         fill_after_close(file, b'1', || {
-            cluster.s3.faults().add(delay.on(S3Operation::HeadObject));
+            cluster.s3.faults().add(delay.on(S3Operation::PutObject));
         })
         .unwrap();
         mount.signal(Signal::TERM);
         assert!(mount.wait_for_exit().success());
         assert_eq!(cluster.text("array"), "1111");
+        // A single request completes even if the mount abandons the file, unlike a large upload.
+        assert!(!mount.log().contains("cannot publish"));
     });
 }
