@@ -22,6 +22,8 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct CachedReads {
     reads: Mutex<LruCache<u64, (FileId, Timestamp)>>,
+    /// The sizes that `HeadObject` has returned, by the same key.
+    sizes: Mutex<LruCache<u64, u64>>,
     hasher: RandomState,
 }
 
@@ -29,6 +31,7 @@ impl Default for CachedReads {
     fn default() -> Self {
         Self {
             reads: Mutex::new(LruCache::sparse(MAX_READS)),
+            sizes: Mutex::new(LruCache::sparse(MAX_READS)),
             hasher: RandomState::new(),
         }
     }
@@ -51,6 +54,19 @@ impl CachedReads {
         let key = self.key(user, &current.path);
         let read = self.reads.lock().peek(&key).copied();
         read.is_some_and(|(id, at)| id != current.id && current.modified <= at.plus(MAX_CLOCK_SKEW))
+    }
+
+    /// Records that `user` has received the size of `file`.
+    pub(crate) fn record_size(&self, user: &str, file: &FileStatus) {
+        self.sizes.lock().put(self.key(user, &file.path), file.size);
+    }
+
+    /// Returns whether `user` has last received `size` for the path of `current`, which is longer.
+    /// It returns `true` only once, because a later copy may get its size elsewhere.
+    pub(crate) fn take_outdated_size(&self, user: &str, current: &FileStatus, size: u64) -> bool {
+        let key = self.key(user, &current.path);
+        let mut sizes = self.sizes.lock();
+        size < current.size && sizes.peek(&key) == Some(&size) && sizes.pop(&key).is_some()
     }
 
     fn key(&self, user: &str, path: &FsPath) -> u64 {

@@ -637,6 +637,29 @@ async fn u12_a_copy_revalidates_its_source_and_keeps_its_tags_in_the_store() {
     assert!(tags("bucket/copy").is_empty());
 }
 
+#[tokio::test]
+async fn u12_a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_grown() {
+    let s3 = Fixture::start().await;
+    s3.put(KEY, "short").await.success();
+    s3.request("HEAD", KEY).send().await.success();
+    s3.cluster.put("bucket/key", "corrected");
+    let path = p(KEY);
+    let refresh = arustio_client::StatOptions::new().refresh(true);
+    arustio_client::FileSystem::stat(&s3.fs, &path, refresh)
+        .await
+        .unwrap();
+    let create = s3.request("POST", "/bucket/copy").query("uploads", "");
+    let id = create.send().await.elements("UploadId").remove(0);
+    let part = s3
+        .request("PUT", "/bucket/copy")
+        .query("partNumber", "1")
+        .query("uploadId", &id);
+    let part = part
+        .header("x-amz-copy-source", KEY)
+        .header("x-amz-copy-source-range", "bytes=0-4");
+    part.send().await.assert_error(412, "PreconditionFailed");
+}
+
 /// Sends the requests with which the AWS CLI copies a large object.
 #[tokio::test]
 async fn u12_a_copy_in_parts_keeps_tags_and_never_truncates_a_replaced_source() {

@@ -135,10 +135,12 @@ pub(crate) async fn upload_part_copy(
     let cached_size = cached_size(context, &input.copy_source).await;
     for _ in 0..MAX_VERSIONS_TRIED {
         let source = find_source(context, &input.copy_source).await?;
-        // The client may have divided the size from a cached `HEAD` into ranges, and would then
-        // truncate the new version.
-        if let Some((range, cached)) = range.as_ref().zip(cached_size)
-            && (range.end..source.size).contains(&cached)
+        // The client may have divided the size from a cached listing or `HEAD` into ranges, and would
+        // then truncate the new version. A sync may have updated the namespace since that `HEAD`.
+        let cached_reads = &context.exchange.resources.cached_reads;
+        if let Some(range) = &range
+            && (cached_reads.take_outdated_size(&context.account.user, &source, range.end)
+                || cached_size.is_some_and(|cached| (range.end..source.size).contains(&cached)))
         {
             return Err(s3_error!(
                 PreconditionFailed,

@@ -235,6 +235,8 @@ pub(crate) async fn head_object(
     object::check_version_id(input.version_id.as_deref())?;
     let status = find_revalidated(context, &input.bucket, &input.key).await?;
     let (_, headers) = describe(context, &status, input.range, input.part_number)?;
+    let cached_reads = &context.exchange.resources.cached_reads;
+    cached_reads.record_size(&context.account.user, &status);
     let output = HeadObjectOutput {
         metadata: object::metadata(&status),
         ..HeadObjectOutput::default()
