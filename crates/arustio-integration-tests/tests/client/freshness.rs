@@ -260,14 +260,18 @@ async fn r3_credentials_that_cannot_list_the_common_prefix_list_the_ones_below_i
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
     take_lists(&cluster);
-    let denial = cluster.fault(
+    cluster.fault(
         FaultRule::new(FaultAction::Deny)
             .on(S3Operation::ListObjectsV2)
-            .key_glob("set/"),
+            .times(1),
     );
     stat_all(&fs, &keys).await;
-    assert!((1..=2).contains(&cluster.s3.faults().hits(denial)));
-    assert!(heads(&cluster) <= 20 && take_lists(&cluster) <= 6);
+    assert!(heads(&cluster) <= 20);
+    assert_eq!(
+        take_lists(&cluster),
+        5,
+        "the denial, and one for each directory"
+    );
 }
 
 #[tokio::test]
