@@ -11,7 +11,7 @@ use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
     ErrorKind, FileCopyOptions, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent,
     LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
-    RenameOptions, UsageOptions,
+    RenameOptions, StatOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::buffer::PyBuffer;
@@ -369,6 +369,13 @@ impl Connection {
     fn stat(&self, py: Python<'_>, path: &str) -> PyResult<Info> {
         self.call(py, path, |fs, path| async move {
             Ok(info(&fs.metadata(path).await?))
+        })
+    }
+
+    fn refresh(&self, py: Python<'_>, path: &str) -> PyResult<()> {
+        let options = StatOptions::new().refresh(true);
+        self.call(py, path, |fs, path| async move {
+            fs.stat(&path, options).await.map(drop)
         })
     }
 

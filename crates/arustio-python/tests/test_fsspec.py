@@ -360,6 +360,15 @@ def test_r9_a_file_that_was_replaced_before_the_call_is_read_whole(
     assert data == new or (data == old and is_start_cached and size == 1000)
 
 
+def test_u12_get_revalidates_a_fully_cached_file(fs, bucket, other_cluster, tmp_path):
+    path = f"{bucket.path}/file"
+    other_cluster.write(path, b"old")
+    fs.client.load(path, progress=False)
+    other_cluster.write(path, b"newer")
+    fs.get(path, tmp_path / "file")
+    assert (tmp_path / "file").read_bytes() == b"newer"
+
+
 def test_r9_reading_a_small_uncached_file_takes_one_request(fs, bucket, other_cluster):
     path = f"{bucket.path}/file"
     other_cluster.write(path, b"data")

@@ -431,6 +431,13 @@ class ArustioFileSystem(AbstractFileSystem):
         """Uploads files concurrently. The arguments are those of `AbstractFileSystem.put`."""
         self._transfer("put", lpath, rpath, recursive, *args, **kw)
 
+    def get_file(self, rpath: str, *args: Any, **kwargs: Any) -> None:
+        """Downloads the version that the store has now, because the caller may remove it next."""
+        client, absolute = self._resolve(rpath)
+        with _as_missing():
+            client._connect().refresh(absolute)
+        super().get_file(rpath, *args, **kwargs)
+
     def put_file(
         self,
         lpath: str,
