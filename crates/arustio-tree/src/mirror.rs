@@ -506,7 +506,7 @@ impl TreeRunner<'_> {
     }
 
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
-    async fn refresh(&self, path: &FsPath) -> Result<()> {
+    pub(crate) async fn refresh(&self, path: &FsPath) -> Result<()> {
         match self
             .mounts
             .sync(path, SyncOptions::new().recursive(true))

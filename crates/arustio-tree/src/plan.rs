@@ -142,6 +142,10 @@ impl Plan<'_> {
         if is_in(&to, &from) && (is_tree || is_in(&from, &to)) {
             return Err(copy_into_itself_error(&from, &to));
         }
+        // The user may remove the source next, so a download must not be out of date (U12).
+        if let (TreePath::Namespace(path), TreePath::Local(_)) = (&from, &to) {
+            self.runner.refresh(path).await?;
+        }
         Ok(PlannedCopy { from, to, source })
     }
 }

@@ -708,3 +708,18 @@ async fn u12_pending_shows_the_progress_of_a_rename() {
     assert!(mover.wait().await.unwrap().success());
     assert_eq!(env.objects(), ["b"]);
 }
+
+#[tokio::test]
+async fn u12_a_download_revalidates_a_fully_cached_source() {
+    let env = TestEnv::mounted().await;
+    env.s3.backdoor().put(BUCKET, "t/f", "old");
+    for (line, copy, newer) in [
+        ("fs copy-to-local /data/t/f @/file", "file", "second"),
+        ("fs copy-to-local -r /data/t @/tree", "tree/f", "third"),
+    ] {
+        env.line("fs load /data/t").await.ok();
+        env.s3.backdoor().put(BUCKET, "t/f", newer);
+        env.line(line).await.ok();
+        assert_eq!(std::fs::read_to_string(env.path(copy)).unwrap(), newer);
+    }
+}
