@@ -90,8 +90,20 @@ impl Namespace {
         if !read.has_missed(current, self.clock.now()) {
             return Ok(false);
         }
-        let is_written_directly = || self.support.is_written_directly(current);
-        Ok(read.is_known_stale || self.retry().run(is_written_directly).await?)
+        if read.is_known_stale {
+            return Ok(true);
+        }
+        // A direct write can be recognized only under the path at which a sync has found it.
+        let mut file = Box::new(current.clone());
+        for path in self.reads.path_history(&current.path) {
+            file.path = path;
+            let file: &FileStatus = &file;
+            let is_written_directly = || self.support.is_written_directly(file);
+            if self.retry().run(is_written_directly).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn reject_if_stale(

@@ -193,3 +193,18 @@ fn m19_an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
         save().unwrap();
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m19_a_stale_read_outlasts_a_rename_of_its_directory() {
+    isolated(|| {
+        let cluster = start();
+        let mount = cluster.mount("mount");
+        mount.shell("mkdir d; echo old > d/f; cat d/f");
+        cluster.put("d/f", "corrected");
+        mount.shell("mv d backup; sync .");
+        assert_errno(fs::remove_file(mount.path("backup/f")), Errno::STALE);
+        assert_eq!(cluster.text("backup/f"), "corrected");
+        fs::remove_file(mount.path("backup/f")).unwrap();
+    });
+}
