@@ -17,6 +17,8 @@ use parking_lot::Mutex;
 const MAX_READS: NonZeroUsize = NonZeroUsize::new(100_000).unwrap();
 /// How far the store's clock may be ahead.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
+/// The smallest object that clients copy in parts.
+const MIN_MULTIPART_BYTES: u64 = 5 << 20;
 
 /// The version and time of the latest reads, by the hash of their user and path.
 #[derive(Debug)]
@@ -24,6 +26,8 @@ pub(crate) struct CachedReads {
     reads: Mutex<LruCache<u64, (FileId, Timestamp)>>,
     /// The sizes that `HeadObject` has returned, by the same key.
     sizes: Mutex<LruCache<u64, u64>>,
+    /// The sizes that listings have returned. A client can use one even after a `HeadObject`.
+    listed_sizes: Mutex<LruCache<u64, u64>>,
     hasher: RandomState,
 }
 
@@ -32,6 +36,7 @@ impl Default for CachedReads {
         Self {
             reads: Mutex::new(LruCache::sparse(MAX_READS)),
             sizes: Mutex::new(LruCache::sparse(MAX_READS)),
+            listed_sizes: Mutex::new(LruCache::sparse(MAX_READS)),
             hasher: RandomState::new(),
         }
     }
@@ -61,12 +66,23 @@ impl CachedReads {
         self.sizes.lock().put(self.key(user, &file.path), file.size);
     }
 
+    /// Records that `user` has received the size of `file` in a listing.
+    pub(crate) fn record_listed_size(&self, user: &str, file: &FileStatus) {
+        if file.size >= MIN_MULTIPART_BYTES {
+            let key = self.key(user, &file.path);
+            self.listed_sizes.lock().put(key, file.size);
+        }
+    }
+
     /// Returns whether `user` has last received `size` for the path of `current`, which is longer.
     /// It returns `true` only once, because a later copy may get its size elsewhere.
     pub(crate) fn take_outdated_size(&self, user: &str, current: &FileStatus, size: u64) -> bool {
         let key = self.key(user, &current.path);
-        let mut sizes = self.sizes.lock();
-        size < current.size && sizes.peek(&key) == Some(&size) && sizes.pop(&key).is_some()
+        let matches = [&self.sizes, &self.listed_sizes].map(|sizes| {
+            let mut sizes = sizes.lock();
+            size < current.size && sizes.peek(&key) == Some(&size) && sizes.pop(&key).is_some()
+        });
+        matches.contains(&true)
     }
 
     fn key(&self, user: &str, path: &FsPath) -> u64 {

@@ -70,10 +70,10 @@ operations! {
     delete::delete_object(context, DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(context, DeleteObjectsInput) -> DeleteObjectsOutput;
     get::get_object_tagging(context, GetObjectTaggingInput) -> GetObjectTaggingOutput;
-    list::list_object_versions(context.account, ListObjectVersionsInput)
+    list::list_object_versions(context, ListObjectVersionsInput)
         -> ListObjectVersionsOutput;
-    list::list_objects(context.account, ListObjectsInput) -> ListObjectsOutput;
-    list::list_objects_v2(context.account, ListObjectsV2Input) -> ListObjectsV2Output;
+    list::list_objects(context, ListObjectsInput) -> ListObjectsOutput;
+    list::list_objects_v2(context, ListObjectsV2Input) -> ListObjectsV2Output;
     multipart::abort_multipart_upload(context, AbortMultipartUploadInput)
         -> AbortMultipartUploadOutput;
     multipart::complete_multipart_upload(context, CompleteMultipartUploadInput)

@@ -182,3 +182,26 @@ async fn s10_a_delete_fails_once_after_a_stale_download() {
         assert_eq!(delete(name).await, 204, "{name}");
     }
 }
+
+#[tokio::test]
+async fn u12_a_copy_in_parts_rejects_the_size_from_an_outdated_listing() {
+    let s3 = Fixture::start().await;
+    let [(_, user), _] = User::both(&s3).await;
+    user.put("source", b'a', 6_000_000);
+    s3.fs.sync(&p("/bucket"), SyncOptions::new()).await.unwrap();
+    s3.get("/bucket").await.success();
+    user.put("source", b'b', 6_000_001);
+    s3.fs.sync(&p("/bucket"), SyncOptions::new()).await.unwrap();
+    user.head("source").await.success();
+
+    let create = s3.request("POST", "/bucket/copy").query("uploads", "");
+    let id = create.send().await.elements("UploadId").remove(0);
+    s3.request("PUT", "/bucket/copy")
+        .query("partNumber", "1")
+        .query("uploadId", &id)
+        .header("x-amz-copy-source", "/bucket/source")
+        .header("x-amz-copy-source-range", "bytes=0-5999999")
+        .send()
+        .await
+        .assert_error(412, "PreconditionFailed");
+}

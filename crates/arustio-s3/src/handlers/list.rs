@@ -14,6 +14,7 @@ use s3s::dto::{
 use s3s::{S3Result, s3_error};
 
 use crate::account::Account;
+use crate::context::Context;
 use crate::error::from_fs;
 use crate::handlers::bucket;
 use crate::{names, object};
@@ -94,7 +95,7 @@ struct Page {
 
 impl Page {
     async fn read(
-        account: &Account,
+        context: &Context,
         bucket: &str,
         query: KeyQuery<'_>,
         max_keys: Option<i32>,
@@ -102,6 +103,8 @@ impl Page {
     ) -> S3Result<Self> {
         let limit = usize::try_from(max_keys.unwrap_or(MAX_KEYS).min(MAX_KEYS))
             .map_err(|_| s3_error!(InvalidArgument, "max-keys must not be negative"))?;
+        let account = &context.account;
+        let cached_reads = &context.exchange.resources.cached_reads;
         let path = names::bucket_path(bucket)?;
         let walk = KeyWalk::start(&account.client, &path, query).await;
         let mut walk = walk.map_err(from_fs)?;
@@ -114,7 +117,10 @@ impl Page {
             }
             let key = Some(encoding.key(&item.key));
             match &item.status {
-                Some(status) => page.objects.push(describe(account, key, status)),
+                Some(status) => {
+                    cached_reads.record_listed_size(&account.user, status);
+                    page.objects.push(describe(account, key, status));
+                }
                 None => page.prefixes.push(CommonPrefix { prefix: key }),
             }
             last = Some(item.key);
@@ -150,7 +156,7 @@ fn text(parameter: Option<&String>) -> &str {
 }
 
 pub(crate) async fn list_objects(
-    account: &Account,
+    context: &Context,
     input: ListObjectsInput,
 ) -> S3Result<ListObjectsOutput> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
@@ -160,7 +166,7 @@ pub(crate) async fn list_objects(
         after: text(input.marker.as_ref()),
         ..KeyQuery::default()
     };
-    let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
+    let page = Page::read(context, &input.bucket, query, input.max_keys, encoding).await?;
     Ok(ListObjectsOutput {
         prefix: Some(encoding.key(query.prefix)),
         delimiter: encoding.optional(query.delimiter),
@@ -177,7 +183,7 @@ pub(crate) async fn list_objects(
 }
 
 pub(crate) async fn list_objects_v2(
-    account: &Account,
+    context: &Context,
     input: ListObjectsV2Input,
 ) -> S3Result<ListObjectsV2Output> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
@@ -198,7 +204,7 @@ pub(crate) async fn list_objects_v2(
         elapsed: now.since(started).min(MAX_LISTING_DURATION),
         ..KeyQuery::default()
     };
-    let mut page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
+    let mut page = Page::read(context, &input.bucket, query, input.max_keys, encoding).await?;
     if input.fetch_owner != Some(true) {
         page.objects.iter_mut().for_each(|entry| entry.owner = None);
     }
@@ -223,7 +229,7 @@ pub(crate) async fn list_objects_v2(
 
 /// Lists each object as the only version of its key, as S3 does for a bucket without versioning.
 pub(crate) async fn list_object_versions(
-    account: &Account,
+    context: &Context,
     input: ListObjectVersionsInput,
 ) -> S3Result<ListObjectVersionsOutput> {
     let encoding = Encoding::new(input.encoding_type.as_ref())?;
@@ -233,7 +239,7 @@ pub(crate) async fn list_object_versions(
         after: text(input.key_marker.as_ref()),
         ..KeyQuery::default()
     };
-    let page = Page::read(account, &input.bucket, query, input.max_keys, encoding).await?;
+    let page = Page::read(context, &input.bucket, query, input.max_keys, encoding).await?;
     let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);
     let version = |object: Object| ObjectVersion {
         key: object.key,
