@@ -10,8 +10,8 @@ use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
     ErrorKind, FileCopyOptions, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent,
-    LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
-    RenameOptions, StatOptions, UsageOptions,
+    LoadOptions, MkdirOptions, MountControl as _, MountRequest, OpenOptions, Precondition,
+    Principal, RenameOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::buffer::PyBuffer;
@@ -373,9 +373,12 @@ impl Connection {
     }
 
     fn refresh(&self, py: Python<'_>, path: &str) -> PyResult<()> {
-        let options = StatOptions::new().refresh(true);
+        let options = OpenOptions::new().current(true).revalidate(true);
         self.call(py, path, |fs, path| async move {
-            fs.stat(&path, options).await.map(drop)
+            match fs.open_with(&path, options).await {
+                Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(()),
+                reader => reader?.read_at(0, 0).await.map(drop),
+            }
         })
     }
 

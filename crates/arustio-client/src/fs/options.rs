@@ -37,7 +37,8 @@ pub struct OpenOptions {
     /// Makes the first read confirm that the store still has the opened version, unless the file
     /// is fully cached (guarantee R9). Later reads then cannot fail because of a replacement that
     /// preceded the open. A read from the store is its own confirmation, and any other costs one
-    /// `HEAD`. An empty read only confirms the version. Default: `false`.
+    /// `HEAD`. An empty read only confirms the version. With `current`, a fully cached file is
+    /// confirmed too. Default: `false`.
     pub revalidate: bool,
     /// Declares that the caller reads only to fill the cache. The cluster's traffic report then
     /// counts the store requests as a cost, and no hits or misses. Default: `false`.

@@ -75,6 +75,7 @@ impl ReadPath {
         }
         let mut pinned = Pinned::new(content);
         pinned.revalidates = options.revalidate;
+        pinned.trusts_cache = !options.current;
         if has_explicit_version {
             // A caller that specifies a version must never get another one.
             pinned.switches_left = 0;
@@ -155,6 +156,8 @@ struct Pinned {
     revealed: bool,
     /// Whether the version has to be confirmed before it is revealed (guarantee R9).
     revalidates: bool,
+    /// Whether a fully cached version needs no such confirmation.
+    trusts_cache: bool,
     /// How many more times the handle may switch to a newer version before it is revealed.
     switches_left: u32,
     /// Whether the store has reported that it has no noncurrent version with the content.
@@ -167,6 +170,7 @@ impl Pinned {
             content: Arc::new(content),
             revealed: false,
             revalidates: false,
+            trusts_cache: true,
             switches_left: MAX_VERSION_SWITCHES,
             is_lost: false,
         }
@@ -200,12 +204,14 @@ impl Handle {
             let pinned = self.pinned.lock();
             pinned.revalidates && !pinned.revealed && !content.is_confirmed()
         };
+        let trusts_cache = || self.pinned.lock().trusts_cache;
         // A read of the whole file leaves nothing that could be missing later.
-        if needs_check && (length as u64) < content.length() {
+        if needs_check && ((length as u64) < content.length() || !trusts_cache()) {
+            let trusts_cache = trusts_cache();
             let fetcher = fetcher.clone();
             let check = async move {
                 let cache = &fetcher.read_path.cache;
-                if cache.is_fully_cached(&fetcher.content.status).await {
+                if trusts_cache && cache.is_fully_cached(&fetcher.content.status).await {
                     return Ok(());
                 }
                 fetcher.check_version().await
