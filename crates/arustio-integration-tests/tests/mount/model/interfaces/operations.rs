@@ -384,6 +384,7 @@ impl Round<'_> {
         let described = describe(Some(contents));
         self.log(format!("bucket: write {described} to {path}"));
         self.run.cluster.put(path, contents.to_vec());
+        self.oracle.record_direct_write(path);
     }
 
     fn replace_directly(&mut self, path: &str, contents: Vec<u8>) -> Checked {

@@ -8,8 +8,10 @@ use super::Checked;
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
     files: BTreeMap<String, Versions>,
-    /// The paths that the bucket writer has ever replaced.
+    /// The paths that the bucket writer has ever replaced, or created where a file had been.
     replaced: BTreeSet<String>,
+    /// The paths that have ever had a file.
+    used: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ impl Oracle {
 
     /// Records a write that the namespace knows about.
     pub(super) fn write(&mut self, path: &str, current: Vec<u8>) {
+        self.used.insert(path.to_owned());
         let stale = Vec::new();
         self.files
             .insert(path.to_owned(), Versions { current, stale });
@@ -52,7 +55,14 @@ impl Oracle {
         let file = self.files.get_mut(path).unwrap();
         file.stale
             .push(std::mem::replace(&mut file.current, contents));
-        self.replaced.insert(path.to_owned());
+    }
+
+    /// Records that the bucket writer writes `path`. For a client that has read an earlier file there,
+    /// that is a replacement even if the file was deleted in between.
+    pub(super) fn record_direct_write(&mut self, path: &str) {
+        if self.used.contains(path) {
+            self.replaced.insert(path.to_owned());
+        }
     }
 
     pub(super) fn delete(&mut self, path: &str) {
@@ -61,11 +71,11 @@ impl Oracle {
 
     /// Records the rename of a file or directory, which always moves the current versions.
     pub(super) fn rename(&mut self, from: &str, to: &str) {
-        // A stale read follows its file (M19).
-        if self.was_replaced(from) {
-            self.replaced.insert(to.to_owned());
-        }
         for path in self.files_under(from).into_iter().chain([from.to_owned()]) {
+            // A stale read follows its file (M19).
+            if self.was_replaced(&path) {
+                self.replaced.insert(path.replacen(from, to, 1));
+            }
             if let Some(file) = self.files.remove(&path) {
                 self.write(&path.replacen(from, to, 1), file.current);
             }
