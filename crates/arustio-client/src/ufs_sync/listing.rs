@@ -622,6 +622,7 @@ impl<'a> DirWalk<'a> {
         let mut dir = OpenDir::new(target_dir, prefix);
         if let Some(scan) = &self.scan {
             dir.start_at(scan.start_in(&dir.prefix));
+            dir.resyncs_skipped = false;
         }
         Ok(OpenResult::Dir(Box::new(dir)))
     }

@@ -47,6 +47,9 @@ pub(super) struct OpenDir {
     /// The first [`MAX_RESYNCED_ENTRIES`] names that were skipped because they changed in the
     /// namespace during the listing. They are synced again at the end.
     skipped: Vec<String>,
+    /// Whether that second sync runs. A listing of neighbors omits it, so that a read neither pays
+    /// nor waits for the files that other clients are changing.
+    pub(super) resyncs_skipped: bool,
     shadows: ShadowTracker,
     summary: SyncSummary,
 }
@@ -87,6 +90,7 @@ impl OpenDir {
             from: String::new(),
             marker: None,
             skipped: Vec::new(),
+            resyncs_skipped: true,
             shadows: ShadowTracker::default(),
             summary: SyncSummary {
                 directories: 1,
@@ -268,7 +272,9 @@ impl OpenDir {
                 self.summary.added += report.added;
                 self.summary.changed += report.changed;
                 self.summary.removed += report.removed;
-                self.skipped.extend(report.skipped);
+                if self.resyncs_skipped {
+                    self.skipped.extend(report.skipped);
+                }
                 self.skipped.sort_unstable();
                 self.skipped.truncate(MAX_RESYNCED_ENTRIES);
                 self.oversized_dirs.extend(report.full);

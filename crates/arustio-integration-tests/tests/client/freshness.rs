@@ -49,7 +49,7 @@ fn data_set(files: usize, files_per_dir: usize) -> Vec<String> {
     keys
 }
 
-async fn set_interval(fs: &Client, interval: Duration) {
+pub(super) async fn set_interval(fs: &Client, interval: Duration) {
     let conf = PathConf {
         sync_interval: Some(SyncInterval::Every(interval)),
         ..PathConf::default()
@@ -466,4 +466,18 @@ async fn a6_a_name_prefix_with_a_slash_removes_no_directory() {
         stat(&fs, "/data/set/0000/0000").await.unwrap().id,
         before.id
     );
+}
+
+#[tokio::test]
+async fn l2_a_range_sends_no_request_for_a_neighbor_that_is_being_written() {
+    let keys = data_set(40, 2);
+    let (mut cluster, fs) = cluster_with(&keys).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    let writer = fs.create("/data/set/0003/busy").await.unwrap();
+    cluster.put("set/0003/busy", "x");
+    take_lists(&cluster);
+    stat_all(&fs, &keys).await;
+    assert_eq!(take_lists(&cluster), 1);
+    writer.abort().await.unwrap();
 }

@@ -146,6 +146,7 @@ impl<'a> DirWalk<'a> {
         });
         if let Some(root) = self.open.first_mut() {
             root.start_at(scan.start_in(&prefix));
+            root.resyncs_skipped = false;
         }
         Ok(page)
     }
