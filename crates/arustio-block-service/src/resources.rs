@@ -89,6 +89,7 @@ pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
 pub(crate) struct ByteBudget {
     semaphore: Arc<Semaphore>,
     max_permits: u32,
+    dequeued_bytes: Arc<AtomicU64>,
 }
 
 impl ByteBudget {
@@ -99,6 +100,7 @@ impl ByteBudget {
         Self {
             semaphore: Arc::new(Semaphore::new(max_permits as usize)),
             max_permits,
+            dequeued_bytes: Arc::default(),
         }
     }
 
@@ -115,12 +117,20 @@ impl ByteBudget {
     }
 
     pub(crate) async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        if let Some(permit) = self.try_acquire(bytes) {
+            return Some(permit);
+        }
         let permits = self.permits_for(bytes);
         // The semaphore is never closed, so this always returns a permit.
-        Arc::clone(&self.semaphore)
-            .acquire_many_owned(permits)
-            .await
-            .ok()
+        let permit = Arc::clone(&self.semaphore).acquire_many_owned(permits).await;
+        self.dequeued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        permit.ok()
+    }
+
+    /// Returns the total bytes of the requests that had to wait and were then admitted. An increase
+    /// shows a waiting client that the queue moves.
+    pub(crate) fn dequeued_bytes(&self) -> u64 {
+        self.dequeued_bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -217,7 +227,6 @@ pub(crate) fn write_rejection_message(rejection: WriteRejection) -> &'static str
         WriteRejection::NoSpace => "eviction cannot free enough space",
         WriteRejection::TooLarge => "the data is larger than the cache",
         WriteRejection::Busy => "too many writes are in flight",
-        WriteRejection::Recovering => "the disk cache is still being scanned after a restart",
         WriteRejection::WritesOff => "disk writes are temporarily disabled",
         WriteRejection::Closed => "the cache is shutting down",
     }

@@ -17,7 +17,8 @@
 //!
 //! # Invariants
 //! - Disk usage never exceeds the capacity. It includes files that are being written or are still
-//!   shared with readers, but not unlinked files that a read has open briefly.
+//!   shared with readers, but not unlinked files that a read has open briefly. During the startup
+//!   scan, the usage is an estimate.
 //! - Bytes are returned only if they matched their checksum when they were read.
 //! - Only one process uses a directory at a time.
 
@@ -52,7 +53,7 @@ mod scrub;
 mod set;
 mod space;
 
-pub use backend::{DiskBackend, DiskFile, LocalDisk};
+pub use backend::{DiskBackend, DiskFile, InodeCounts, LocalDisk};
 pub use set::Disks;
 
 #[cfg(test)]
@@ -61,6 +62,7 @@ pub(crate) use format::file_name;
 use files::BlockFiles;
 use index::Catalog;
 use pool::BlockingPool;
+use recovery::ScanEstimator;
 use scrub::Scrubber;
 use space::WriteGate;
 
@@ -82,8 +84,7 @@ pub struct DiskTier {
 impl DiskTier {
     /// Opens a cache directory on a local file system.
     ///
-    /// Returns before the directory has been scanned. Existing blocks are served immediately, and
-    /// writes are accepted once [`recovered`](Self::recovered) completes.
+    /// Returns before the directory has been scanned. Reads and writes are served immediately.
     ///
     /// # Errors
     /// Fails if another process uses the directory, or if it cannot be created or locked.
@@ -261,7 +262,7 @@ impl DiskTier {
     pub(crate) fn tier_usage(&self) -> TierUsage {
         let usage = self.files.catalog.usage();
         let accepts_writes = self.files.gate.is_open(self.files.clock.now());
-        let open = !self.files.closed.load(Ordering::Acquire) && !self.files.is_recovering();
+        let open = !self.files.closed.load(Ordering::Acquire);
         TierUsage {
             tier: Tier::Disk,
             capacity: self.files.config.capacity,
@@ -270,6 +271,7 @@ impl DiskTier {
             pinned: usage.pinned,
             protected: usage.protected,
             writable: open && accepts_writes,
+            scanning: self.files.is_recovering(),
             off: u64::from(!accepts_writes),
         }
     }
@@ -319,13 +321,18 @@ async fn recover(
     stop: CancellationToken,
     done: watch::Sender<bool>,
 ) {
+    let mut estimator = ScanEstimator::new(format::shard_dirs().count() as u64);
     for dir in format::shard_dirs() {
         if stop.is_cancelled() {
             return;
         }
-        let files = Arc::clone(&files);
-        readers.run(move || files.recover_dir(&dir)).await;
+        let task_files = Arc::clone(&files);
+        let found = readers.run(move || task_files.recover_dir(&dir)).await;
+        if let Some(bytes) = estimator.finish_dir(found.unwrap_or_default()) {
+            files.catalog.set_unscanned(bytes);
+        }
     }
+    files.catalog.set_unscanned(0);
     files.recovering.store(false, Ordering::Release);
     let usage = files.catalog.usage();
     tracing::info!(

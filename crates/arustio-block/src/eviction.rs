@@ -1,15 +1,16 @@
 //! The eviction policy.
 //!
-//! [`S3Fifo`] only does bookkeeping. It takes no locks, does no I/O, and decides *what* to evict
+//! [`EvictionPolicy`] only does bookkeeping. It takes no locks, does no I/O, and decides *what* to evict
 //! but never *when*. It does not store keys. Instead it uses [`Slot`]s, small integers by which the
 //! owner indexes its entries ([`crate::eviction_map`]), and [`KeyFingerprint`]s, by which it
 //! recognizes a recently evicted key. Each key is thus stored in memory only once.
 
 mod ghosts;
+mod history;
 mod list;
-mod s3fifo;
+mod policy;
 
-pub use s3fifo::S3Fifo;
+pub use policy::EvictionPolicy;
 
 /// A handle to an entry in the eviction policy. `insert` returns it, and it stays valid until the
 /// entry is removed or evicted. Free slots are reused before new ones are allocated, so the cache

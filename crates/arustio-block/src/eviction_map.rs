@@ -3,7 +3,7 @@
 //!
 //! Each key is stored once, next to its entry, in a vector indexed by the policy's slot. The hash
 //! table and the policy hold only slot numbers and fingerprints. Vectors grow by one eighth, so the
-//! worst-case memory per block is close to the average: about 100 bytes for a 32-byte entry,
+//! worst-case memory per block is close to the average: about 150 bytes for a 32-byte entry,
 //! including ghosts ([`EvictionMap::memory`]).
 //!
 //! Locking, capacity limits and the decision when to evict are left to the tiers.
@@ -15,18 +15,21 @@ use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, EvictionHint};
 use hashbrown::HashTable;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 
-use crate::eviction::{KeyFingerprint, S3Fifo, Slot, push_with_small_growth};
+use crate::eviction::{EvictionPolicy, KeyFingerprint, Slot, push_with_small_growth};
 
 /// The number of entries whose protection is updated before other threads get the tier's lock.
 const PROTECTED_PER_LOCK: usize = 1024;
 
-/// A map from block keys to entries that selects eviction victims by S3-FIFO.
+/// A map from block keys to entries that selects eviction victims with an [`EvictionPolicy`].
 #[derive(Debug)]
 pub struct EvictionMap<E> {
     table: HashTable<Slot>,
     slots: Vec<Option<(BlockKey, E)>>,
-    policy: S3Fifo,
+    policy: EvictionPolicy,
+    /// The origin of the policy's clock.
+    created: Instant,
     protected: PinnedContents,
     /// The hasher for block keys. It is randomly seeded to resist hash flooding, because clients
     /// choose the keys.
@@ -41,7 +44,8 @@ pub struct EvictionEntry<'a, E> {
     #[deref_mut(forward)]
     entry: &'a mut E,
     slot: Slot,
-    policy: &'a mut S3Fifo,
+    policy: &'a mut EvictionPolicy,
+    map_created: Instant,
 }
 
 impl<E> Default for EvictionMap<E> {
@@ -49,7 +53,8 @@ impl<E> Default for EvictionMap<E> {
         Self {
             table: HashTable::new(),
             slots: Vec::new(),
-            policy: S3Fifo::default(),
+            policy: EvictionPolicy::default(),
+            created: Instant::now(),
             protected: PinnedContents::default(),
             hasher: RandomState::new(),
         }
@@ -81,6 +86,7 @@ impl<E> EvictionMap<E> {
             entry,
             slot,
             policy: &mut self.policy,
+            map_created: self.created,
         })
     }
 
@@ -91,6 +97,7 @@ impl<E> EvictionMap<E> {
             self.find(key, hash).is_none(),
             "the key is already in the map"
         );
+        self.policy.set_time(self.created.elapsed());
         let slot = self.policy.insert(fingerprint(hash), weight);
         self.policy
             .set_protected(slot, self.protected.contains(key));
@@ -107,6 +114,7 @@ impl<E> EvictionMap<E> {
             entry,
             slot,
             policy: &mut self.policy,
+            map_created: self.created,
         }
     }
 
@@ -123,6 +131,7 @@ impl<E> EvictionMap<E> {
     /// Removes the next entry to evict and returns its key, value and weight. Returns `None` if
     /// there is no unpinned entry.
     pub fn pop_victim(&mut self) -> Option<(BlockKey, E, u64)> {
+        self.policy.set_time(self.created.elapsed());
         let (slot, weight) = self.policy.pop_victim()?;
         let key = *self.at(slot.index())?.0;
         self.remove_from_table(key);
@@ -266,15 +275,22 @@ fn fingerprint(hash: u64) -> KeyFingerprint {
 impl<E> EvictionEntry<'_, E> {
     /// Records a use of the entry for the eviction policy.
     pub fn touch(&mut self) {
+        self.policy.set_time(self.map_created.elapsed());
         self.policy.touch(self.slot);
     }
 
     /// Applies an eviction hint, which promotes or demotes the entry.
     pub fn hint(&mut self, hint: EvictionHint) {
+        self.policy.set_time(self.map_created.elapsed());
         match hint {
             EvictionHint::Wanted => self.policy.promote(self.slot),
             EvictionHint::Unwanted => self.policy.demote(self.slot),
         }
+    }
+
+    /// Marks the entry as a copy of another node's block, which is evicted early.
+    pub fn mark_local_copy(&mut self) {
+        self.policy.mark_local_copy(self.slot);
     }
 
     /// Sets the entry's weight, in bytes.
@@ -365,12 +381,12 @@ mod tests {
             }
         }
         assert!(
-            worst_case <= 150,
+            worst_case <= 175,
             "{worst_case} bytes per entry in the worst case"
         );
         let final_cost = map.memory() / map.len() as u64;
         assert!(
-            final_cost <= 130,
+            final_cost <= 160,
             "{final_cost} bytes per entry with {} entries",
             map.len()
         );

@@ -406,7 +406,6 @@ fn end_reason(reason: WriteRejection) -> LeaseEndReason {
         WriteRejection::NoSpace
         | WriteRejection::TooLarge
         | WriteRejection::Busy
-        | WriteRejection::Recovering
         | WriteRejection::WritesOff
         | WriteRejection::Closed => LeaseEndReason::NoCapacity,
     }

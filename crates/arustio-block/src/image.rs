@@ -104,6 +104,8 @@ pub(crate) struct BlockImage {
     pub(crate) mount: MountId,
     pub(crate) block_len: u64,
     pub(crate) runs: Vec<CachedRun>,
+    /// Whether the block was written as a [local copy](BlockWrite::local_copy).
+    pub(crate) local_copy: bool,
 }
 
 impl BlockImage {
@@ -148,6 +150,7 @@ impl BlockImage {
             mount: write.mount,
             block_len: write.block_len,
             runs: vec![run],
+            local_copy: write.local_copy && !write.wanted,
         }))
     }
 
@@ -157,6 +160,15 @@ impl BlockImage {
             mount,
             block_len,
             runs: Vec::new(),
+            local_copy: false,
+        }
+    }
+
+    /// Returns an image of the same block that has no chunks.
+    pub(crate) fn without_chunks(&self) -> BlockImage {
+        BlockImage {
+            runs: Vec::new(),
+            ..*self
         }
     }
 
@@ -243,12 +255,7 @@ impl BlockImage {
             .filter(|(_, common)| !common.is_empty())
             .map(|(run, common)| run.slice(&common))
             .collect();
-        BlockImage {
-            key: self.key,
-            mount: self.mount,
-            block_len: self.block_len,
-            runs,
-        }
+        BlockImage { runs, ..*self }
     }
 
     /// Returns the cached parts of the block's byte range `range`. If `range` starts or ends in the

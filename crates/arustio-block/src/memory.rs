@@ -335,7 +335,11 @@ impl MemoryTier {
             state.last_entry_id += 1;
             let mut entry = Entry::new(state.last_entry_id, &incoming);
             entry.reused = state.blocks.was_recently_evicted(incoming.key);
-            state.blocks.insert(incoming.key, entry, ENTRY_COST);
+            let mut entry = state.blocks.insert(incoming.key, entry, ENTRY_COST);
+            // In front of a disk, a copy competes like any block, so that it has time to get there.
+            if incoming.local_copy && write_back == WriteBack::NotNeeded {
+                entry.mark_local_copy();
+            }
         }
         let entry = state.blocks.entry_mut(incoming.key);
         let mut entry = entry.ok_or(WriteRejection::Busy)?;
@@ -605,6 +609,7 @@ impl BlockStore for MemoryTier {
             pinned: state.blocks.pinned_weight(),
             protected: state.blocks.protected_weight(),
             writable: !state.closed && self.budget.total > 0,
+            scanning: false,
             off: 0,
         }]
     }
@@ -639,7 +644,7 @@ impl Entry {
     fn new(id: u64, image: &BlockImage) -> Self {
         Self {
             id,
-            image: BlockImage::empty(image.key, image.mount, image.block_len),
+            image: image.without_chunks(),
             memfd: None,
             moving_to_memfd: false,
             share_count: 0,

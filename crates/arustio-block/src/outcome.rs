@@ -46,8 +46,6 @@ pub enum WriteRejection {
     TooLarge,
     /// Too many writes to disk are in flight.
     Busy,
-    /// The disk tier's startup scan is still running.
-    Recovering,
     /// Disk writes are temporarily suspended after a failure or for lack of free space.
     WritesOff,
     /// The block store is closed.

@@ -41,7 +41,7 @@ const EVICTION_BATCH_BLOCKS: usize = 64;
 /// A quota counts the cached bytes of file data once, whichever tiers hold them. Protected blocks
 /// count, and are evicted only if another node is their primary owner, because a pin reserves one
 /// copy. A write that cannot fit is rejected with
-/// [`WriteRejection::NoSpace`]. Each block of a mount with a quota takes about 80 bytes of memory
+/// [`WriteRejection::NoSpace`]. Each block of a mount with a quota takes about 130 bytes of memory
 /// in addition to the memory tier's capacity.
 #[derive(Debug)]
 pub struct QuotaStore {
@@ -309,12 +309,15 @@ impl Ledger {
         }
         // After a quota was lowered, a write does not wait until all of the excess is evicted.
         let limit = self.quota.max(self.blocks.weight());
+        let is_new = self.blocks.get(key).is_none();
         self.set_bytes(key, bytes);
         let Some(mut entry) = self.blocks.entry_mut(key) else {
             return Some(Victims::new());
         };
         if write.wanted {
             entry.hint(EvictionHint::Wanted);
+        } else if write.local_copy && is_new {
+            entry.mark_local_copy();
         }
         entry.pin();
         let victims = self.shrink_to(limit, usize::MAX);

@@ -128,6 +128,10 @@ pub struct BlockWrite {
     /// cache retains it. The hint is part of the write because the block could be evicted before a
     /// separate hint arrives.
     pub wanted: bool,
+    /// Whether another node owns the block, and this one caches it only for readers on its host.
+    /// Such a block is evicted before the node's own, unless it is hinted as wanted or protected.
+    /// This has no effect on a block that is already cached, and does not survive a restart.
+    pub local_copy: bool,
 }
 
 impl BlockWrite {
@@ -142,6 +146,7 @@ impl BlockWrite {
             mount,
             sealed: None,
             wanted: false,
+            local_copy: false,
         }
     }
 
@@ -301,6 +306,9 @@ pub struct TierUsage {
     pub protected: u64,
     /// Whether the tier currently accepts writes.
     pub writable: bool,
+    /// Whether the startup scan is still running. Until it ends, these numbers and
+    /// [`BlockStore::scan`] omit some cached blocks.
+    pub scanning: bool,
     /// Number of the disk tier's directories that are offline or have writes suspended.
     pub off: u64,
 }

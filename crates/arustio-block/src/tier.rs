@@ -186,7 +186,6 @@ impl Inner {
         }
         let inner = Arc::clone(self);
         self.tasks.spawn(async move {
-            inner.disk.recovered().await;
             let mut next = Some(block.image);
             while let Some(image) = next {
                 let outcome = if inner.is_cancelled(image.key) {
@@ -305,7 +304,7 @@ impl Inner {
         }
         let is_new = !spills.in_flight.contains_key(&image.key);
         let spill = spills.in_flight.entry(image.key).or_insert_with(|| Spill {
-            image: BlockImage::empty(image.key, image.mount, image.block_len),
+            image: image.without_chunks(),
             wanted: false,
             draining: 0,
             cancelled: false,
@@ -412,7 +411,7 @@ impl Inner {
     async fn write(self: &Arc<Self>, image: BlockImage, write_back: WriteBack) -> WriteOutcome {
         let on_disk = self.disk.cached_presence(image.key);
         if on_disk.is_some_and(|presence| presence.is_complete()) {
-            return self.disk.put(image).await;
+            return self.write_to_disk(image, write_back).await;
         }
         let deadline = Instant::now() + MAX_MEMORY_WAIT;
         loop {
@@ -430,7 +429,17 @@ impl Inner {
                 break;
             }
         }
-        self.disk.put(image).await
+        self.write_to_disk(image, write_back).await
+    }
+
+    /// Writes a block directly to disk, bypassing memory.
+    async fn write_to_disk(&self, image: BlockImage, write_back: WriteBack) -> WriteOutcome {
+        let key = image.key;
+        let outcome = self.disk.put(image).await;
+        if write_back == WriteBack::Required {
+            self.disk.hint(key, EvictionHint::Wanted);
+        }
+        outcome
     }
 
     /// Returns how much of a block the node has, or `None` if it has nothing. A block that was
@@ -486,7 +495,6 @@ impl Inner {
 
     /// Writes all dirty blocks to disk. Stops early if the disk tier is closed or suspends writes.
     async fn flush(&self) {
-        self.disk.recovered().await;
         for key in self.memory.dirty_keys() {
             let Some(block) = self.memory.dirty(key) else {
                 continue;
@@ -568,6 +576,9 @@ impl BlockStore for TieredStore {
             return;
         }
         self.inner.memory.hint(key, hint);
+        if let Some(spill) = self.inner.spills.lock().in_flight.get_mut(&key) {
+            spill.wanted = hint == EvictionHint::Wanted;
+        }
         self.inner.disk.hint(key, hint);
         if hint == EvictionHint::Unwanted {
             self.inner.cancel(BlockSelector::Block(key));

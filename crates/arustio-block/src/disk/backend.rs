@@ -41,9 +41,21 @@ pub trait DiskBackend: Send + Sync + fmt::Debug {
     /// Returns the free space on the disk, in bytes.
     fn free_space(&self) -> io::Result<u64>;
 
+    /// Returns the disk's total and free inodes.
+    fn inodes(&self) -> io::Result<InodeCounts>;
+
     /// Checks that the disk as a whole is present and responsive. Called after an error, to
     /// distinguish a bad file from a failed disk.
     fn check(&self) -> io::Result<()>;
+}
+
+/// The inodes of a file system. Both counts are 0 if it has no fixed number, as with Btrfs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct InodeCounts {
+    /// The maximum number of files and directories.
+    pub total: u64,
+    /// How many more this process can create.
+    pub free: u64,
 }
 
 /// An open file of a [`DiskBackend`].

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::backend::{DiskBackend, DiskFile};
 use super::format::{self, Header, Unusable};
 use super::index::{Catalog, Claim, Entry};
-use super::space::{MAX_EVICTION_BATCH_BYTES, SuspendReason, WriteGate};
+use super::space::{MAX_EVICTION_BATCH_BYTES, SuspendReason, WriteGate, files_to_evict};
 use crate::chunk;
 use crate::config::CheckedDisk;
 use crate::image::{BlockImage, CachedRun, clip};
@@ -254,12 +254,11 @@ impl BlockFiles {
         if self.closed.load(Ordering::Acquire) {
             return Err(WriteRejection::Closed);
         }
-        if self.is_recovering() {
-            return Err(WriteRejection::Recovering);
-        }
         if !self.gate.is_open(self.clock.now()) {
             return Err(WriteRejection::WritesOff);
         }
+        // The startup scan may not have indexed the block yet.
+        self.find(incoming.key, None);
         let claim = self.catalog.claim(incoming.key);
         let entry = claim.entry();
         if entry.is_some_and(|entry| entry.presence().is_complete()) {
@@ -286,7 +285,7 @@ impl BlockFiles {
         claim: &Claim<'_>,
         incoming: &BlockImage,
     ) -> Result<BlockImage, WriteRejection> {
-        let empty = BlockImage::empty(incoming.key, incoming.mount, incoming.block_len);
+        let empty = incoming.without_chunks();
         if claim.entry().is_none() {
             return Ok(empty);
         }
@@ -311,6 +310,9 @@ impl BlockFiles {
         }
         self.gate.resume();
         let entry = claim.publish(image.mount, image.presence());
+        if image.local_copy {
+            claim.mark_local_copy();
+        }
         self.catalog.mark_verified(image.key, entry.generation);
         Ok(())
     }
@@ -338,12 +340,14 @@ impl BlockFiles {
     }
 
     /// Reserves `cost` bytes in the tier, evicting blocks as needed to stay within its capacity and
-    /// to keep `min_free` on the file system.
+    /// to keep `min_free` and some free inodes on the file system.
     fn reserve_space(&self, cost: u64) -> Result<(), WriteRejection> {
         if cost > self.config.capacity {
             return Err(WriteRejection::TooLarge);
         }
         self.ensure_min_free_space(cost)?;
+        self.record_io_result(self.evict_for_inodes())
+            .ok_or(WriteRejection::WritesOff)?;
         let reserved = self
             .catalog
             .reserve(cost, &|victim, bytes| self.evict(victim, bytes));
@@ -351,6 +355,18 @@ impl BlockFiles {
             .record_io_result(reserved)
             .ok_or(WriteRejection::WritesOff)?;
         reserved.then_some(()).ok_or(WriteRejection::NoSpace)
+    }
+
+    /// Evicts blocks if the file system is low on inodes, which small files exhaust before its
+    /// bytes.
+    fn evict_for_inodes(&self) -> io::Result<()> {
+        let unlink = |victim, bytes| self.evict(victim, bytes);
+        for _ in 0..files_to_evict(self.backend.inodes()?) {
+            if self.catalog.evict_one(&unlink)?.is_none() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn ensure_min_free_space(&self, cost: u64) -> Result<(), WriteRejection> {

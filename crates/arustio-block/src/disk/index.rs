@@ -1,6 +1,6 @@
 //! The in-memory index of a cache directory, with one small entry per block.
 //!
-//! Chunk checksums and bitmaps stay in the file headers. An entry uses about 100 bytes, and at most
+//! Chunk checksums and bitmaps stay in the file headers. An entry uses about 150 bytes, and at most
 //! 200, which [`Catalog::memory`] reports.
 //!
 //! # Locking
@@ -43,6 +43,8 @@ struct Index {
     claimed: HashSet<BlockKey>,
     holds: HashMap<(BlockKey, u32), HoldState>,
     used: u64,
+    /// The estimated bytes of the files that the startup scan has yet to index.
+    unscanned: u64,
     generation: u32,
 }
 
@@ -118,6 +120,7 @@ impl Catalog {
                 claimed: HashSet::new(),
                 holds: HashMap::new(),
                 used: 0,
+                unscanned: 0,
                 generation: 0,
             }),
             claim_released: Condvar::new(),
@@ -225,17 +228,25 @@ impl Catalog {
 
     fn try_reserve(&self, bytes: u64, limit: u64) -> bool {
         let mut index = self.index.lock();
-        let fits = index.used.saturating_add(bytes) <= limit;
+        let fits = (index.used + index.unscanned).saturating_add(bytes) <= limit;
         if fits {
             index.used += bytes;
         }
         fits
     }
 
-    /// Counts `bytes` as used even if that exceeds the capacity. The caller must then call
-    /// [`shrink`](Self::shrink).
+    /// Counts the `bytes` of a previous process's file as used, even if that exceeds the capacity.
+    /// The caller must then call [`shrink`](Self::shrink).
     pub(crate) fn force_reserve(&self, bytes: u64) {
-        self.index.lock().used += bytes;
+        let mut index = self.index.lock();
+        index.used += bytes;
+        index.unscanned = index.unscanned.saturating_sub(bytes);
+    }
+
+    /// Makes writes leave `bytes` of the unused capacity to files that are not indexed yet.
+    pub(crate) fn set_unscanned(&self, bytes: u64) {
+        let mut index = self.index.lock();
+        index.unscanned = bytes.min(self.capacity.saturating_sub(index.used));
     }
 
     pub(crate) fn release_space(&self, bytes: u64) {
@@ -387,6 +398,13 @@ impl Claim<'_> {
             None => index.blocks.insert(self.key, entry, entry.cost()).pin(),
         }
         entry
+    }
+
+    /// Marks the claimed block as a copy of another node's block, which is evicted early.
+    pub(crate) fn mark_local_copy(&self) {
+        if let Some(mut entry) = self.catalog.index.lock().blocks.entry_mut(self.key) {
+            entry.mark_local_copy();
+        }
     }
 
     /// Removes the claimed block from the index, after its file has been deleted.

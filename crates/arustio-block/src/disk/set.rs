@@ -207,7 +207,6 @@ impl Disks {
                 outcome,
                 WriteOutcome::Rejected(
                     WriteRejection::WritesOff
-                        | WriteRejection::Recovering
                         | WriteRejection::NoSpace
                         | WriteRejection::TooLarge
                         | WriteRejection::Closed
@@ -319,6 +318,7 @@ impl Disks {
             pinned: 0,
             protected: 0,
             writable: false,
+            scanning: false,
             off: missing as u64,
         };
         serving.iter().fold(empty, |total, tier| {
@@ -330,6 +330,7 @@ impl Disks {
                 pinned: total.pinned + usage.pinned,
                 protected: total.protected + usage.protected,
                 writable: total.writable || usage.writable,
+                scanning: total.scanning || usage.scanning,
                 off: total.off + usage.off,
                 ..total
             }

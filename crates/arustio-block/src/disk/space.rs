@@ -10,6 +10,14 @@ use std::time::Duration;
 use arustio_types::{ByteSize, Timestamp};
 use parking_lot::Mutex;
 
+use super::backend::InodeCounts;
+
+/// The maximum number of inodes that the cache leaves free for concurrent writes and for other
+/// users of the file system, such as the metadata store.
+const MAX_RESERVED_INODES: u64 = 10_000;
+/// The maximum number of files that one write evicts to free inodes, which bounds its latency.
+const MAX_EVICTION_BATCH_FILES: u64 = 64;
+
 /// The reason why disk writes are suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum SuspendReason {
@@ -74,6 +82,15 @@ impl WriteGate {
 /// batches. This is 2% of `capacity`, but at most 64 MiB.
 pub(crate) fn eviction_headroom(capacity: u64) -> u64 {
     (capacity / 50).min(MAX_EVICTION_BATCH_BYTES)
+}
+
+/// Returns how many files a write must evict so that 5% of the inodes stay free, up to
+/// [`MAX_RESERVED_INODES`].
+pub(crate) fn files_to_evict(inodes: InodeCounts) -> u64 {
+    let reserved = inodes.total.div_ceil(20).min(MAX_RESERVED_INODES);
+    reserved
+        .saturating_sub(inodes.free)
+        .min(MAX_EVICTION_BATCH_FILES)
 }
 
 /// Maximum bytes that one write may evict when the file system is low on free space. Also the upper

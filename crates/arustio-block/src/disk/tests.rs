@@ -127,39 +127,112 @@ async fn a_second_open_fails_until_the_first_tier_is_dropped() {
 }
 
 #[tokio::test]
-async fn reads_are_served_during_the_startup_scan() {
+async fn reads_and_writes_are_served_during_the_startup_scan() {
     let disk = MemDisk::new();
     let before = tier(disk.clone(), 4 << 20).await;
     put(&before, small_key(1, 0)).await;
+    before
+        .write(write(small_key(1, 2), 0..CHUNK))
+        .await
+        .unwrap();
     before.close().await;
 
     // The startup scan uses one read thread and leaves the others for reads. Here it is blocked on
     // a directory listing.
-    let slow = BlockingListDisk::new(disk);
+    let slow = BlockingListDisk::new(disk, "00");
     let after = start(slow.clone(), 4 << 20);
     assert!(is_cached(&after, small_key(1, 0)).await);
     assert!(after.contains(small_key(1, 0)).await.unwrap().is_some());
     assert_eq!(after.contains(small_key(1, 1)).await.unwrap(), None);
-    let rejected = put(&after, small_key(1, 1)).await;
-    assert_eq!(rejected, WriteOutcome::Rejected(WriteRejection::Recovering));
-    assert!(!after.usage()[0].writable);
+    put(&after, small_key(1, 1)).await;
+    after
+        .write(write(small_key(1, 2), CHUNK..LEN))
+        .await
+        .unwrap();
+    let during = after.usage()[0];
     slow.unblock();
     after.recovered().await;
-    assert_eq!(after.usage()[0].blocks, 1);
-    assert_eq!(put(&after, small_key(1, 1)).await, WriteOutcome::Stored);
+    assert!(during.writable && during.scanning);
+    assert!(!after.usage()[0].scanning);
+    assert_eq!(after.usage()[0].used, 3 * (LEN + format::PAGE_SIZE));
+    for index in 0..3 {
+        assert!(
+            is_cached(&after, small_key(1, index)).await,
+            "block {index}"
+        );
+    }
 }
 
-/// A disk whose `list` calls block until the test unblocks them.
+/// Writes a one-byte file for each content, and returns how many were stored.
+async fn put_small_files(tier: &DiskTier, contents: Range<u64>) -> usize {
+    let mut stored = 0;
+    for content in contents {
+        let write = BlockWrite::whole(small_key(content, 0), MountId::new(1), vec![7].into());
+        stored += usize::from(tier.write(write).await.unwrap() == WriteOutcome::Stored);
+    }
+    stored
+}
+
+#[tokio::test]
+async fn writes_during_the_startup_scan_evict_only_if_the_disk_is_full() {
+    const FILE_COST: u64 = 2 * format::PAGE_SIZE;
+    let original = MemDisk::new();
+    let before = tier(original.clone(), 2400 * FILE_COST).await;
+    put_small_files(&before, 0..2400).await;
+    for (capacity_files, expected_files) in [(2400, 2300..2550), (4000, 3000..3001)] {
+        let disk = original.after_kill();
+        let slow = BlockingListDisk::new(disk.clone(), "80");
+        let after = start(slow.clone(), capacity_files * FILE_COST);
+        slow.blocked.notified().await;
+        let stored = put_small_files(&after, 5000..5600).await;
+        let files_during_scan = disk.names().len();
+        slow.unblock();
+        after.recovered().await;
+        assert_eq!(stored, 600);
+        assert!(
+            expected_files.contains(&files_during_scan),
+            "{files_during_scan}"
+        );
+        assert!(disk.names().len() as u64 <= capacity_files);
+        assert_eq!(after.usage()[0].used, disk.names().len() as u64 * FILE_COST);
+    }
+}
+
+#[tokio::test]
+async fn blocks_are_evicted_when_inodes_run_out() {
+    let disk = MemDisk::new();
+    disk.set_inodes(100);
+    let tier = tier(disk.clone(), 1 << 30).await;
+    assert_eq!(put_small_files(&tier, 100..400).await, 300);
+    assert_eq!(disk.inodes().unwrap().free, 4);
+    // Another application takes the remaining inodes.
+    for index in 0..4 {
+        disk.insert_file(&format!("elsewhere/{index}"), "");
+    }
+    for index in 0..10 {
+        put(&tier, small_key(1, index)).await;
+    }
+    for index in 0..10 {
+        assert!(is_cached(&tier, small_key(1, index)).await);
+    }
+    assert_eq!(metrics(&tier).io_errors, 0);
+}
+
+/// A disk that blocks the listing of one directory until the test unblocks it.
 #[derive(Debug, Clone)]
 struct BlockingListDisk {
     inner: MemDisk,
+    dir: &'static str,
+    blocked: Arc<tokio::sync::Notify>,
     gate: Arc<(Mutex<bool>, parking_lot::Condvar)>,
 }
 
 impl BlockingListDisk {
-    fn new(inner: MemDisk) -> Self {
+    fn new(inner: MemDisk, dir: &'static str) -> Self {
         Self {
             inner,
+            dir,
+            blocked: Arc::default(),
             gate: Arc::default(),
         }
     }
@@ -185,10 +258,15 @@ impl DiskBackend for BlockingListDisk {
 
     fn list(&self, dir: &str) -> std::io::Result<Vec<String>> {
         let mut open = self.gate.0.lock();
-        while !*open {
+        while dir == self.dir && !*open {
+            self.blocked.notify_one();
             self.gate.1.wait(&mut open);
         }
         self.inner.list(dir)
+    }
+
+    fn inodes(&self) -> std::io::Result<InodeCounts> {
+        self.inner.inodes()
     }
 
     fn free_space(&self) -> std::io::Result<u64> {

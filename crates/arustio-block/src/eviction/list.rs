@@ -4,27 +4,31 @@
 //! its queue, so that eviction examines it only once however long it stays pinned. Releasing its
 //! last pin appends it to the queue again.
 
+use super::history::ReadHistory;
 use super::{KeyFingerprint, Slot, push_with_small_growth};
 
 const NONE: u32 = u32::MAX;
 
-const QUEUE_COUNT: usize = 4;
+const QUEUE_COUNT: usize = 5;
 
-/// A cached key's node in one of the eviction policy's linked FIFO queues.
+/// A cached key's node in one of the eviction policy's linked queues.
 #[derive(Debug)]
 pub(super) struct Node {
-    weight: u32,
+    pub(super) weight: u32,
     prev: u32,
     next: u32,
     pub(super) fingerprint: KeyFingerprint,
     pins: u16,
-    /// The entry's saturating use count.
-    pub(super) uses: u8,
+    pub(super) history: ReadHistory,
+    /// Whether the key was read after its insertion, or was cached before.
+    pub(super) reused: bool,
+    /// How many more times eviction skips the key. Nonzero only if it was loaded and not read since.
+    pub(super) second_chances: u8,
     pub(super) queue: u8,
     parked: bool,
 }
 
-/// A fixed set of FIFO queues. Entries keep their slot when they move between queues.
+/// A fixed set of queues. Entries keep their slot when they move between queues.
 #[derive(Debug)]
 pub(super) struct QueueSet {
     nodes: Vec<Node>,
@@ -68,7 +72,9 @@ impl QueueSet {
             next: NONE,
             fingerprint,
             pins: 0,
-            uses: 0,
+            history: ReadHistory::default(),
+            reused: false,
+            second_chances: 0,
             queue,
             parked: false,
         };
@@ -195,15 +201,6 @@ impl QueueSet {
 
     pub(super) fn memory(&self) -> u64 {
         (self.nodes.capacity() * size_of::<Node>()) as u64
-    }
-
-    /// Returns the entries of `queue`, oldest first.
-    #[cfg(test)]
-    pub(super) fn walk(&self, queue: u8) -> Vec<&Node> {
-        let first = self
-            .nodes
-            .get(self.queues[usize::from(queue)].oldest as usize);
-        std::iter::successors(first, |node| self.nodes.get(node.next as usize)).collect()
     }
 
     fn allocate(&mut self, node: Node) -> u32 {

@@ -51,6 +51,7 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
         mount: MountId::new(1),
         sealed: None,
         wanted: false,
+        local_copy: false,
     }
 }
 

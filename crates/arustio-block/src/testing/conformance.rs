@@ -70,6 +70,7 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
         mount: MOUNT,
         sealed: None,
         wanted: false,
+        local_copy: false,
     }
 }
 

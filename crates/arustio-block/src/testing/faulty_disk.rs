@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex};
 
 use super::SeededRng;
-use crate::disk::{DiskBackend, DiskFile};
+use crate::disk::{DiskBackend, DiskFile, InodeCounts};
 
 /// A disk wrapper that injects faults. Clones share their fault settings.
 #[derive(Debug, Clone)]
@@ -185,6 +185,10 @@ impl DiskBackend for FaultyDisk {
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         self.faults.before_read()?;
         self.inner.list(dir)
+    }
+
+    fn inodes(&self) -> io::Result<InodeCounts> {
+        self.inner.inodes()
     }
 
     fn free_space(&self) -> io::Result<u64> {

@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::SeededRng;
-use crate::disk::{DiskBackend, DiskFile};
+use crate::disk::{DiskBackend, DiskFile, InodeCounts};
 
 /// An in-memory [`DiskBackend`] for tests. Clones share the same files.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +28,7 @@ struct State {
     /// the file did not exist then.
     synced: BTreeMap<String, Option<Bytes>>,
     capacity: Option<u64>,
+    inodes: Option<u64>,
 }
 
 impl MemDisk {
@@ -39,6 +40,11 @@ impl MemDisk {
     /// Sets the disk's capacity in bytes. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().capacity = bytes;
+    }
+
+    /// Limits the number of files.
+    pub fn set_inodes(&self, count: u64) {
+        self.state.lock().inodes = Some(count);
     }
 
     /// Returns the names of all files, sorted.
@@ -147,8 +153,9 @@ impl DiskBackend for MemDisk {
     fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
         let bytes = parts.concat();
         let mut state = self.state.lock();
-        let new_usage = state.used() + bytes.len() as u64;
-        if state.capacity.is_some_and(|capacity| new_usage > capacity) {
+        let lacks_bytes = |capacity| state.used() + bytes.len() as u64 > capacity;
+        let lacks_inodes = |inodes| state.files.len() as u64 >= inodes;
+        if state.capacity.is_some_and(lacks_bytes) || state.inodes.is_some_and(lacks_inodes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if sync {
@@ -184,10 +191,20 @@ impl DiskBackend for MemDisk {
             .collect())
     }
 
+    fn inodes(&self) -> io::Result<InodeCounts> {
+        let state = self.state.lock();
+        let total = state.inodes.unwrap_or(0);
+        Ok(InodeCounts {
+            total,
+            free: total.saturating_sub(state.files.len() as u64),
+        })
+    }
+
     fn free_space(&self) -> io::Result<u64> {
         let state = self.state.lock();
-        let capacity = state.capacity.unwrap_or(u64::MAX);
-        Ok(capacity.saturating_sub(state.used()))
+        Ok(state
+            .capacity
+            .map_or(u64::MAX, |capacity| capacity.saturating_sub(state.used())))
     }
 
     fn check(&self) -> io::Result<()> {

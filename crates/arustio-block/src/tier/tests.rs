@@ -1,6 +1,7 @@
 //! Tests of the tiered store: movement between the tiers, and a property test with bit flips and
 //! restarts.
 
+mod admission;
 mod clocks;
 
 use std::time::Duration;

@@ -19,7 +19,7 @@ use arustio_types::block::FILE_WRITE_BYTES;
 use bytes::Bytes;
 use rustix::fs::{FlockOperation, flock};
 
-use super::{DiskBackend, DiskFile};
+use super::{DiskBackend, DiskFile, InodeCounts};
 use crate::config::{free_space, read_number};
 use crate::error::BlockError;
 
@@ -169,6 +169,14 @@ impl DiskBackend for LocalDisk {
         entries
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect()
+    }
+
+    fn inodes(&self) -> io::Result<InodeCounts> {
+        let stats = rustix::fs::statvfs(&self.root)?;
+        Ok(InodeCounts {
+            total: stats.f_files,
+            free: stats.f_favail,
+        })
     }
 
     fn free_space(&self) -> io::Result<u64> {

@@ -1,0 +1,118 @@
+//! Tests which blocks a full node retains: with a disk, with memory only, and under a quota.
+
+use super::*;
+use crate::QuotaStore;
+
+const FILE_LEN: u64 = 4096;
+const CAPACITY_FILES: u64 = 100;
+
+/// A store with capacity for about [`CAPACITY_FILES`] files.
+struct TestNode {
+    name: &'static str,
+    store: Arc<dyn BlockStore>,
+    tiers: Option<Arc<TieredStore>>,
+}
+
+async fn nodes() -> [TestNode; 3] {
+    let memory = |bytes| Arc::new(MemoryTier::new(&heap_config(bytes, 0).memory));
+    let config = heap_config(80 << 10, CAPACITY_FILES * 2 * FILE_LEN);
+    let tiers = Arc::new(store_of(MemDisk::new(), config).await);
+    let quota = QuotaStore::new(memory(1 << 30), PinnedContents::default());
+    quota.set_quotas(&[(file(0).mount, CAPACITY_FILES * FILE_LEN)].into());
+    [
+        TestNode {
+            name: "disk",
+            store: Arc::clone(&tiers) as _,
+            tiers: Some(tiers),
+        },
+        TestNode {
+            name: "memory",
+            store: memory(CAPACITY_FILES * (FILE_LEN + 520)),
+            tiers: None,
+        },
+        TestNode {
+            name: "quota",
+            store: Arc::new(quota),
+            tiers: None,
+        },
+    ]
+}
+
+fn file(id: u64) -> BlockWrite {
+    let key = small_key(id, 0);
+    BlockWrite::whole(key, key.content.mount(), vec![0; FILE_LEN as usize].into())
+}
+
+impl TestNode {
+    /// Reads each file and writes it on a miss. Returns the number of hits.
+    async fn epoch(&self, files: impl Iterator<Item = BlockWrite>) -> u64 {
+        let mut hits = 0;
+        for file in files {
+            if self
+                .store
+                .read(file.key, 0..FILE_LEN)
+                .await
+                .unwrap()
+                .is_empty()
+            {
+                self.store.write(file).await.unwrap();
+            } else {
+                hits += 1;
+            }
+            if let Some(tiers) = &self.tiers {
+                tiers.wait_for_write_back().await;
+            }
+        }
+        hits
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn epochs_over_twice_the_capacity_hit_until_a_new_data_set_takes_over() {
+    for node in nodes().await {
+        let mut rng = SeededRng::new(1);
+        for (ids, is_shuffled) in [(0..200, false), (200..400, true), (400..490, false)] {
+            let mut files = Vec::from_iter(ids.map(file));
+            let mut hits = Vec::new();
+            for _ in 0..5 {
+                if is_shuffled {
+                    files.sort_by_cached_key(|_| rng.next());
+                }
+                hits.push(node.epoch(files.iter().cloned()).await);
+            }
+            assert!(hits[3].min(hits[4]) >= 80, "{}: {hits:?}", node.name);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_data_set_is_cached_immediately_if_it_is_loaded_or_the_old_one_is_idle() {
+    for (wanted, idle_secs, is_cached) in [(true, 0, true), (false, 600, true), (false, 0, false)] {
+        for node in nodes().await {
+            for _ in 0..3 {
+                node.epoch((0..125).map(file)).await;
+            }
+            tokio::time::advance(Duration::from_secs(idle_secs)).await;
+            node.epoch((200..280).map(|id| BlockWrite { wanted, ..file(id) }))
+                .await;
+            let hits = node.epoch((200..280).map(file)).await;
+            assert_eq!(hits == 80, is_cached, "{}: {hits} hits", node.name);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_copies_are_evicted_first_even_if_they_are_read_more_often() {
+    let copy = |id| BlockWrite {
+        local_copy: true,
+        ..file(id)
+    };
+    for node in nodes().await {
+        node.epoch((0..50).map(file)).await;
+        node.epoch((100..140).map(copy)).await;
+        assert_eq!(node.epoch((100..140).map(copy)).await, 40, "{}", node.name);
+        node.epoch((200..400).map(copy)).await;
+        node.epoch((50..90).map(file)).await;
+        assert_eq!(node.epoch((0..90).map(file)).await, 90, "{}", node.name);
+    }
+}
