@@ -22,7 +22,6 @@ use arustio_types::access::Access;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, MountId, NodeId};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use crate::block::tokens::CacheAccess;
@@ -30,7 +29,7 @@ use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrit
 use crate::config::ReadConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
-use crate::runtime::budget::Budget;
+use crate::runtime::read_memory::ReadMemory;
 use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::{MountCounters, UsageCounters};
@@ -50,12 +49,7 @@ pub(crate) struct BlockCache {
     selection: Arc<NodeSelector>,
     hedges: Hedges,
     filler: Filler,
-    /// Limits the bytes that all readers of this client may prefetch (read-ahead).
-    ///
-    /// Readers never wait for this budget. When it is exhausted, prefetching stops, and only the
-    /// range that a reader needs next is fetched over the limit. Readers that depend on each other
-    /// therefore cannot deadlock.
-    prefetch_budget: Budget,
+    read_memory: Arc<ReadMemory>,
     metadata: Arc<dyn MetadataClient>,
     usage: Arc<UsageCounters>,
     config: ReadConfig,
@@ -88,7 +82,7 @@ impl BlockCache {
             selection,
             hedges: Hedges::new(config.hedge),
             filler,
-            prefetch_budget: buffers.prefetch.clone(),
+            read_memory: Arc::clone(&buffers.read_ahead),
             metadata,
             usage,
             config: config.clone(),
@@ -176,9 +170,15 @@ impl BlockCache {
         self.selection.admit_request(node, Instant::now())
     }
 
-    /// Reserves buffer memory for prefetching `bytes`. Returns `None` if all of it is in use.
-    pub(crate) fn try_reserve_prefetch(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        self.prefetch_budget.try_acquire(bytes)
+    /// Returns the memory budget for read-ahead.
+    pub(crate) fn read_memory(&self) -> &Arc<ReadMemory> {
+        &self.read_memory
+    }
+
+    /// Waits until the data that was fetched earlier has entered the fill buffer.
+    /// Readers call this before they fetch more, which bounds the data that waits for the buffer.
+    pub(crate) async fn wait_for_fills(&self) {
+        self.filler.wait_for_space().await;
     }
 
     /// Returns the counters of `mount` for this client's usage reports.

@@ -266,26 +266,27 @@ pub struct ReadConfig {
     pub whole_object: ByteSize,
     /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
-    /// The maximum number of concurrent store requests of one large uncached read. At least 1.
+    /// The largest read-ahead window of one sequential read, in multiples of `part`. At least 1.
     /// Default: 8.
     pub parallel: usize,
-    /// The total buffer memory that all readers of the client share. Must be at least
-    /// `whole_object` and at least `part`. Default: 128 MiB.
+    /// The memory for read-ahead, which all readers of the client share. At most one eighth of the
+    /// process's cgroup memory limit is used. Must be at least `whole_object` and at least `part`.
+    /// Default: 128 MiB.
     pub buffer: ByteSize,
     /// The maximum amount of data that is being sent to block nodes in the background to be cached.
-    /// Data beyond this is not cached, and is counted as dropped. Default: 32 MiB.
+    /// When it is reached, uncached reads wait, and written data is not cached. Default: 32 MiB.
     pub fill_buffer: ByteSize,
-    /// How long closing the client waits for data that is still being sent to the cache. Default: 5
-    /// s.
+    /// How long closing the client waits without progress for data that is still being sent to the
+    /// cache. Default: 5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub fill_linger: Duration,
-    /// The timeout for a request to a block node, after which the read falls back to the store.
-    /// Default: 2 s.
+    /// How long a block node may send nothing, not even a response to a ping, before the client
+    /// uses another node or the store. Requests to a busy node can take longer. Default: 2 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub node_timeout: Duration,
     /// How long a reader waits for the next byte of a range that another client is fetching into
     /// the cache, before it reads from the store itself. With `0` it never waits, so concurrent
-    /// readers of the same uncached range each send their own request. Default: 5 s.
+    /// readers of the same uncached range each send their own request. Default: 60 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub fill_wait: Duration,
     /// Whether to use the block cache. If `false`, reads go directly to the store. Default: `true`.
@@ -295,7 +296,7 @@ pub struct ReadConfig {
     /// the same value. Default: 1.
     pub replicas: usize,
     /// Whether to use hedged reads: if a block node responds more slowly than usual, also request
-    /// the data from another source. At most 2% of requests are duplicated. Default: `true`.
+    /// the data from another replica. At most 2% of requests are duplicated. Default: `true`.
     pub hedge: bool,
     /// Which cached data the client verifies against its checksum. Default: `sockets`.
     pub verify: Verify,
@@ -494,7 +495,7 @@ impl Default for ReadConfig {
             fill_buffer: ByteSize::mib(32),
             fill_linger: Duration::from_secs(5),
             node_timeout: Duration::from_secs(2),
-            fill_wait: Duration::from_secs(5),
+            fill_wait: Duration::from_secs(60),
             cache: true,
             replicas: 1,
             hedge: true,

@@ -273,9 +273,20 @@ pub trait FileReader: Send + Sync + fmt::Debug {
     /// Reads up to `length` bytes, starting at byte `offset`. The result is shorter only at the end
     /// of the file, and empty past the end.
     ///
+    /// Consecutive reads start read-ahead, for up to 16 interleaved sequences in one file.
+    ///
     /// # Errors
     /// Returns `Stale` if the opened version was replaced or deleted and can no longer be read.
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes>;
+
+    /// Reads like [`read_at`](Self::read_at), but returns the buffers in which the bytes arrived,
+    /// in order, instead of copying them into one.
+    ///
+    /// # Errors
+    /// Fails like [`read_at`](Self::read_at).
+    async fn read_buffers_at(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
+        Ok(vec![self.read_at(offset, length).await?])
+    }
 
     /// Returns a stream of the bytes in `range`, in order and with read-ahead. The buffers can have
     /// any size.

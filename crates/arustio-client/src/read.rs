@@ -8,18 +8,22 @@
 //! - `fetch`: reads one range from the nodes or the store.
 //! - `fallback`: tries other nodes or the store if a block's owner is slow or misses.
 //! - `cold`: handles a cache miss, sharing one store request among concurrent readers.
-//! - `stream`: prefetches several ranges and delivers them in order.
+//! - `on_demand`: reads a range that the caller is waiting for.
+//! - `ahead`: reads ahead of sequential streams, within one memory budget.
+//! - `stream`: delivers a range in order.
 //! - `reader`: the file handle.
 //! - [`sequential`]: adapts a handle to `AsyncRead` and `AsyncSeek`.
 //! - `batch`: reads many small files with one request per server.
 //! - `load`: loads files into the cache ahead of their readers.
 
+mod ahead;
 mod batch;
 pub(crate) mod cold;
 mod fallback;
 pub(crate) mod fetch;
 mod fill_coalescer;
 pub(crate) mod load;
+mod on_demand;
 pub(crate) mod open_content;
 pub(crate) mod plan;
 pub(crate) mod reader;

@@ -35,6 +35,7 @@ mod parents;
 mod pending_ops;
 mod permissions;
 mod process;
+mod read_ahead;
 mod read_many;
 mod reads;
 mod relocation;

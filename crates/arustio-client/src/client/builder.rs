@@ -36,6 +36,7 @@ use crate::namespace::commands::CommandRunner;
 use crate::read::ReadPath;
 use crate::runtime::cancellation::CanceledChanges;
 use crate::runtime::entropy::Entropy;
+use crate::runtime::read_memory::cgroup_limit;
 use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
 use crate::runtime::threads::ClientRuntime;
@@ -483,7 +484,7 @@ fn default_block_client(
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {
         Some(system_id) => {
-            let framed = if fd_passing::has_cgroup_memory_limit() {
+            let framed = if cgroup_limit().is_some() {
                 framed
             } else {
                 framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES)

@@ -165,8 +165,12 @@ impl ArustioStore {
     }
 
     async fn read_ranges(&self, status: FileStatus, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        let reader = self.open_version(status).await?;
-        let read = |range| read_range(&*reader, range);
+        // Each range has its own handle, so that nothing is read ahead of adjacent ranges.
+        let status = &status;
+        let read = |range| async move {
+            let reader = self.open_version(status.clone()).await?;
+            read_range(&*reader, range).await
+        };
         coalesce_ranges(ranges, read, MAX_COALESCED_GAP_BYTES).await
     }
 }

@@ -55,55 +55,6 @@ pub(crate) fn segments(range: Range<u64>, part: u64, max_unsplit: u64) -> Vec<Ra
     segments
 }
 
-/// The number of segments that a stream keeps in flight (its prefetch window). It doubles with each
-/// fully consumed segment, up to a maximum.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PrefetchWindow {
-    size: usize,
-    max_size: usize,
-}
-
-impl PrefetchWindow {
-    pub(crate) fn new(max_size: usize) -> Self {
-        Self {
-            size: 2.min(max_size),
-            max_size,
-        }
-    }
-
-    pub(crate) fn size(self) -> usize {
-        self.size
-    }
-
-    pub(crate) fn grow(&mut self) {
-        self.size = (self.size * 2).min(self.max_size);
-    }
-}
-
-/// Detects sequential access by checking whether each read starts where the previous one ended.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct AccessPattern {
-    end: u64,
-    consecutive: u32,
-}
-
-impl AccessPattern {
-    /// The number of consecutive contiguous reads after which whole blocks are worth prefetching
-    /// (guarantee R6).
-    const MIN_SEQUENTIAL_READS: u32 = 2;
-
-    /// Records a read of `range`. Returns `true` if the access pattern is now sequential.
-    pub(crate) fn record_read(&mut self, range: &Range<u64>) -> bool {
-        self.consecutive = if range.start == self.end && range.start > 0 {
-            self.consecutive.saturating_add(1)
-        } else {
-            0
-        };
-        self.end = range.end;
-        self.consecutive >= Self::MIN_SEQUENTIAL_READS
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,15 +86,6 @@ mod tests {
         assert_eq!(segments(0..16, 8, 16).len(), 1);
         assert_eq!(segments(3..20, 8, 16), [3..8, 8..16, 16..20]);
         assert!(segments(5..5, 8, 16).is_empty());
-    }
-
-    #[test]
-    fn sequential_access_is_detected_after_two_reads_and_reset_by_a_seek() {
-        let mut pattern = AccessPattern::default();
-        assert!(!pattern.record_read(&(0..10)));
-        assert!(!pattern.record_read(&(10..20)));
-        assert!(pattern.record_read(&(20..30)));
-        assert!(!pattern.record_read(&(500..510)));
     }
 
     proptest! {

@@ -1,36 +1,32 @@
-//! The read handle of an open file: random reads, prefetch for sequential access, and version
-//! pinning.
+//! The read handle of an open file: positional reads and version pinning.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit};
+use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
-use tracing::{Instrument as _, Span};
 
-use super::fetch::{Fetcher, Piece};
+use super::ahead::ReadAhead;
+use super::fetch::Fetcher;
+use super::on_demand::concat;
 use super::open_content::{Counters, OpenContent};
-use super::plan::{self, AccessPattern};
 use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
 use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
-use crate::telemetry::timing;
 use crate::ufs_sync::UfsSync;
 
-/// The maximum number of concurrent store requests for one `read_at` call.
-const GAP_FETCH_CONCURRENCY: usize = 4;
-/// The maximum number of bytes that a handle prefetches and buffers for sequential `read_at` calls,
-/// unless `read.min_fetch` is larger.
-const MAX_PREFETCH_BYTES: u64 = 4 << 20;
+/// The sizes of the files that `read_to_end` reads on demand, so that each takes one store request
+/// even if the read-ahead budget is exhausted. A stream does the same for a smaller file.
+const SINGLE_READ_BYTES: RangeInclusive<u64> = (256 << 10) + 1..=16 << 20;
 /// How often a handle switches to a newer version, if each is replaced before it can be read.
 const MAX_VERSION_SWITCHES: u32 = 8;
 
@@ -120,8 +116,7 @@ impl ReadPath {
             pinned: Mutex::new(pinned),
             reopening: AsyncMutex::default(),
             counters: Arc::new(counters),
-            pattern: Mutex::default(),
-            prefetched: Mutex::default(),
+            ahead: Mutex::default(),
         }))
     }
 }
@@ -140,9 +135,8 @@ pub(crate) struct Handle {
     /// current version.
     reopening: AsyncMutex<()>,
     counters: Arc<Counters>,
-    pattern: Mutex<AccessPattern>,
-    /// The data that a sequential read prefetched beyond its requested range.
-    prefetched: Mutex<Option<Prefetched>>,
+    /// The read-ahead for positional reads. Locked before `pinned`.
+    ahead: Mutex<Option<Arc<ReadAhead>>>,
 }
 
 /// The file version that a handle reads. One lock protects both the version and the flag that makes
@@ -175,14 +169,6 @@ impl Pinned {
             is_lost: false,
         }
     }
-}
-
-/// Prefetched data of one version, which the next read is likely to need.
-#[derive(Debug)]
-struct Prefetched {
-    content: Arc<OpenContent>,
-    pieces: Vec<Piece>,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl Handle {
@@ -312,24 +298,31 @@ impl Handle {
         }
     }
 
-    async fn read_at(self: &Arc<Self>, offset: u64, length: usize) -> Result<Bytes> {
+    /// Returns the read-ahead for positional reads of the pinned version.
+    fn read_ahead(&self) -> Arc<ReadAhead> {
+        let mut ahead = self.ahead.lock();
+        ahead.take_if(|ahead| !Arc::ptr_eq(&ahead.fetcher.content, &self.pinned.lock().content));
+        Arc::clone(ahead.get_or_insert_with(|| ReadAhead::detecting(self.fetcher())))
+    }
+
+    async fn read_at(self: &Arc<Self>, offset: u64, length: usize) -> Result<Vec<Bytes>> {
         loop {
-            let fetcher = self.fetcher();
+            let ahead = self.read_ahead();
+            let fetcher = &ahead.fetcher;
             let size = fetcher.content.length();
             let range = offset.min(size)..offset.saturating_add(length as u64).min(size);
-            // A larger range is read as a stream, which measures each of its segments.
-            let span = if range.end - range.start <= self.read_path.config.whole_object.get() {
-                timing::read(&fetcher.content.status.path, range.clone())
-            } else {
-                Span::none()
-            };
             let read = async {
-                let bytes = self.read_pinned(&fetcher, range).await?;
-                let is_current = self.commit_version(&fetcher, bytes.len()).await?;
-                Ok(is_current.then_some(bytes))
+                let buffers = if range.is_empty() {
+                    Vec::new()
+                } else {
+                    ahead.read(range).await?
+                };
+                let length = buffers.iter().map(Bytes::len).sum();
+                let is_current = self.commit_version(fetcher, length).await?;
+                Ok(is_current.then_some(buffers))
             };
-            match read.instrument(span).await {
-                Ok(Some(bytes)) => return Ok(bytes),
+            match read.await {
+                Ok(Some(buffers)) => return Ok(buffers),
                 Ok(None) => {}
                 Err(error) => {
                     if !self.reopen(&error, &fetcher.content).await? {
@@ -339,91 +332,18 @@ impl Handle {
             }
         }
     }
-
-    async fn read_pinned(self: &Arc<Self>, fetcher: &Fetcher, range: Range<u64>) -> Result<Bytes> {
-        if range.is_empty() {
-            return Ok(Bytes::new());
-        }
-        let config = &self.read_path.config;
-        if range.end - range.start > config.whole_object.get() {
-            let pieces = stream::stream(Arc::clone(self), range);
-            let pieces: Vec<Bytes> = pieces.try_collect().await?;
-            return Ok(concat(pieces));
-        }
-        fetcher.check_mount().await?;
-        let is_sequential = self.pattern.lock().record_read(&range);
-        let mut pieces = self.prefetched_pieces(&fetcher.content, &range);
-        let missing = plan::gaps(&range, pieces.iter().map(Piece::range));
-        if missing.is_empty() {
-            return Ok(concat(
-                pieces.into_iter().map(|piece| piece.bytes).collect(),
-            ));
-        }
-        // Sequential reads prefetch beyond the range. The extra data is buffered here, so the next
-        // read does not depend on a node having cached it.
-        let prefetch_bytes = config
-            .min_fetch
-            .get()
-            .max(fetcher.content.block_size.bytes().min(MAX_PREFETCH_BYTES));
-        let permit = is_sequential
-            .then(|| self.read_path.cache.try_reserve_prefetch(prefetch_bytes))
-            .flatten();
-        // Query only the gaps, so that prefetched data is not read twice.
-        for gap in &missing {
-            pieces.extend(fetcher.read_cached(gap).await);
-        }
-        pieces.sort_by_key(|piece| piece.offset);
-        let gaps = plan::gaps(&range, pieces.iter().map(Piece::range));
-        let alignment = match permit {
-            Some(_) => prefetch_bytes,
-            None if fetcher.may_fill() => config.min_fetch.get(),
-            // Fetch only the requested bytes, because this client can neither cache nor buffer
-            // more.
-            None => 1,
-        };
-        let fetched = fetch_gaps(fetcher, &gaps, alignment).await?;
-        let wanted = |gap: &Range<u64>| {
-            fetched
-                .iter()
-                .filter_map(|piece| piece.within(gap))
-                .collect::<Vec<_>>()
-        };
-        pieces.extend(gaps.iter().flat_map(wanted));
-        if let Some(permit) = permit.filter(|_| !fetched.is_empty()) {
-            *self.prefetched.lock() = Some(Prefetched {
-                content: Arc::clone(&fetcher.content),
-                pieces: fetched,
-                _permit: permit,
-            });
-        }
-        pieces.sort_by_key(|piece| piece.offset);
-        let is_complete = plan::gaps(&range, pieces.iter().map(Piece::range)).is_empty();
-        debug_assert!(is_complete, "all gaps should have been fetched");
-        Ok(concat(
-            pieces.into_iter().map(|piece| piece.bytes).collect(),
-        ))
-    }
-
-    /// Returns the prefetched pieces of `content` that are within `range`, in order.
-    fn prefetched_pieces(&self, content: &Arc<OpenContent>, range: &Range<u64>) -> Vec<Piece> {
-        let prefetched = self.prefetched.lock();
-        let Some(prefetched) = prefetched
-            .as_ref()
-            .filter(|prefetched| Arc::ptr_eq(&prefetched.content, content))
-        else {
-            return Vec::new();
-        };
-        let found = prefetched
-            .pieces
-            .iter()
-            .filter_map(|piece| piece.within(range));
-        found.collect()
-    }
 }
 
 /// Reads a whole file into memory. Fails with `NoSpace` if the memory cannot be allocated.
 pub(crate) async fn read_to_end(reader: &dyn FileReader) -> Result<Vec<u8>> {
-    let mut chunks = reader.stream(0..u64::MAX);
+    let size = reader.provisional_status().size;
+    let mut head = Vec::new();
+    if SINGLE_READ_BYTES.contains(&size) {
+        head = reader.read_buffers_at(0, size as usize).await?;
+    }
+    let offset = head.iter().map(|chunk| chunk.len() as u64).sum();
+    let head = futures::stream::iter(head).map(Ok);
+    let mut chunks = head.chain(reader.stream(offset..u64::MAX));
     let mut contents = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         // The version, and so the size, is final only after the first chunk.
@@ -444,30 +364,6 @@ pub(crate) async fn read_to_end(reader: &dyn FileReader) -> Result<Vec<u8>> {
     Ok(contents)
 }
 
-/// Fetches the `gaps` left by a cache miss, each widened to multiples of `alignment`.
-async fn fetch_gaps(fetcher: &Fetcher, gaps: &[Range<u64>], alignment: u64) -> Result<Vec<Piece>> {
-    // Nothing after the last block of the range is requested.
-    let widened = plan::widen(gaps, alignment, fetcher.content.length());
-    let reads = futures::stream::iter(widened).map(|widened| async move {
-        let pieces = fetcher.read_after_cache_miss(widened).await?;
-        pieces.try_collect::<Vec<Piece>>().await
-    });
-    let fetched: Vec<Vec<Piece>> = reads.buffered(GAP_FETCH_CONCURRENCY).try_collect().await?;
-    Ok(fetched.into_iter().flatten().collect())
-}
-
-/// Concatenates `pieces`. Copies only if there is more than one.
-fn concat(mut pieces: Vec<Bytes>) -> Bytes {
-    if pieces.len() == 1 {
-        return pieces.swap_remove(0);
-    }
-    let mut buffer = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
-    for piece in pieces {
-        buffer.extend_from_slice(&piece);
-    }
-    buffer.freeze()
-}
-
 #[async_trait]
 impl FileReader for Reader {
     fn status(&self) -> Arc<FileStatus> {
@@ -481,6 +377,10 @@ impl FileReader for Reader {
     }
 
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {
+        self.read_buffers_at(offset, length).await.map(concat)
+    }
+
+    async fn read_buffers_at(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
         let handle = Arc::clone(&self.0);
         let read = Box::pin(async move { handle.read_at(offset, length).await });
         let read = self.0.read_path.tasks.call(read).await;

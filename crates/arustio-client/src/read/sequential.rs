@@ -1,7 +1,7 @@
 //! Adapts a file reader to `AsyncRead`, `AsyncBufRead` and `AsyncSeek`.
 //!
-//! Reads consume one stream that starts at the current position. A seek drops the stream, and the
-//! next read opens a new one. A short forward seek within the buffered data keeps the stream.
+//! A new cursor streams the whole file. After a seek beyond the buffered data, it uses positional
+//! reads, whose read-ahead starts small and survives seeks between several places in the file.
 
 use std::io::{self, SeekFrom};
 use std::pin::Pin;
@@ -9,13 +9,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, ReadBuf};
 
+use super::ahead::window::SMALL_READ_BYTES;
 use crate::error::Result;
 use crate::fs::FileReader;
+
+/// The size limit of one positional read, which bounds the memory of a cursor.
+const MAX_READ_BYTES: usize = 16 << 20;
 
 /// A cursor over an open file that implements `AsyncRead`, `AsyncBufRead` and `AsyncSeek`.
 ///
@@ -34,7 +38,10 @@ pub struct SequentialReader {
     position: u64,
     /// The mutex only makes the cursor `Sync`, and is never locked.
     stream: Mutex<Option<BoxStream<'static, Result<Bytes>>>>,
+    /// The offset at which `stream` ends.
+    stream_end: u64,
     buffered: Bytes,
+    is_positional: bool,
 }
 
 impl dyn FileReader {
@@ -51,7 +58,9 @@ impl SequentialReader {
             reader,
             position: 0,
             stream: Mutex::default(),
+            stream_end: 0,
             buffered: Bytes::new(),
+            is_positional: false,
         }
     }
 
@@ -65,34 +74,63 @@ impl SequentialReader {
         match distance.and_then(|distance| usize::try_from(distance).ok()) {
             Some(distance) if distance <= self.buffered.len() => self.buffered.advance(distance),
             _ => {
-                self.buffered.clear();
+                self.buffered = Bytes::new();
+                self.is_positional = true;
                 *self.stream.get_mut() = None;
             }
         }
         self.position = position;
     }
-}
 
-impl AsyncBufRead for SequentialReader {
-    fn poll_fill_buf(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
-        let this = self.get_mut();
-        while this.buffered.is_empty() {
-            let stream = this.stream.get_mut();
-            let open = || this.reader.stream(this.position..u64::MAX);
-            let next = ready!(stream.get_or_insert_with(open).poll_next_unpin(cx));
+    /// Starts to read at the current position, for a caller that needs `wanted` bytes.
+    fn start_read(&mut self, wanted: usize) -> BoxStream<'static, Result<Bytes>> {
+        let start = self.position;
+        if !self.is_positional {
+            self.stream_end = u64::MAX;
+            return self.reader.stream(start..u64::MAX);
+        }
+        let end = start.saturating_add(wanted.clamp(1, MAX_READ_BYTES) as u64);
+        self.stream_end = end
+            .checked_next_multiple_of(SMALL_READ_BYTES)
+            .unwrap_or(u64::MAX);
+        let length = (self.stream_end - start) as usize;
+        let reader = Arc::clone(&self.reader);
+        stream::once(async move { reader.read_buffers_at(start, length).await })
+            .map_ok(|buffers| stream::iter(buffers).map(Ok))
+            .try_flatten()
+            .boxed()
+    }
+
+    /// Fills `buffered`, unless the cursor is at the end of the file.
+    fn poll_buffer(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<io::Result<()>> {
+        while self.buffered.is_empty() {
+            let current = self.stream.get_mut().take();
+            let current =
+                current.filter(|_| self.position < self.stream_end || self.stream_end == u64::MAX);
+            let current = current.unwrap_or_else(|| self.start_read(wanted));
+            let stream = self.stream.get_mut();
+            let next = ready!(stream.insert(current).poll_next_unpin(cx));
             if !matches!(next, Some(Ok(_))) {
                 // A finished stream must not be polled again. The next read opens a new one.
                 *stream = None;
             }
             match next.transpose()? {
-                Some(bytes) => this.buffered = bytes,
-                None if this.position >= this.reader.status().size => break,
+                Some(bytes) => self.buffered = bytes,
+                None if self.position >= self.reader.status().size => break,
                 None => {
                     let message = "the stream ended before the end of the file; retry the read";
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
                 }
             }
         }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncBufRead for SequentialReader {
+    fn poll_fill_buf(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
+        let this = self.get_mut();
+        ready!(this.poll_buffer(cx, 1))?;
         Poll::Ready(Ok(&this.buffered))
     }
 
@@ -109,7 +147,8 @@ impl AsyncRead for SequentialReader {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let available = ready!(self.as_mut().poll_fill_buf(cx))?;
+        ready!(self.poll_buffer(cx, buffer.remaining()))?;
+        let available = &self.buffered;
         let take = available.len().min(buffer.remaining());
         buffer.put_slice(&available[..take]);
         self.consume(take);

@@ -11,22 +11,20 @@
 //!
 //! The kernel charges a file's pages to the cgroup of the process that wrote them, and cached
 //! blocks outlive their writer. A client with a cgroup memory limit would use up that limit with
-//! the node's cache, so it never passes descriptors ([`has_cgroup_memory_limit`]).
+//! the node's cache, so it never passes descriptors.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_proto::frame::{Flags, Header, Status};
-use arustio_types::cgroup;
 use arustio_types::cluster::NodeInfo;
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
 
+use super::FramedBlocks;
 use super::connection::{FrameRequest, FrameResponse, NodeEndpoint};
-use super::{FramedBlocks, time_left};
+use super::pool::Route;
 use crate::block::{NodeError, NodeWrite};
 
 /// The minimum size of a block that is sent to a node as a memfd's descriptor instead of through
@@ -36,8 +34,6 @@ pub(crate) const MIN_FD_PASSING_BYTES: u64 = 2 << 20;
 /// The name of the memfds, as shown in `/proc`.
 #[cfg(target_os = "linux")]
 const MEMFD_NAME: &str = "arustio-fill";
-/// cgroup v1 reports "no memory limit" as a number above this value.
-const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 
 /// Selects the writes that are passed to a block node as a memfd's file descriptor instead of being
 /// copied through the socket.
@@ -70,16 +66,15 @@ impl FramedBlocks {
         request: FrameRequest,
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
-        let deadline = Instant::now() + timeout;
         if let Some(endpoint) = self.fd_passing_socket(node, write) {
             let response = self
-                .send_as_file(endpoint, node, write, &request, deadline)
+                .send_as_file(endpoint, node, write, &request, timeout)
                 .await?;
             if let Some(response) = response {
                 return Ok(response);
             }
         }
-        self.request(node, request, time_left(deadline)).await
+        self.request(node, request, timeout).await
     }
 
     /// Returns the node's UNIX socket if `write` can be passed to it as a file
@@ -100,10 +95,10 @@ impl FramedBlocks {
         node: &NodeInfo,
         write: &NodeWrite,
         request: &FrameRequest,
-        deadline: Instant,
+        timeout: Duration,
     ) -> Result<Option<FrameResponse>, NodeError> {
         let pool = self.pool(endpoint.clone());
-        match pool.connection(node.id, None, deadline).await {
+        match pool.connection(node.id, Route::Any, timeout).await {
             Ok(connection) if connection.accepts_memfds() => {}
             Ok(_) | Err(_) => return Ok(None),
         }
@@ -120,10 +115,7 @@ impl FramedBlocks {
             file: Some(Arc::new(file)),
             ..request.clone()
         };
-        match self
-            .request_at(endpoint, node, request, time_left(deadline))
-            .await
-        {
+        match self.request_at(endpoint, node, request, timeout).await {
             Ok(response) => Ok(Some(response).filter(|it| it.header.status != Status::Unsupported)),
             Err(NodeError::Unreachable { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -166,27 +158,6 @@ fn create_memfd() -> io::Result<File> {
         other => other,
     };
     Ok(File::from(fd?))
-}
-
-/// Returns whether a cgroup that is visible to this process limits its memory.
-pub(crate) fn has_cgroup_memory_limit() -> bool {
-    // A system without cgroups has no limit.
-    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    any_cgroup_has_limit(&cgroups, Path::new(cgroup::ROOT))
-}
-
-/// Returns whether any cgroup listed in `cgroups` (the contents of `/proc/self/cgroup`), or one of
-/// its ancestors, has a memory limit.
-fn any_cgroup_has_limit(cgroups: &str, root: &Path) -> bool {
-    let limits = cgroup::memory_limits(cgroups, root);
-    limits.into_iter().any(has_limit)
-}
-
-fn has_limit(file: PathBuf) -> bool {
-    let text = fs::read_to_string(file).unwrap_or_default();
-    text.trim()
-        .parse::<u64>()
-        .is_ok_and(|limit| limit < CGROUP_V1_UNLIMITED)
 }
 
 #[cfg(test)]

@@ -131,6 +131,8 @@ fn write(length: u64, block_length: u64) -> NodeWrite {
         checksum: checksum(&pieces),
         pieces,
         wanted: false,
+        copy: false,
+        replicas: 1,
     }
 }
 
@@ -255,36 +257,4 @@ async fn falls_back_to_a_payload_if_the_file_is_rejected_or_the_socket_is_down()
         }
     };
     tokio::join!(server_side, client_side);
-}
-
-#[test]
-fn memory_limit_of_a_cgroup_or_its_ancestor_is_detected() {
-    let dir = tempfile::tempdir().unwrap();
-    let root = dir.path();
-    let put = |group: &str, name: &str, limit: &str| {
-        fs::create_dir_all(root.join(group)).unwrap();
-        fs::write(root.join(group).join(name), limit).unwrap();
-    };
-    put("free/inner", "memory.max", "max\n");
-    put("tight", "memory.max", "1073741824\n");
-    put("tight/inner", "memory.max", "max\n");
-    put(
-        "memory/old",
-        "memory.limit_in_bytes",
-        "9223372036854771712\n",
-    );
-    put("memory/small", "memory.limit_in_bytes", "4096\n");
-    for (groups, limited) in [
-        ("", false),
-        ("nonsense", false),
-        ("0::/", false),
-        ("0::/free/inner\n", false),
-        ("0::/gone\n", false),
-        ("0::/tight\n", true),
-        ("0::/tight/inner\n", true),
-        ("5:cpu:/tight\n4:memory:/old\n", false),
-        ("4:blkio,memory:/small\n0::/\n", true),
-    ] {
-        assert_eq!(any_cgroup_has_limit(groups, root), limited, "{groups}");
-    }
 }

@@ -1,0 +1,247 @@
+//! Recognizes sequential reads and sizes their read-ahead window. It does no I/O.
+//!
+//! A window grows with the bytes that its stream has read, which bounds the bytes that are fetched
+//! in vain when the stream ends. It is limited by the measured rate, so a slow consumer holds little
+//! memory, and a slow link has a short queue.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::config::ReadConfig;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// A window holds at most what its stream reads in this time. It must exceed the duration of a
+/// store request, or the window could not grow: 8 MiB take this long at 2 MB/s.
+const WINDOW_DURATION: Duration = Duration::from_secs(4);
+/// The time constant of the moving average of a stream's rate.
+const RATE_PERIOD: Duration = Duration::from_secs(2);
+/// The number of consecutive reads that start read-ahead. Two are often adjacent by chance.
+const MIN_READS: u64 = 3;
+/// The kernel's own read-ahead makes any read look sequential up to this many bytes.
+const MIN_RUN_BYTES: u64 = 256 * KIB;
+/// A run of this many bytes is expected to continue, because it is longer than a column chunk of a
+/// columnar file.
+const LONG_RUN_BYTES: u64 = 3 * MIB;
+/// The cost of a read of up to this size is mostly its round trip.
+pub(crate) const SMALL_READ_BYTES: u64 = 64 * KIB;
+/// Concurrent reads of one stream arrive out of order by up to this many bytes.
+const MAX_REORDER_BYTES: u64 = 512 * KIB;
+
+/// What is known about the future reads of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// The caller has requested everything up to the end of the stream.
+    Declared,
+    /// A declared stream that was idle and lost its buffers, which may happen again.
+    Resumed,
+    /// The stream was inferred from positional reads, and may end at any time.
+    Detected,
+}
+
+/// The position and the read-ahead window of one sequential stream.
+#[derive(Debug)]
+pub(super) struct Window {
+    kind: Kind,
+    /// The offsets that the stream can cover.
+    bounds: Range<u64>,
+    /// The end of the furthest read.
+    pub(super) position: u64,
+    /// The end of the window, which never moves backward.
+    pub(super) end: u64,
+    /// The bytes read so far. Gaps do not count.
+    run: u64,
+    reads: u64,
+    pub(super) last_read: Instant,
+    /// The bytes read and the time elapsed, both with exponential decay.
+    recent_bytes: f64,
+    recent_seconds: f64,
+}
+
+impl Window {
+    /// Creates the window of a stream that will read all of `range`.
+    pub(super) fn declared(range: Range<u64>, now: Instant) -> Self {
+        Self::new(Kind::Declared, range, now)
+    }
+
+    /// Creates the window of a possible stream, which starts with `range` and cannot exceed it.
+    pub(super) fn detected(range: Range<u64>, now: Instant) -> Self {
+        Self::new(Kind::Detected, range, now)
+    }
+
+    fn new(kind: Kind, bounds: Range<u64>, now: Instant) -> Self {
+        Self {
+            kind,
+            position: bounds.start,
+            end: bounds.start,
+            bounds,
+            run: 0,
+            reads: 0,
+            last_read: now,
+            recent_bytes: 0.0,
+            recent_seconds: 0.0,
+        }
+    }
+
+    /// Empties the window and lets it grow again from nothing.
+    pub(super) fn reset(&mut self) {
+        let kind = match self.kind {
+            Kind::Declared | Kind::Resumed => Kind::Resumed,
+            Kind::Detected => Kind::Detected,
+        };
+        *self = Self::new(kind, self.position..self.bounds.end, self.last_read);
+    }
+
+    /// Returns whether `read` continues this stream. It may be slightly out of order, or skip bytes,
+    /// such as the pages that the kernel has cached.
+    pub(super) fn is_continued_by(&self, read: &Range<u64>) -> bool {
+        if read.start < self.position {
+            return self.position - read.start <= self.reorder_bytes();
+        }
+        let slack = self.run.saturating_mul(4).min(MAX_REORDER_BYTES);
+        read.start - self.position <= slack.max((self.end - self.position) / 4)
+    }
+
+    fn reorder_bytes(&self) -> u64 {
+        match self.kind {
+            Kind::Declared | Kind::Resumed => 0,
+            Kind::Detected => MAX_REORDER_BYTES.min((self.position - self.bounds.start) / 4 * 3),
+        }
+    }
+
+    /// Records that the consumer has read `read`.
+    pub(super) fn record(&mut self, read: &Range<u64>, now: Instant) {
+        let length = read.end - read.start;
+        self.position = self.position.max(read.end);
+        self.end = self.end.max(self.position);
+        self.run = (self.run + length).min(self.position - self.bounds.start);
+        self.reads += 1;
+        let period = RATE_PERIOD.as_secs_f64();
+        let weight = (-(now - self.last_read).as_secs_f64() / period).exp();
+        self.recent_bytes = self.recent_bytes * weight + length as f64;
+        self.recent_seconds = self.recent_seconds * weight + period * (1.0 - weight);
+        self.last_read = now;
+    }
+
+    /// Returns whether this stream is too long to be a column chunk or a coincidence.
+    pub(super) fn is_long(&self) -> bool {
+        self.run >= LONG_RUN_BYTES && self.reads > MIN_READS
+    }
+
+    /// Moves the end of the window. `has_long_runs` is whether any stream of the file was long.
+    pub(super) fn extend(&mut self, config: &ReadConfig, has_long_runs: bool) {
+        let run = self.run;
+        let mut size = match self.kind {
+            Kind::Declared => run.saturating_mul(4).max(config.part.get() + 1),
+            Kind::Resumed => run,
+            Kind::Detected if self.reads < MIN_READS => 0,
+            // A read from the start of a file usually continues to its end.
+            Kind::Detected if run > MIN_RUN_BYTES && run == self.position => run.saturating_mul(16),
+            Kind::Detected if run > MIN_RUN_BYTES && has_long_runs => run.saturating_mul(4),
+            Kind::Detected if run / self.reads <= SMALL_READ_BYTES => run,
+            // A short run is probably a column chunk, and the bytes after it are not needed.
+            Kind::Detected => 0,
+        };
+        if self.recent_seconds > 0.0 {
+            let rate = self.recent_bytes / self.recent_seconds;
+            size = size.min((rate * WINDOW_DURATION.as_secs_f64()).ceil() as u64);
+        }
+        let end = self.position.saturating_add(size.min(max_bytes(config)));
+        self.end = end.clamp(self.end, self.bounds.end);
+    }
+
+    /// Returns the end of the request that starts at `start`. It may be beyond the window.
+    pub(super) fn request_end(&self, start: u64, config: &ReadConfig) -> u64 {
+        let part = config.part.get();
+        let window = self.end - self.position;
+        let size = match self.kind {
+            Kind::Declared if self.bounds.end - self.bounds.start <= config.whole_object.get() => {
+                return self.bounds.end;
+            }
+            Kind::Declared => part,
+            Kind::Resumed | Kind::Detected => {
+                // Sixteen requests of 4 MiB give 1.4 GB/s from a store with 90 MB/s per connection.
+                let size = (window / 8).max(window.min(2 * MIB) / 2);
+                let size = size.next_power_of_two().min(part / 2);
+                size.max(config.min_fetch.get())
+            }
+        };
+        (start + 1).next_multiple_of(size).min(self.bounds.end)
+    }
+
+    /// Returns whether this stream may still read a part of `range`.
+    pub(super) fn wants(&self, range: &Range<u64>) -> bool {
+        self.position < self.bounds.end
+            && (self.reads > 0 || self.kind == Kind::Declared)
+            && range.start < self.end
+            && range.end + self.reorder_bytes() > self.position
+    }
+}
+
+/// Returns the size limit of one window.
+pub(super) fn max_bytes(config: &ReadConfig) -> u64 {
+    config.part.get().saturating_mul(config.parallel as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Reads `total` bytes in steps of `step` at `rate` bytes per second. Returns the window's size.
+    fn scan(window: &mut Window, total: u64, step: u64, rate: u64) -> u64 {
+        for _ in 0..total / step {
+            let now = window.last_read + Duration::from_secs_f64(step as f64 / rate as f64);
+            window.record(&(window.position..window.position + step), now);
+            window.extend(&ReadConfig::default(), window.is_long());
+        }
+        window.end - window.position
+    }
+
+    fn detected_at(offset: u64) -> Window {
+        Window::detected(offset..1 << 40, Instant::now())
+    }
+
+    #[test]
+    fn r12_the_window_follows_the_measured_rate() {
+        for mut window in [detected_at(0), Window::declared(0..1 << 40, Instant::now())] {
+            for (rate, expected) in [(1000, 64), (1, 4), (10, 40), (1000, 64)] {
+                let size = scan(&mut window, 256 * MIB, 128 * KIB, rate * MIB);
+                assert!(size.abs_diff(expected * MIB) < MIB, "{size} at {rate}");
+            }
+        }
+    }
+
+    #[test]
+    fn read_ahead_depends_on_the_start_and_the_length_of_a_run() {
+        let after = |start, total, step| scan(&mut detected_at(start), total, step, 1 << 30);
+        assert_eq!(after(0, 256 * KIB, 128 * KIB), 0, "a header");
+        assert_eq!(after(0, MIB, 128 * KIB), 16 * MIB, "a scan");
+        assert_eq!(after(4, 2 * MIB, 128 * KIB), 0, "a column chunk");
+        assert_eq!(after(MIB, 4 * MIB, 128 * KIB), 16 * MIB, "a tensor");
+        assert_eq!(after(MIB, 24 * MIB, 8 * MIB), 0, "a few large ranges");
+        assert_eq!(after(MIB, 300, 100), 300, "small records");
+    }
+
+    #[test]
+    fn a_stream_tolerates_reordering_in_proportion_to_its_length() {
+        let mut window = detected_at(0);
+        scan(&mut window, 4 * KIB, 4 * KIB, MIB);
+        assert!(!window.is_continued_by(&(4..MIB)));
+        assert!(!window.is_continued_by(&(100 * KIB..104 * KIB)));
+        scan(&mut window, MIB, 4 * KIB, MIB);
+        assert!(window.is_continued_by(&(700 * KIB..704 * KIB)));
+        assert!(window.is_continued_by(&(1400 * KIB..1404 * KIB)));
+    }
+
+    #[test]
+    fn a_stream_that_lost_its_buffers_starts_small() {
+        let mut window = Window::declared(0..1 << 40, Instant::now());
+        scan(&mut window, 64 * MIB, MIB, 1 << 30);
+        window.reset();
+        assert!(!window.wants(&(60 * MIB..68 * MIB)));
+        assert_eq!(scan(&mut window, MIB, MIB, 1 << 30), MIB);
+    }
+}

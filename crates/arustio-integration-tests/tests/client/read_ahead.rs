@@ -1,0 +1,165 @@
+//! R12 and R13: what read-ahead fetches and holds, and what one uncached pass leaves in the cache.
+
+use std::io::SeekFrom;
+use std::time::Duration;
+
+use arustio_client::{ByteSize, Bytes, CacheControl as _, Client, FileReader};
+use arustio_fake_s3::S3Operation;
+use arustio_testkit::test_cluster::{TestCluster, eventually, with_timeout};
+use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// Returns bytes with a prime period, in which a misplaced range is noticed.
+fn pattern(length: usize) -> Bytes {
+    let period: Vec<u8> = (0..251).collect();
+    Bytes::from(period.repeat(length.div_ceil(251))).slice(..length)
+}
+
+/// Stores `/data/f`, and connects a client for which every fetched byte comes from the store.
+async fn uncached(length: usize, buffer: ByteSize) -> (TestCluster, Client, Bytes) {
+    let (cluster, _) = TestCluster::mounted().await;
+    let bytes = pattern(length);
+    cluster.put("f", bytes.clone());
+    let fs = cluster.client_with(|config| {
+        config.read.cache = false;
+        config.read.buffer = buffer;
+    });
+    let fs = fs.await;
+    (cluster, fs, bytes)
+}
+
+/// Returns the bytes that `reader` has fetched, once that number has stopped growing.
+async fn fetched_bytes(reader: &dyn FileReader) -> usize {
+    loop {
+        let before = reader.stats().ufs_bytes;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        if reader.stats().ufs_bytes == before {
+            return before as usize;
+        }
+    }
+}
+
+#[tokio::test]
+async fn r12_open_streams_hold_no_more_than_the_budget() {
+    let (_cluster, fs, _) = uncached(16 * MIB, ByteSize::mib(32)).await;
+    let reader = fs.open("/data/f").await.unwrap();
+    let mut streams: Vec<_> = (0..100).map(|_| reader.stream(0..u64::MAX)).collect();
+    let firsts = join_all(streams.iter_mut().map(|stream| stream.next())).await;
+    let lengths = firsts.into_iter().map(|it| it.unwrap().unwrap().len());
+    let returned: usize = lengths.sum();
+    let held = fetched_bytes(&*reader).await - returned;
+    assert!(held <= 32 * MIB, "{held}");
+    assert!(returned <= 100 * 512 * KIB, "{returned}");
+}
+
+#[tokio::test]
+async fn r12_unpolled_streams_lose_their_memory_and_continue_later() {
+    let (_cluster, fs, bytes) = uncached(4 * MIB, ByteSize::mib(16)).await;
+    let reader = fs.open("/data/f").await.unwrap();
+    let mut idle = Vec::new();
+    for number in 0..10 {
+        let mut stream = reader.stream(0..u64::MAX).peekable();
+        // Half of the streams are left in the middle of a wait.
+        let first = std::pin::Pin::new(&mut stream).peek();
+        if number % 2 == 0 {
+            first.await;
+        } else {
+            futures::FutureExt::now_or_never(first);
+        }
+        idle.push(stream);
+    }
+    eventually(async || {
+        let active = fs.open("/data/f").await.unwrap();
+        let chunks: Vec<Bytes> = active.stream(0..u64::MAX).try_collect().await.unwrap();
+        assert!(chunks.concat() == bytes);
+        (active.stats().ufs_requests == 1)
+            .then_some(())
+            .ok_or("the idle streams still have the memory")
+    })
+    .await;
+    for stream in idle {
+        let chunks: Vec<Bytes> = with_timeout(stream.try_collect()).await.unwrap();
+        assert!(chunks.concat() == bytes);
+    }
+}
+
+#[tokio::test]
+async fn r6_concurrent_whole_file_reads_take_one_request_each_beyond_the_budget() {
+    let (cluster, fs, bytes) = uncached(4 * MIB, ByteSize::mib(16)).await;
+    cluster.s3.stats().reset();
+    for read in join_all((0..12).map(|_| fs.read("/data/f"))).await {
+        assert!(read.unwrap() == bytes);
+    }
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::GetObject), 12);
+}
+
+#[tokio::test]
+async fn r12_a_read_after_a_seek_starts_small_and_then_grows() {
+    let (_cluster, fs, bytes) = uncached(32 * MIB, ByteSize::mib(128)).await;
+    let mut cursor = fs.open("/data/f").await.unwrap().into_async_read();
+    for offset in (0..16).rev().map(|number| number * 2 * MIB + 77) {
+        cursor.seek(SeekFrom::Start(offset as u64)).await.unwrap();
+        let mut read = [0; 100];
+        cursor.read_exact(&mut read).await.unwrap();
+        assert_eq!(read, bytes[offset..offset + 100]);
+    }
+    assert!(fetched_bytes(cursor.get_ref()).await <= 16 * 256 * KIB);
+    let mut rest = Vec::new();
+    tokio::io::copy(&mut cursor, &mut rest).await.unwrap();
+    assert!(rest == bytes[177..]);
+    let stats = cursor.get_ref().stats();
+    assert!(stats.ufs_requests <= 16 + 48, "{stats:?}");
+    assert!(stats.ufs_bytes as usize <= 38 * MIB, "{stats:?}");
+}
+
+#[tokio::test]
+async fn r12_interleaved_sequences_in_one_file_are_each_read_ahead() {
+    let (_cluster, fs, bytes) = uncached(48 * MIB, ByteSize::mib(128)).await;
+    let reader = fs.open("/data/f").await.unwrap();
+    for step in (0..2 * MIB).step_by(16 * KIB) {
+        for offset in [MIB, 16 * MIB, 32 * MIB].map(|start| start + step) {
+            let read = reader.read_at(offset as u64, 16 * KIB).await.unwrap();
+            assert!(read == bytes[offset..offset + 16 * KIB], "{offset}");
+        }
+    }
+    assert!(fetched_bytes(&*reader).await <= 3 * 6 * MIB);
+    let requests = reader.stats().ufs_requests;
+    assert!(requests <= 3 * 20, "{requests} requests for 384 reads");
+}
+
+#[tokio::test]
+async fn r12_concurrent_reads_of_any_size_return_their_own_bytes() {
+    let (_cluster, fs, bytes) = uncached(24 * MIB + 5, ByteSize::mib(16)).await;
+    let reader = fs.open("/data/f").await.unwrap();
+    for length in [50_001, MIB + 1, 17 * MIB] {
+        let offsets = futures::stream::iter((0..bytes.len()).step_by(length));
+        let reads = offsets.map(|offset| reader.read_at(offset as u64, length));
+        let chunks: Vec<Bytes> = reads.buffered(8).try_collect().await.unwrap();
+        assert!(chunks.concat() == bytes, "{length}");
+    }
+}
+
+#[tokio::test]
+async fn r13_one_uncached_pass_caches_everything_although_the_fill_buffer_is_full() {
+    let (cluster, observer) = TestCluster::mounted().await;
+    let sizes = [vec![20 * MIB], vec![300 * KIB; 40]].concat();
+    for (number, size) in sizes.iter().enumerate() {
+        cluster.put(&number.to_string(), pattern(*size));
+    }
+    let fs = cluster.client_with(|config| config.read.fill_buffer = ByteSize::kib(128));
+    let fs = fs.await;
+    let read = async |number| {
+        let reader = fs.open(format!("/data/{number}")).await.unwrap();
+        let _: Vec<Bytes> = reader.stream(0..u64::MAX).try_collect().await.unwrap();
+        (*reader.status()).clone()
+    };
+    let files = with_timeout(join_all((0..sizes.len()).map(read))).await;
+    fs.close().await.unwrap();
+    let expected: Vec<_> = files.iter().map(|file| Some(file.size)).collect();
+    assert_eq!(observer.cached_bytes(&files).await.unwrap(), expected);
+}
