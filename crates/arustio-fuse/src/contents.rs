@@ -267,12 +267,7 @@ impl Contents {
         let source = self.namespace.retry().run(open).await?;
         let memory = Arc::clone(&self.memory);
         let cache = Arc::clone(&self.cache);
-        Ok(Arc::new(Reader::new(
-            source,
-            memory,
-            cache,
-            self.tasks.clone(),
-        )))
+        Ok(Arc::new(Reader::new(source, memory, cache)))
     }
 
     /// Prepares the retry of a read that failed with `error`, or returns the error.

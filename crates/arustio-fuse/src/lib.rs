@@ -15,7 +15,7 @@
 //! | `operations` | operations on open files, open directories, names and attributes |
 //! | `writes`, `publish`, `contents` | the write path and the read path |
 //! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
-//! | `staging`, `prefetch`, `reader`, `read_cache`, `read_log` | local data, read-ahead and recent reads |
+//! | `staging`, `prefetch`, `reader`, `read_cache`, `read_log` | local data, directory prefetch and recent reads |
 //! | `cache_dir`, `budget`, `locks`, `retry` | disk, memory, ordering and deadlines |
 //! | `host` | the kernel, processes and users of this host |
 
@@ -89,7 +89,7 @@ pub use stats::{MountMonitor, MountStats};
 use tasks::Tasks;
 use writes::Writes;
 
-/// The memory for read-ahead, small open files, open directories and the inode table.
+/// The memory for read cache writes, small open files, open directories and the inode table.
 const MEMORY_BYTES: u64 = 256 << 20;
 /// A file that has not been read for this long frees its buffers.
 const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);

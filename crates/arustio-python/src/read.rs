@@ -10,7 +10,7 @@ use arustio_client::{
     Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, FsPath, OpenOptions,
 };
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use pyo3::buffer::PyBuffer;
 use pyo3::prelude::*;
 
@@ -26,9 +26,10 @@ const MAX_GIL_COPY_BYTES: usize = 256 << 10;
 const MAX_COPY_STEP_BYTES: usize = 32 << 20;
 /// The most chunks that wait for the caller. A chunk is at most one block or one store request.
 pub(crate) const MAX_QUEUED_CHUNKS: usize = 4;
-/// After this many bytes of consecutive reads, an open file prefetches until its end. Before that,
-/// the size of its requests doubles.
-const SEQUENTIAL_BYTES: u64 = 2 << 20;
+/// A file of up to this size is fetched when its status is first requested.
+const SMALL_FILE_BYTES: u64 = 2 << 20;
+/// A longer read is copied while it arrives, so that it is not in memory twice.
+const MAX_BUFFERED_READ_BYTES: u64 = 16 << 20;
 /// The number of results that are converted per acquisition of the GIL.
 const RESULTS_PER_BATCH: usize = 64;
 
@@ -236,7 +237,7 @@ pub(crate) fn collect<'py>(
     }
 }
 
-/// A file that is open for reading, with read-ahead for consecutive reads.
+/// A file that is open for reading. The client library reads ahead of consecutive reads.
 #[pyclass(frozen, module = "arustio._native")]
 pub(crate) struct Reader {
     runtime: &'static Runtime,
@@ -251,9 +252,8 @@ struct ReaderState {
     status: Arc<FileStatus>,
     /// Whether the version can no longer change, so that the caller may see `status`.
     is_final: bool,
-    read_ahead: Body,
-    /// The offset at which the current run of consecutive reads started.
-    run_start: u64,
+    /// The unread part of a small file that was fetched to confirm its version.
+    fetched: Body,
 }
 
 impl Reader {
@@ -283,8 +283,7 @@ impl Reader {
             state: GilCell::new(ReaderState {
                 status,
                 is_final,
-                read_ahead: Body::default(),
-                run_start: 0,
+                fetched: Body::default(),
             }),
         })
     }
@@ -300,22 +299,19 @@ impl Reader {
         Self::open(py, runtime, client, &self.path, Some(version))
     }
 
-    /// Requests at least `length` bytes at `offset`, and more after a `run` of consecutive reads.
-    fn fetch(&self, py: Python<'_>, offset: u64, length: Option<u64>, run: u64) -> PyResult<Body> {
-        let length = length
-            .filter(|_| run < SEQUENTIAL_BYTES)
-            .map(|length| length.max(run));
+    /// Requests `length` bytes at `offset`, or the rest of the file.
+    fn fetch(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Body> {
+        self.runtime.check_process()?;
         let runtime = self.runtime;
         let file = self.file.clone().expect("not dropped");
-        let (body, status) = runtime.run(py, Some(&self.path), async move {
-            let body = match length.filter(|length| *length <= SEQUENTIAL_BYTES) {
-                // Unlike a stream, this retains what a cache miss fetched beyond the range.
+        let mut read = Box::pin(async move {
+            let body = match length.filter(|length| *length <= MAX_BUFFERED_READ_BYTES) {
                 Some(length) => {
-                    let head = file.read_at(offset, length as usize).await?;
-                    let range = offset..offset + head.len() as u64;
+                    let chunks = file.read_buffers_at(offset, length as usize).await?;
+                    let length: usize = chunks.iter().map(Bytes::len).sum();
                     Body {
-                        range,
-                        arrived: [head].into(),
+                        range: offset..offset + length as u64,
+                        arrived: chunks.into(),
                         tail: None,
                     }
                 }
@@ -329,8 +325,15 @@ impl Reader {
                     .await?
                 }
             };
-            Ok((body, file.status()))
-        })?;
+            Ok::<_, FsError>((body, file.status()))
+        });
+        // Bytes that were read ahead are returned without a switch of threads.
+        let is_short = length.is_some_and(|length| length <= MAX_GIL_COPY_BYTES as u64);
+        let ready = is_short.then(|| read.as_mut().now_or_never());
+        let (body, status) = match ready.flatten() {
+            Some(result) => result.map_err(|error| os_error(&error, Some(&self.path)))?,
+            None => runtime.run(py, Some(&self.path), read)?,
+        };
         self.state.with(py, |state| {
             state.status = status;
             state.is_final = true;
@@ -338,21 +341,20 @@ impl Reader {
         Ok(body)
     }
 
-    /// Takes the read-ahead if it continues at `offset`, and returns it with the length of the run.
-    /// A concurrent call finds none, and so needs no lock.
-    fn take_read_ahead(&self, py: Python<'_>, offset: u64) -> PyResult<(Body, u64)> {
+    /// Takes the bytes from `offset` on that `info` has fetched. A concurrent call finds none, and so
+    /// needs no lock.
+    fn take_fetched(&self, py: Python<'_>, offset: u64) -> PyResult<Body> {
         self.runtime.check_process()?;
         Ok(self.state.with(py, |state| {
-            let mut body = std::mem::take(&mut state.read_ahead);
-            // Skipping forward within the read-ahead, as `tarfile` does, continues the run.
+            let mut body = std::mem::take(&mut state.fetched);
             let skipped = offset
                 .checked_sub(body.range.start)
                 .and_then(|n| n.try_into().ok());
             match skipped.filter(|skipped| body.has_arrived(*skipped)) {
                 Some(skipped) => drop(body.take(skipped)),
-                None => (body, state.run_start) = (Body::default(), offset),
+                None => body = Body::default(),
             }
-            (body, offset.saturating_sub(state.run_start))
+            body
         }))
     }
 }
@@ -364,39 +366,34 @@ impl Reader {
             |state: &mut ReaderState| (!state.is_final).then(|| state.status.size);
         if let Some(size) = self.state.with(py, unconfirmed_size) {
             // Any read confirms the version. Fetching a small file now spares it a separate `HEAD`.
-            let length = if size <= SEQUENTIAL_BYTES { size } else { 0 };
-            let body = self.fetch(py, 0, Some(length), 0)?;
-            self.state.with(py, |state| state.read_ahead = body);
+            let length = if size <= SMALL_FILE_BYTES { size } else { 0 };
+            let body = self.fetch(py, 0, Some(length))?;
+            self.state.with(py, |state| state.fetched = body);
         }
         Ok(self.state.with(py, |state| info(&state.status)))
     }
 
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: PyBuffer<u8>) -> PyResult<usize> {
         let mut to = Destination::of(&buffer)?;
-        let (mut body, run) = self.take_read_ahead(py, offset)?;
+        let mut body = self.take_fetched(py, offset)?;
         body.copy_to(py, &self.path, &mut to)?;
         let copied = (buffer.len_bytes() - to.remaining()) as u64;
         let is_at_end = self.state.with(py, |state| {
             state.is_final && offset + copied >= state.status.size
         });
         if to.remaining() > 0 && !is_at_end {
-            body = self.fetch(
-                py,
-                offset + copied,
-                Some(to.remaining() as u64),
-                run + copied,
-            )?;
+            body = self.fetch(py, offset + copied, Some(to.remaining() as u64))?;
             body.copy_to(py, &self.path, &mut to)?;
         }
-        self.state.with(py, |state| state.read_ahead = body);
+        self.state.with(py, |state| state.fetched = body);
         Ok(buffer.len_bytes() - to.remaining())
     }
 
     fn read_to_end<'py>(&self, py: Python<'py>, offset: u64) -> PyResult<Bound<'py, PyAny>> {
-        let (mut body, _) = self.take_read_ahead(py, offset)?;
+        let mut body = self.take_fetched(py, offset)?;
         let size = self.state.with(py, |state| state.status.size);
         if body.range.is_empty() || body.range.end < size {
-            body = self.fetch(py, offset, None, 0)?;
+            body = self.fetch(py, offset, None)?;
         }
         body.read_all(py, &self.path)
     }
@@ -404,8 +401,8 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let read_ahead = std::mem::take(&mut self.state.get_mut().read_ahead);
-        self.runtime.release((self.file.take(), read_ahead));
+        let fetched = std::mem::take(&mut self.state.get_mut().fetched);
+        self.runtime.release((self.file.take(), fetched));
     }
 }
 

@@ -201,7 +201,7 @@ impl PartTarget<'_> {
         } else {
             match get::read(context, source, range).await {
                 Err(error) if error.kind() == ErrorKind::Stale => return Ok(None),
-                read => read.map_err(from_fs)?.1.into_stream(),
+                read => read.map_err(from_fs)?.1,
             }
         };
         let part = put::send_part(context, path, upload, *number, length, data);

@@ -1,6 +1,6 @@
 //! `GetObject`, `HeadObject` and `GetObjectTagging`.
 //!
-//! A response describes and contains one version of the file. Its first window is read before the
+//! A response describes and contains one version of the file. Its start is read before the
 //! headers are sent, so that most errors get a proper status, and `x-arustio-cache` reports what
 //! happened instead of predicting it. A later error aborts the connection.
 //!
@@ -23,14 +23,13 @@ use s3s::dto::{
 use s3s::{S3Error, S3Response, S3Result, s3_error};
 
 use crate::conditions::{Conditions, Evaluation, is_range_current, precondition_failed};
-use crate::context::Context;
+use crate::context::{Context, DataStream};
 use crate::error::{from_fs, is_missing};
 use crate::handlers::bucket;
-use crate::range_reader::RangeReader;
 use crate::screen::header;
-use crate::{names, object};
+use crate::{names, object, range_reader};
 
-/// `hit` if the first window of a response was read without a request to the store, else `miss`.
+/// `hit` if the start of a response was read without a request to the store, else `miss`.
 const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");
 /// The number of versions that a read tries, if each is replaced before it can be read.
 const MAX_VERSIONS_TRIED: usize = 8;
@@ -41,7 +40,7 @@ pub(crate) struct OpenObject<T> {
     /// What the caller derived from the status.
     pub(crate) selection: T,
     /// The reader and its data. `None` for a directory marker, which has no data.
-    pub(crate) data: Option<(Arc<dyn FileReader>, RangeReader)>,
+    pub(crate) data: Option<(Arc<dyn FileReader>, DataStream)>,
 }
 
 /// Returns the status of the object `key`, with its headers. Fails with `NoSuchKey` or
@@ -102,7 +101,7 @@ async fn find_revalidated(context: &Context, bucket: &str, key: &str) -> S3Resul
 }
 
 /// Starts to read the range of an object that `select` chooses. If the version is replaced before
-/// its first window has been read, starts again with the new one, unless the client may already
+/// its start has been read, starts again with the new one, unless the client may already
 /// have bytes of the old one.
 pub(crate) async fn open<T>(
     context: &Context,
@@ -161,7 +160,7 @@ async fn read_with_headers(
     context: &Context,
     status: &mut Arc<FileStatus>,
     range: Range<u64>,
-) -> arustio_client::Result<(Arc<dyn FileReader>, RangeReader)> {
+) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
     let data = read(context, status, range).await?;
     if status.headers.is_none() {
         let options = OpenOptions::new().version(Arc::clone(status));
@@ -178,13 +177,13 @@ pub(crate) async fn read(
     context: &Context,
     status: &Arc<FileStatus>,
     range: Range<u64>,
-) -> arustio_client::Result<(Arc<dyn FileReader>, RangeReader)> {
+) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
     let options = OpenOptions::new().version(Arc::clone(status));
     let options = options.revalidate(is_first_read(context, &range));
-    let reader = Arc::from(context.client().open_with(&status.path, options).await?);
-    let budget = context.exchange.resources.read_budget.clone();
-    let data = RangeReader::start(Arc::clone(&reader), range, budget).await?;
-    Ok((reader, data))
+    let reader = context.client().open_with(&status.path, options).await?;
+    let budget = &context.exchange.resources.read_budget;
+    let data = range_reader::start(&*reader, range, budget).await?;
+    Ok((reader.into(), data))
 }
 
 /// Returns whether a request for `range` is one with which clients start to read an object: it
@@ -218,7 +217,7 @@ pub(crate) async fn get_object(
             cached_reads.record(&context.account.user, &object.status);
         }
         context.exchange.reader.get_or_init(|| reader);
-        *context.exchange.data.lock() = Some(data.into_stream());
+        *context.exchange.data.lock() = Some(data);
     }
     headers.insert(CACHE_HEADER, HeaderValue::from_static(cache));
     let output = GetObjectOutput {

@@ -54,7 +54,7 @@ pub struct S3Config {
     /// Memory for the bodies of small uploads, across all connections. Further uploads are streamed
     /// to the store.
     pub upload_buffer: ByteSize,
-    /// Memory for data that is read ahead of clients, across all connections.
+    /// Memory for the start of each response body, across all connections.
     pub read_buffer: ByteSize,
     /// The number of block nodes that cache each block. Use the `read.replicas` of the other clients.
     pub read_replicas: usize,

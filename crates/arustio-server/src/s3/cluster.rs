@@ -59,7 +59,7 @@ impl ClusterLink {
         let mut config = settings.s3.client.clone().unwrap_or_default();
         config.read.replicas = settings.s3.read_replicas;
         // All clients share these two buffers.
-        config.read.buffer = ByteSize::mib(64);
+        config.read.buffer = ByteSize::mib(128);
         config.read.fill_buffer = ByteSize::mib(64);
         // There is a client for each key, and they share the process's descriptors.
         config.local.descriptors = 64;
