@@ -118,7 +118,7 @@ impl Client {
     }
 
     /// Shuts down this client and all of its clones: aborts open writers, waits for changes in
-    /// progress, waits up to `read.fill_linger` for cache fills, and closes the session.
+    /// progress, waits for cache fills (see `read.fill_linger`), and closes the session.
     ///
     /// Afterward, every operation fails with `Closed`. A buffered reader or writer reports that
     /// when it next needs the client, and at the latest when it commits.

@@ -1,12 +1,11 @@
 //! Fills the cache by sending blocks to nodes in the background.
 //!
-//! The bytes in flight are bounded. A plain fill never applies backpressure: a block that does not
-//! fit in the buffer is dropped and counted. A reader is therefore as fast as it would be without a
-//! cache (R4), and a writer's object reaches the store regardless of what happens to its blocks.
+//! The bytes in flight are bounded. A reader that holds a fill lease waits for buffer space, because
+//! every dropped byte would be read from the store again (R13). The wait needs no timeout, because
+//! each request in the buffer fails when it makes no progress.
 //!
-//! A reader that holds a fill lease uses the same buffer. If other readers may be waiting for its
-//! bytes ([`FillDemand`]), a full buffer applies backpressure to it for a limited time. If the
-//! bytes still cannot be sent, the lease is released so that the others stop waiting.
+//! A fill without a lease is dropped and counted if it does not fit. So a writer's object reaches the
+//! store regardless of what happens to its blocks.
 //!
 //! This module also sends eviction hints for blocks that will not be read again
 //! ([`Filler::mark_obsolete`]).
@@ -32,6 +31,7 @@ use crate::block::{
     NodeWrite,
 };
 use crate::config::ReadConfig;
+use crate::error::FsError;
 use crate::metadata::MetadataClient;
 use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
@@ -49,7 +49,7 @@ const MIN_FILL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Lease {
     filler: Filler,
-    node: NodeInfo,
+    pub(crate) node: NodeInfo,
     pub(crate) id: u64,
     /// How long the lease stays valid without new data or a renewal.
     pub(crate) ttl: Duration,
@@ -59,8 +59,8 @@ pub(crate) struct Lease {
 
 impl Lease {
     /// Sends fetched data to the node under this lease, in the background. If too many bytes are
-    /// already in flight, first waits for buffer space. `demand` sets the maximum wait, depending
-    /// on whether other readers need the data.
+    /// already in flight, first waits for buffer space. Records in `demand` whether other readers
+    /// need the data.
     ///
     /// Returns `false` if the data was dropped. The lease has then ended, because its range can no
     /// longer be completed.
@@ -69,8 +69,7 @@ impl Lease {
             return false;
         }
         let buffer_budget = &self.filler.buffer_budget;
-        let max_wait = demand.max_buffer_wait(self.ttl);
-        let Some(permit) = buffer_budget.acquire_timeout(write.len(), max_wait).await else {
+        let Some(permit) = buffer_budget.acquire(write.len()).await else {
             self.update(LeaseAction::Release);
             return false;
         };
@@ -81,6 +80,22 @@ impl Lease {
             drop(permit);
         });
         true
+    }
+
+    /// Sends fetched data to the node under this lease, and waits until the node has acknowledged
+    /// it. The other replicas get it on a best-effort basis.
+    pub(crate) async fn fill_acknowledged(&self, write: NodeWrite) -> Result<(), FsError> {
+        let filler = &self.filler;
+        let node = &self.node;
+        let filled = filler
+            .blocks
+            .fill(node, self.id, write.clone(), filler.timeout);
+        let replicated =
+            async { write.replicas > 1 && filler.write_to_owners(write, Some(node.id)).await };
+        let (filled, _) = tokio::join!(filled, replicated);
+        let result = filled.map(|filled| filled.write_result);
+        filler.record_result(node, result.clone());
+        result.map_err(FsError::caused_by)?.require_stored(node)
     }
 
     /// Sends a lease update to the node in the background. Does nothing if the lease has already
@@ -120,7 +135,7 @@ impl Lease {
     async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
         let filler = &self.filler;
         let node = &self.node;
-        let replica_write = (filler.replicas > 1).then(|| write.clone());
+        let replica_write = (write.replicas > 1).then(|| write.clone());
         let filled = filler.blocks.fill(node, self.id, write, filler.timeout);
         let filled = filled.await;
         if let Ok(filled) = &filled {
@@ -208,6 +223,16 @@ impl Filler {
             let _ = result_tx.send(accepted);
         });
         Some(result_rx)
+    }
+
+    /// Returns the `read.replicas` setting.
+    pub(crate) fn default_replicas(&self) -> usize {
+        self.replicas
+    }
+
+    /// Waits until every fill that is now waiting for buffer space has received it.
+    pub(super) async fn wait_for_space(&self) {
+        drop(self.buffer_budget.acquire(1).await);
     }
 
     /// Returns a handle for a fill lease (the right to fetch a missing range) that `node` has
@@ -342,7 +367,7 @@ impl Filler {
         };
         let owners = self
             .selector
-            .write_targets(&view, &write.key, self.replicas, Instant::now());
+            .write_targets(&view, &write.key, write.replicas, Instant::now());
         let others = owners.into_iter().filter(|node| Some(node.id) != except);
         let sent = others.map(|node| self.write_to_node(node, write.clone()));
         join_all(sent).await.contains(&true)

@@ -43,6 +43,8 @@ pub(crate) struct OpenContent {
     /// Whether the store has reported this version as current since the file was opened.
     is_confirmed: AtomicBool,
     pub(super) block_size: BlockSize,
+    /// The number of nodes that cache each block.
+    pub(super) replicas: usize,
     /// Tracks whether other readers are waiting for data that this handle fetches.
     pub(super) fill_demand: Arc<FillDemand>,
 }
@@ -95,7 +97,8 @@ impl OpenContent {
             relocating: AsyncMutex::default(),
             is_confirmed: AtomicBool::new(false),
             block_size: status.block_size,
-            fill_demand: Arc::new(FillDemand::new(read_path.config.fill_wait)),
+            replicas: read_path.cache.replicas_of(&status),
+            fill_demand: Arc::default(),
             status: Arc::new(status),
         })
     }
@@ -112,6 +115,7 @@ impl OpenContent {
             relocating: AsyncMutex::default(),
             is_confirmed: AtomicBool::new(false),
             block_size: self.block_size,
+            replicas: self.replicas,
             fill_demand: Arc::clone(&self.fill_demand),
         })
     }

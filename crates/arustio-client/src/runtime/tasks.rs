@@ -224,9 +224,9 @@ impl ClientTasks {
         }
     }
 
-    /// Waits for the changes and the required tasks, and up to `linger` for the lingering ones. Then
-    /// cancels all other tasks, runs `last`, and releases the runtime. This continues if the future
-    /// is dropped.
+    /// Waits for the changes and the required tasks, and for the lingering ones while their number
+    /// falls in each period of `linger`. Then cancels all other tasks, runs `last`, and releases the
+    /// runtime. This continues if the future is dropped.
     pub(crate) async fn close(&self, linger: Duration, last: BoxFuture<'static, ()>) {
         let Some(runtime) = self.0.runtime.lock().clone() else {
             return;
@@ -238,8 +238,11 @@ impl ClientTasks {
             tasks.required.close();
             tasks.required.wait().await;
             tasks.lingering.close();
-            // Tasks that are still running after the timeout are canceled.
-            let _ = tokio::time::timeout(linger, tasks.lingering.wait()).await;
+            let mut remaining = usize::MAX;
+            while tasks.lingering.len() < remaining {
+                remaining = tasks.lingering.len();
+                let _ = tokio::time::timeout(linger, tasks.lingering.wait()).await;
+            }
             tasks.stop.cancel();
             tasks.lingering.wait().await;
             tasks.background.close();
