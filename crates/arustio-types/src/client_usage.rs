@@ -12,6 +12,58 @@ pub const UFS_OPERATIONS: [&str; 9] = [
 pub const UFS_LATENCY_BOUNDS_MILLIS: [u64; 12] =
     [1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 10_000, 30_000];
 
+/// Why a reader fetched a range from the store without a fill lease. Reports identify a reason by its
+/// position, so new ones are appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BypassReason {
+    /// The client's settings disable the cache or fill leases.
+    Disabled,
+    /// The user may not fill the cache.
+    NoGrant,
+    /// The cluster has no serving block node.
+    NoNode,
+    /// The block nodes are unreachable, silent or trickling.
+    NodeFailed,
+    /// The node has no capacity for more data, leases or waiters.
+    NodeBusy,
+    /// Another client's fill delivered nothing for `read.fill_wait`.
+    FillWait,
+    /// The version must not be cached, or no longer exists.
+    Uncacheable,
+}
+
+impl BypassReason {
+    /// The metric label of each reason, in order.
+    pub const LABELS: [&str; 7] = [
+        "disabled",
+        "no_grant",
+        "no_node",
+        "node_failed",
+        "node_busy",
+        "fill_wait",
+        "uncacheable",
+    ];
+}
+
+/// Why data that a client had for the cache was not cached. Reports identify a reason by its
+/// position, so new ones are appended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FillDropReason {
+    /// The client's fill buffer was full.
+    BufferFull,
+    /// No block node could be reached.
+    NodeFailed,
+    /// The node rejected the data.
+    Rejected,
+    /// The fill lease had ended.
+    LeaseLost,
+}
+
+impl FillDropReason {
+    /// The metric label of each reason, in order.
+    pub const LABELS: [&str; 4] = ["buffer_full", "node_failed", "rejected", "lease_lost"];
+}
+
 /// Counters for the bytes that clients read, by source, and the requests that they sent to stores.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClientUsage {
@@ -27,6 +79,10 @@ pub struct ClientUsage {
     /// The store requests that returned the `store_bytes`. Readers would also have sent them
     /// without a cache.
     pub miss_requests: u64,
+    /// The reads that bypassed the cache, indexed by [`BypassReason`].
+    pub bypasses: [u64; BypassReason::LABELS.len()],
+    /// The writes to the cache that were dropped, indexed by [`FillDropReason`].
+    pub dropped_fills: [u64; FillDropReason::LABELS.len()],
     /// The store counters for each operation, in the order of [`UFS_OPERATIONS`].
     pub ufs: [StoreUsage; UFS_OPERATIONS.len()],
     /// The number of completed store requests by latency: one bucket for each of
@@ -123,6 +179,8 @@ impl ClientUsage {
             store_bytes: combine(self.store_bytes, other.store_bytes),
             hit_requests: combine(self.hit_requests, other.hit_requests),
             miss_requests: combine(self.miss_requests, other.miss_requests),
+            bypasses: from_fn(|at| combine(self.bypasses[at], other.bypasses[at])),
+            dropped_fills: from_fn(|at| combine(self.dropped_fills[at], other.dropped_fills[at])),
             ufs_latency: from_fn(|at| combine(self.ufs_latency[at], other.ufs_latency[at])),
             ufs_latency_micros: combine(self.ufs_latency_micros, other.ufs_latency_micros),
             ufs: from_fn(|at| self.ufs[at].combined(&other.ufs[at], combine)),

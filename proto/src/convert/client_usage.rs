@@ -25,14 +25,15 @@ impl From<&ClientUsage> for wire::ClientUsage {
     fn from(usage: &ClientUsage) -> Self {
         let by_operation = UFS_OPERATIONS.iter().zip(&usage.ufs);
         let nonzero = by_operation.filter(|(_, counters)| **counters != StoreUsage::default());
-        let last_bucket = usage.ufs_latency.iter().rposition(|count| *count > 0);
         Self {
             local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
             store_bytes: usage.store_bytes,
             hit_requests: usage.hit_requests,
             miss_requests: usage.miss_requests,
-            ufs_latency: usage.ufs_latency[..last_bucket.map_or(0, |last| last + 1)].to_vec(),
+            bypasses: without_trailing_zeros(&usage.bypasses),
+            dropped_fills: without_trailing_zeros(&usage.dropped_fills),
+            ufs_latency: without_trailing_zeros(&usage.ufs_latency),
             ufs_latency_micros: usage.ufs_latency_micros,
             ufs: nonzero
                 .map(|(operation, counters)| wire::UfsUsage {
@@ -49,14 +50,15 @@ impl From<&ClientUsage> for wire::ClientUsage {
 
 impl From<wire::ClientUsage> for ClientUsage {
     fn from(usage: wire::ClientUsage) -> Self {
-        let bucket = |index: usize| usage.ufs_latency.get(index).copied().unwrap_or_default();
         let mut total = Self {
             local_bytes: usage.local_bytes,
             cache_bytes: usage.cache_bytes,
             store_bytes: usage.store_bytes,
             hit_requests: usage.hit_requests,
             miss_requests: usage.miss_requests,
-            ufs_latency: std::array::from_fn(bucket),
+            bypasses: zero_padded(&usage.bypasses),
+            dropped_fills: zero_padded(&usage.dropped_fills),
+            ufs_latency: zero_padded(&usage.ufs_latency),
             ufs_latency_micros: usage.ufs_latency_micros,
             ..Self::default()
         };
@@ -71,6 +73,15 @@ impl From<wire::ClientUsage> for ClientUsage {
         }
         total
     }
+}
+
+fn without_trailing_zeros(counts: &[u64]) -> Vec<u64> {
+    let last = counts.iter().rposition(|count| *count > 0);
+    counts[..last.map_or(0, |last| last + 1)].to_vec()
+}
+
+fn zero_padded<const N: usize>(counts: &[u64]) -> [u64; N] {
+    std::array::from_fn(|index| counts.get(index).copied().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -89,6 +100,8 @@ mod tests {
             ..ClientUsage::default()
         };
         usage.ufs_latency[2] = 9;
+        usage.bypasses[3] = 11;
+        usage.dropped_fills[1] = 12;
         usage.ufs[ClientUsage::operation_index("read")].bytes_in = 3;
         usage.ufs[ClientUsage::operation_index("list")].requests = 1;
         let mut sent = wire::ClientUsage::from(&usage);

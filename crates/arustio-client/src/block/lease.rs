@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use arustio_types::BlockKey;
+use arustio_types::client_usage::BypassReason;
 
 use super::BlockPart;
 
@@ -29,6 +30,8 @@ pub struct ReadOrLeaseRequest {
     pub epoch: u64,
     /// The maximum time that the node may wait for data that other readers are fetching.
     pub wait: Duration,
+    /// Whether the response omits the cached parts, which the caller reads through another node.
+    pub omit_data: bool,
 }
 
 /// A fill lease: the obligation to fetch a byte range of a block from the store and send it to the
@@ -90,6 +93,16 @@ pub enum CacheBypassReason {
     Stale,
     /// A reader that fetched the block found that the data must not be cached.
     Uncacheable,
+}
+
+impl From<CacheBypassReason> for BypassReason {
+    fn from(reason: CacheBypassReason) -> Self {
+        match reason {
+            CacheBypassReason::Unsupported => Self::NoNode,
+            CacheBypassReason::Busy => Self::NodeBusy,
+            CacheBypassReason::Stale | CacheBypassReason::Uncacheable => Self::Uncacheable,
+        }
+    }
 }
 
 /// An update that a reader sends to the node about its fill lease (its right to fetch a missing

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arustio_types::MountId;
-use arustio_types::client_usage::ClientUsage;
+use arustio_types::client_usage::{BypassReason, ClientUsage, FillDropReason};
 use arustio_ufs::layer::UfsMetrics;
 use parking_lot::Mutex;
 
@@ -28,6 +28,8 @@ pub(crate) struct MountCounters {
     store_bytes: AtomicU64,
     hit_requests: AtomicU64,
     miss_requests: AtomicU64,
+    bypasses: [AtomicU64; BypassReason::LABELS.len()],
+    dropped_fills: [AtomicU64; FillDropReason::LABELS.len()],
     pub(crate) ufs: Arc<UfsMetrics>,
     /// Whether this client only probes the mount's store, so that its errors do not count.
     pub(crate) is_probed: AtomicBool,
@@ -93,6 +95,16 @@ impl MountCounters {
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Counts a read that goes to the store without a fill lease.
+    pub(crate) fn record_bypass(&self, reason: BypassReason) {
+        self.bypasses[reason as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a write to the cache that was dropped.
+    pub(crate) fn record_dropped_fill(&self, reason: FillDropReason) {
+        self.dropped_fills[reason as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Returns the number of bytes of file data that were read from the store or sent to it.
     pub(crate) fn transferred_bytes(&self) -> u64 {
         let usage = self.snapshot();
@@ -100,7 +112,10 @@ impl MountCounters {
     }
 
     fn snapshot(&self) -> ClientUsage {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         ClientUsage {
+            bypasses: self.bypasses.each_ref().map(load),
+            dropped_fills: self.dropped_fills.each_ref().map(load),
             local_bytes: self.local_bytes.load(Ordering::Relaxed),
             cache_bytes: self.cache_bytes.load(Ordering::Relaxed),
             store_bytes: self.store_bytes.load(Ordering::Relaxed),

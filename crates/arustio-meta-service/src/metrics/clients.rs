@@ -10,14 +10,16 @@ use std::sync::Arc;
 
 use arustio_service::metrics::encode_value;
 use arustio_types::MountId;
-use arustio_types::client_usage::{ClientUsage, UFS_LATENCY_BOUNDS_MILLIS, UFS_OPERATIONS};
+use arustio_types::client_usage::{
+    BypassReason, ClientUsage, FillDropReason, UFS_LATENCY_BOUNDS_MILLIS, UFS_OPERATIONS,
+};
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// The maximum number of mounts with their own series. Each has about 40.
+/// The maximum number of mounts with their own series. Each has about 50.
 const MAX_LABELED_MOUNTS: usize = 100;
 
 /// A counter by mount: its name, its help text, its second label if any, and a function that returns
@@ -30,7 +32,29 @@ type MountCounter = (
 );
 type Values = Vec<(&'static str, u64)>;
 
-const COUNTERS: [MountCounter; 5] = [
+const COUNTERS: [MountCounter; 7] = [
+    (
+        "arustio_clients_cache_bypasses",
+        "Reads that went to the store without a fill lease, by mount ID and reason",
+        Some("reason"),
+        |usage| {
+            BypassReason::LABELS
+                .into_iter()
+                .zip(usage.bypasses)
+                .collect()
+        },
+    ),
+    (
+        "arustio_clients_dropped_fills",
+        "Writes to the cache that were dropped, by mount ID and reason",
+        Some("reason"),
+        |usage| {
+            FillDropReason::LABELS
+                .into_iter()
+                .zip(usage.dropped_fills)
+                .collect()
+        },
+    ),
     (
         "arustio_clients_read_bytes",
         "Bytes that clients read, by mount ID and source: local (an estimate for the page cache \

@@ -305,6 +305,7 @@ fn is_plausible(usage: &ClientUsage) -> bool {
         usage.ufs_latency_micros,
     ];
     let counts = [requests, errors, bytes_in, bytes_out].into_iter();
+    let counts = counts.chain(usage.bypasses).chain(usage.dropped_fills);
     let mut counts = counts.chain(others).chain(usage.ufs_latency);
     counts.all(|count| count <= MAX_REPORTED_COUNT)
 }
