@@ -7,7 +7,7 @@ use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
 use arustio_types::ErrorKind;
 
-use crate::nodes::{BlockNodes, nodes_from_wire};
+use crate::nodes::{BlockNodes, PinProblem, nodes_from_wire};
 use crate::summary::{ClusterSummary, PublishFailure, summary_from_wire};
 use crate::{Admin, MetadataGroup, group_from_wire};
 
@@ -51,6 +51,8 @@ pub struct HealthReason {
     pub status: HealthStatus,
     /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
     /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
+    /// `node_saturated`, `connection_limit`,
+    /// `drain_failing`, `pin_incomplete`, `pin_exceeds_cache`,
     /// `store_errors`, `store_outage`, `operations_failing`, `move_stalled` or `publish_failed`.
     pub code: &'static str,
     /// What is wrong. It may contain paths and control characters.
@@ -131,6 +133,7 @@ impl ClusterHealth {
             reasons.push(degraded("disk_full", message, fix));
         }
         reasons.extend(node_reasons(nodes));
+        reasons.extend(nodes.pin_problems.iter().map(pin_reason));
         reasons.extend(traffic_reasons(summary));
         Self::from_reasons(reasons)
     }
@@ -231,7 +234,26 @@ fn node_reasons(nodes: &BlockNodes) -> Vec<HealthReason> {
                 let fix = "start it, or remove it with: arustio admin node remove ID";
                 reasons.push(degraded("node_down", format!("{name} is down"), fix));
             }
+            "draining" => {
+                if let Some(error) = node.drain.as_ref().and_then(|drain| drain.error.as_ref()) {
+                    let message = format!("{name} cannot move its data: {error}");
+                    let fix =
+                        "check that the other block nodes are running and can reach each other";
+                    reasons.push(degraded("drain_failing", message, fix));
+                }
+            }
             "serves" => {
+                if node.is_saturated {
+                    let message = format!("{name} is saturated: clients wait for its transfers");
+                    let fix = "add block nodes, or replicas of hot data; if the node's link, disks \
+                               and CPU are not busy, check the links of the clients";
+                    reasons.push(degraded("node_saturated", message, fix));
+                }
+                if node.is_at_connection_limit {
+                    let message = format!("{name} rejects clients at its connection limit");
+                    let fix = "raise its file descriptor limit or frames.connections";
+                    reasons.push(degraded("connection_limit", message, fix));
+                }
                 let tiers = node.tiers.iter();
                 for tier in tiers.filter(|tier| !tier.writable && tier.capacity > 0) {
                     let message = format!("the {} tier of {name} accepts no writes", tier.name);
@@ -245,6 +267,18 @@ fn node_reasons(nodes: &BlockNodes) -> Vec<HealthReason> {
     reasons
 }
 
+fn pin_reason(problem: &PinProblem) -> HealthReason {
+    let PinProblem { path, reason, .. } = problem;
+    if problem.exceeds_capacity {
+        let message = format!("the pin of {path} no longer fits in the cache: {reason}");
+        let fix = "add block nodes, or remove a pin with: arustio fs unpin PATH";
+        return degraded("pin_exceeds_cache", message, fix);
+    }
+    let message = format!("the pin of {path} is not fully cached: {reason}");
+    let fix = "wait for the repair, or run with access to the store: arustio fs load PATH";
+    degraded("pin_incomplete", message, fix)
+}
+
 fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
     let mut reasons = Vec::new();
     if summary.cache_unreachable_clients > 0 {
@@ -253,8 +287,8 @@ fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
             count => format!("{count} clients cannot reach a block node"),
         };
         let message = with_top_user(message, summary.top_unreachable_user.as_deref());
-        let fix = "allow the block port (7412 by default) from their hosts; see: arustio admin \
-                   clients";
+        let fix = "see `arustio admin clients`, and their logs for the cause; if the node is \
+                   healthy, allow the block port (7412 by default) from their hosts";
         reasons.push(degraded("cache_unreachable", message, fix));
     }
     reasons.extend(store_reasons(summary));

@@ -14,8 +14,13 @@ use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::convert;
 use arustio_types::cluster::{NodeChange, NodeEntry};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
+use tokio::time::{Instant, sleep};
 
 use crate::{Admin, deadline_millis};
+
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a drain may fail without progress. It outlasts the expiry or restart of another node.
+const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The block nodes of a cluster, as returned by [`Admin::nodes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +31,30 @@ pub struct BlockNodes {
     /// The epoch (version number) of the cluster view, the list of block nodes that clients
     /// currently receive.
     pub epoch: u64,
+    /// The pins whose data the nodes do not hold or cannot protect completely.
+    pub pin_problems: Vec<PinProblem>,
+}
+
+/// The reason why a pin's data is not completely cached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PinProblem {
+    /// The pinned path.
+    pub path: String,
+    /// Whether the pin no longer fits in the cache, and so is not repaired.
+    pub exceeds_capacity: bool,
+    /// The details, for display.
+    pub reason: String,
+}
+
+/// How far a draining node has moved its blocks to their new owners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DrainStatus {
+    /// The bytes that have not moved yet. The drain is complete at 0.
+    pub remaining_bytes: u64,
+    /// Why the last attempt did not move everything. The node retries.
+    pub error: Option<String>,
 }
 
 /// The status of one block node (cache server).
@@ -42,8 +71,14 @@ pub struct BlockNode {
     pub since_heartbeat: Option<Duration>,
     /// Whether the node has acknowledged the current `cache.quota` of every mount to the leader.
     pub has_current_quotas: bool,
+    /// The progress of a drain, or `None` if the node has not reported any since the nodes changed.
+    pub drain: Option<DrainStatus>,
     /// The usage of the node's cache tiers, as of its last heartbeat.
     pub tiers: Vec<NodeTier>,
+    /// Whether clients have repeatedly waited for slow transfers in the last 30 seconds.
+    pub is_saturated: bool,
+    /// Whether the node has rejected a client in the last 30 seconds because of its connection limit.
+    pub is_at_connection_limit: bool,
 }
 
 impl BlockNode {
@@ -117,6 +152,42 @@ impl Admin {
         nodes_from_wire(response?.value)
     }
 
+    /// Waits until the draining node `id` has moved its blocks to their new owners, and returns the
+    /// status of all nodes. Calls `on_progress` with each report. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Returns `Conflict` if the node is not draining. Returns `Unavailable` if it is down, if no
+    /// other node accepts blocks, or if it has failed to move any block for two minutes.
+    pub async fn wait_for_drain(
+        &self,
+        id: NodeId,
+        mut on_progress: impl FnMut(&DrainStatus),
+    ) -> Result<BlockNodes> {
+        let mut remaining_bytes = u64::MAX;
+        let mut progress_at = Instant::now();
+        loop {
+            let nodes = self.nodes().await?;
+            if let Some(drain) = drain_status(&nodes, id)? {
+                on_progress(drain);
+                if drain.remaining_bytes == 0 {
+                    return Ok(nodes);
+                }
+                if std::mem::replace(&mut remaining_bytes, drain.remaining_bytes)
+                    != drain.remaining_bytes
+                {
+                    progress_at = Instant::now();
+                } else if let Some(error) = &drain.error
+                    && progress_at.elapsed() > DRAIN_STALL_TIMEOUT
+                {
+                    let message =
+                        format!("block node {id} cannot move its data, and keeps trying: {error}");
+                    return Err(FsError::new(ErrorKind::Unavailable, message));
+                }
+            }
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
     /// Changes a block node's weight, starts or stops draining it, or removes it. Returns the
     /// status of all nodes after the change has been applied.
     ///
@@ -147,6 +218,33 @@ impl Admin {
     }
 }
 
+/// Returns the progress that the node `id` has reported. Fails if its drain cannot complete.
+fn drain_status(nodes: &BlockNodes, id: NodeId) -> Result<Option<&DrainStatus>> {
+    let is_owner = |entry: &NodeEntry| {
+        let node = &entry.node;
+        !entry.removed && !node.draining && !node.data.is_s3_server && node.weight > 0
+    };
+    let node = nodes.nodes.iter().find(|node| node.id() == id);
+    let (kind, problem) = match node.map(BlockNode::state) {
+        Some("draining") if nodes.nodes.iter().any(|node| is_owner(&node.entry)) => {
+            return Ok(node.and_then(|node| node.drain.as_ref()));
+        }
+        Some("draining") => (
+            ErrorKind::Unavailable,
+            "cannot move its data, because no other node accepts blocks; add one, or undo the drain",
+        ),
+        Some("down") => (
+            ErrorKind::Unavailable,
+            "is down, so its data cannot move; start it to continue the drain, or remove it",
+        ),
+        _ => (
+            ErrorKind::Conflict,
+            "is not draining; see: arustio admin node list",
+        ),
+    };
+    Err(FsError::new(kind, format!("block node {id} {problem}")))
+}
+
 fn operation_name(change: NodeChange) -> &'static str {
     match change {
         NodeChange::Weight(_) => "change the weight of the block node",
@@ -162,9 +260,19 @@ pub(crate) fn nodes_from_wire(wire_nodes: wire::ListNodesResponse) -> Result<Blo
         .into_iter()
         .map(node_from_wire)
         .collect::<Result<_>>()?;
+    let problem = |pin: wire::IncompletePin| PinProblem {
+        path: pin.path,
+        exceeds_capacity: pin.exceeds_capacity,
+        reason: pin.reason,
+    };
     Ok(BlockNodes {
         nodes,
         epoch: wire_nodes.epoch,
+        pin_problems: wire_nodes
+            .incomplete_pins
+            .into_iter()
+            .map(problem)
+            .collect(),
     })
 }
 
@@ -192,8 +300,14 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
         entry,
         is_alive: state.alive,
         has_current_quotas: state.has_current_quotas,
+        drain: state.drain.map(|drain| DrainStatus {
+            remaining_bytes: drain.remaining_bytes,
+            error: Some(drain.error).filter(|error| !error.is_empty()),
+        }),
         since_heartbeat: state.heartbeat_age.map(Into::into),
         tiers: state.tiers.into_iter().map(tier).collect(),
+        is_saturated: state.saturated,
+        is_at_connection_limit: state.at_connection_limit,
     })
 }
 
@@ -220,7 +334,10 @@ mod tests {
             is_alive,
             since_heartbeat: None,
             has_current_quotas: true,
+            drain: None,
             tiers: Vec::new(),
+            is_saturated: false,
+            is_at_connection_limit: false,
         };
         assert_eq!(node(true, true, true).state(), "removed");
         assert_eq!(node(false, true, true).state(), "draining");

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub const MAX_SOCKET_PATH_BYTES: usize = 100;
 /// Default file name of the block node's UNIX socket in the data directory.
 pub const SOCKET_NAME: &str = "block.sock";
+/// The largest default for `frames.connections`. A TLS connection takes up to 170 KiB of memory.
+const MAX_DEFAULT_CONNECTIONS: u64 = 32_768;
 
 /// Which local users may receive file descriptors of cached blocks over the UNIX socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -52,8 +54,8 @@ pub struct FramesConfig {
     /// on disk, plus one for each in-memory block that it can map.
     pub passes_per_connection: usize,
     /// Maximum number of open frame protocol connections. Further connections are rejected with a
-    /// retryable error.
-    pub connections: usize,
+    /// retryable error. Defaults to 25% of the file descriptor limit, up to 32,768.
+    pub connections: Option<usize>,
     /// Maximum number of requests processed concurrently on one connection. Further requests wait.
     pub concurrency_per_connection: usize,
     /// Maximum amount of response data queued for one peer before its requests have to wait. Must
@@ -76,7 +78,7 @@ impl Default for FramesConfig {
             socket: None,
             pass: Passing::default(),
             passes_per_connection: 16_384,
-            connections: 1024,
+            connections: None,
             concurrency_per_connection: 64,
             window: ByteSize::mib(16),
             stall_timeout: Duration::from_secs(30),
@@ -86,9 +88,16 @@ impl Default for FramesConfig {
 }
 
 impl FramesConfig {
+    /// Returns the connection limit of a process that may open `descriptors` files. The memory tier
+    /// uses up to half of those, and gRPC connections and block files share the rest.
+    pub(crate) fn connection_limit(&self, descriptors: u64) -> usize {
+        let derived = (descriptors / 4).clamp(1, MAX_DEFAULT_CONNECTIONS);
+        self.connections.unwrap_or(derived as usize)
+    }
+
     /// Validates the settings. The error names the first invalid one.
     pub fn check(&self) -> Result<(), ServerError> {
-        if self.connections == 0 || self.concurrency_per_connection == 0 {
+        if self.connections == Some(0) || self.concurrency_per_connection == 0 {
             let setting = "frames.connections, frames.concurrency_per_connection";
             return Err(invalid_setting(setting, "must be at least 1"));
         }
@@ -103,5 +112,16 @@ impl FramesConfig {
             return Err(invalid_setting("frames.advertise", reason));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_limit_follows_the_descriptor_limit() {
+        let limit = |descriptors| FramesConfig::default().connection_limit(descriptors);
+        assert_eq!([1024, 20_000, u64::MAX].map(limit), [256, 5000, 32_768]);
     }
 }

@@ -12,6 +12,7 @@
 //! - `request`: request handlers.
 //! - `pass`: access control and bookkeeping for shared file descriptors.
 //! - `fill`: fill leases for clients that fetch missing data.
+//! - `load`: jobs for the node's loader.
 //! - `running`: in-flight reads that a client can cancel.
 //!
 //! # Limitations
@@ -23,6 +24,7 @@ mod access;
 mod connection;
 mod fd_sharing;
 mod fill;
+mod load;
 mod request;
 mod running;
 pub(crate) mod socket;
@@ -35,13 +37,12 @@ use std::sync::atomic::AtomicU64;
 use access::Link;
 use arustio_block::{BlockStore, FillCoordinator};
 use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf, split_tls};
-use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_service::auth::audit::Audit;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::auth::token::Token;
 use arustio_service::metrics::Metrics;
 use arustio_service::net::accept::{Accepted, accept};
-use arustio_service::net::connection_limit::{Authentication, ConnectionLimiter};
+use arustio_service::net::connection_limit::{Authentication, ConnectionLimiter, ConnectionSlot};
 use arustio_transport::net;
 use arustio_types::{ClusterId, Incarnation};
 use fd_sharing::{SharedBlocks, may_receive_descriptors};
@@ -52,11 +53,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::cache_policy::PolicyReceiver;
 use crate::config::FramesConfig;
+use crate::loader::LoaderLink;
 use crate::metrics::{BlockTraffic, FrameTransport, TrafficMetrics};
+use crate::overload::Overload;
 use crate::resources::{BlockNodeIdentity, ByteBudget, SharedBytes};
 
-/// Retry delay suggested to a client that is rejected by the connection limit, in milliseconds.
-const RETRY_AFTER_MILLIS: u32 = 1000;
+/// The number of connections beyond the limit that may complete a handshake, which a TLS client
+/// needs in order to receive the reason for its rejection.
+const MAX_REJECTED_CONNECTIONS: usize = 64;
 
 /// A callback that returns the cluster ID and incarnation (an ID that changes with each restore
 /// from a backup) as currently known to this process.
@@ -68,6 +72,7 @@ pub(crate) struct Endpoint {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
     pub(crate) policy: Arc<PolicyReceiver>,
+    pub(crate) loader: Arc<LoaderLink>,
     /// The last lease holder ID assigned. Each connection holds its fill leases (rights to fetch
     /// missing ranges from the store) under its own ID.
     pub(crate) last_holder_id: AtomicU64,
@@ -84,6 +89,8 @@ pub(crate) struct Endpoint {
     /// Receive buffers for write payloads.
     pub(crate) buffers: BufferPool,
     pub(crate) config: FramesConfig,
+    pub(crate) connection_limit: usize,
+    pub(crate) overload: Arc<Overload>,
     pub(crate) metrics: Metrics,
     pub(crate) traffic: BlockTraffic,
 }
@@ -94,6 +101,15 @@ pub(crate) struct Endpoint {
 pub struct Listeners {
     pub(crate) tcp: TcpListener,
     pub(crate) unix: Option<Socket>,
+}
+
+/// How full the port was when a connection was accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Occupancy {
+    Low,
+    /// More than half of the slots are in use. The rest is not given to spare connections.
+    High,
+    Full,
 }
 
 enum Stream {
@@ -121,7 +137,8 @@ impl Listeners {
 /// in-flight requests to finish.
 pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: CancellationToken) {
     let connections = TaskTracker::new();
-    let mut limiter = ConnectionLimiter::new("frames", endpoint.config.connections);
+    let mut limiter = ConnectionLimiter::new("frames", endpoint.connection_limit);
+    let mut rejected = ConnectionLimiter::new("frames", MAX_REJECTED_CONNECTIONS);
     loop {
         let accepted = tokio::select! {
             accepted = listeners.accept() => accepted,
@@ -129,7 +146,20 @@ pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: C
         };
         match accepted {
             Ok(stream) => {
-                accept_connection(stream, &mut limiter, &connections, &endpoint, &stop).await
+                let host = match &stream {
+                    Stream::Tcp(_, peer) => Some(peer.ip()),
+                    Stream::Unix(_) => None,
+                };
+                let (slot, occupancy) = match limiter.admit(host).await {
+                    None => (rejected.admit(host).await, Occupancy::Full),
+                    slot if limiter.free_slots() < endpoint.connection_limit / 2 => {
+                        (slot, Occupancy::High)
+                    }
+                    slot => (slot, Occupancy::Low),
+                };
+                if let Some(slot) = slot {
+                    spawn_connection(stream, slot, occupancy, &connections, &endpoint, &stop);
+                }
             }
             Err(error) => limiter.back_off(&error).await,
         }
@@ -139,37 +169,37 @@ pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: C
     connections.wait().await;
 }
 
-/// Spawns a task for a new connection, or rejects it with `Busy` if the connection limit is
-/// reached.
-async fn accept_connection(
+/// Spawns the task that serves a new connection.
+fn spawn_connection(
     stream: Stream,
-    limiter: &mut ConnectionLimiter,
+    slot: ConnectionSlot,
+    occupancy: Occupancy,
     connections: &TaskTracker,
     endpoint: &Arc<Endpoint>,
     stop: &CancellationToken,
 ) {
-    let host = match &stream {
-        Stream::Tcp(_, peer) => Some(peer.ip()),
-        Stream::Unix(_) => None,
-    };
-    let Some(slot) = limiter.admit(host).await else {
-        send_busy(&stream);
-        return;
-    };
     let endpoint = Arc::clone(endpoint);
     let stop = stop.clone();
     let authentication = Arc::clone(&slot.authentication);
     let serve = async move {
         match stream {
             Stream::Tcp(stream, peer) => {
-                Box::pin(serve_tcp(endpoint, stream, peer, authentication, stop)).await
+                Box::pin(serve_tcp(
+                    endpoint,
+                    stream,
+                    peer,
+                    authentication,
+                    occupancy,
+                    stop,
+                ))
+                .await
             }
             Stream::Unix(stream) => {
                 let peer = Peer::from_unix_stream(&stream, &endpoint, authentication);
                 let (read, write) = stream.into_split();
                 let read = FdReader::new(read, peer.descriptors.clone());
                 let write = WriteHalf::Unix(write);
-                connection::serve(endpoint, read, write, peer, stop).await;
+                connection::serve(endpoint, read, write, peer, occupancy, stop).await;
             }
         }
     };
@@ -185,6 +215,7 @@ async fn serve_tcp(
     stream: TcpStream,
     address: SocketAddr,
     authentication: Arc<Authentication>,
+    occupancy: Occupancy,
     stop: CancellationToken,
 ) {
     // Disable Nagle's algorithm. If this fails, small responses are delayed but still arrive.
@@ -204,13 +235,13 @@ async fn serve_tcp(
         Some(Ok(Accepted::Plain(stream))) => {
             let (read, write) = stream.into_split();
             let peer = peer(Link::Plaintext(address));
-            connection::serve(endpoint, read, WriteHalf::Tcp(write), peer, stop).await;
+            connection::serve(endpoint, read, WriteHalf::Tcp(write), peer, occupancy, stop).await;
         }
         Some(Ok(Accepted::Tls(stream))) => {
             let (socket, session) = stream.into_inner();
             let (read, write) = split_tls(socket, session);
             let peer = peer(Link::Tls(address));
-            connection::serve(endpoint, read, WriteHalf::Tls(write), peer, stop).await;
+            connection::serve(endpoint, read, WriteHalf::Tls(write), peer, occupancy, stop).await;
         }
         Some(Err(error)) => tracing::debug!(%address, "a frame handshake failed: {error}"),
         None => {}
@@ -253,16 +284,4 @@ impl Peer {
             traffic: endpoint.traffic.for_transport(FrameTransport::Unix),
         }
     }
-}
-
-/// Sends a `Busy` frame to a rejected connection, best effort and without blocking.
-fn send_busy(stream: &Stream) {
-    let mut busy = Header::response(FrameOperation::Hello, 0, Status::Busy);
-    busy.millis = RETRY_AFTER_MILLIS;
-    let bytes = busy.encode();
-    // If the write fails, the peer still sees the connection close.
-    let _ = match stream {
-        Stream::Tcp(stream, _) => stream.try_write(&bytes),
-        Stream::Unix(stream) => stream.try_write(&bytes),
-    };
 }

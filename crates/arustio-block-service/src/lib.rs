@@ -12,11 +12,14 @@
 mod cache_policy;
 pub mod config;
 mod frames;
+mod loader;
 mod metrics;
+mod overload;
 mod registration;
 mod resources;
 mod service;
 
 pub use frames::{ClusterIdentityFn, Listeners};
+pub use loader::LoaderFn;
 pub use registration::HeartbeatTarget;
 pub use service::{BlockService, BlockServiceSettings, PeerAuthentication};

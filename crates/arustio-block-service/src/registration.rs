@@ -29,6 +29,8 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::cache_policy::PolicyReceiver;
+use crate::loader::LoaderLink;
+use crate::overload::Overload;
 use crate::resources;
 use crate::resources::BlockNodeIdentity;
 
@@ -72,10 +74,12 @@ pub(crate) struct Registrar {
     pub(crate) address: String,
     pub(crate) data: DataEndpoints,
     pub(crate) target: HeartbeatTarget,
+    pub(crate) overload: Arc<Overload>,
     /// The block cache, whose usage is reported in each heartbeat.
     pub(crate) store: Arc<dyn BlockStore>,
     /// Receives the pins and quotas from each heartbeat response.
     pub(crate) policy: Arc<PolicyReceiver>,
+    pub(crate) loader: Arc<LoaderLink>,
     /// Set once if the cluster permanently rejects the node because it was removed.
     pub(crate) rejection: watch::Sender<Option<Arc<ServerError>>>,
 }
@@ -241,8 +245,12 @@ impl Registrar {
             instance: Some(self.identity.instance.into()),
             address: self.address.clone(),
             leaving,
+            saturated: self.overload.is_saturated(),
+            at_connection_limit: self.overload.is_at_connection_limit(),
             tiers: resources::usage(&*self.store),
             pins: Some(self.policy.progress()),
+            view_epoch: self.loader.context.borrow().view.epoch,
+            drain: self.loader.drain.lock().clone(),
         };
         let mut request = tonic::Request::new(heartbeat);
         request.set_timeout(RPC_TIMEOUT);
@@ -258,6 +266,7 @@ impl Registrar {
         if let Some(policy) = &response.cache_policy {
             self.policy.receive(policy);
         }
+        self.loader.receive(node, &response);
         let mut servers = response.metadata_servers;
         servers.retain(|server| is_address(server));
         servers.truncate(MAX_LEARNED_SERVERS);

@@ -122,7 +122,9 @@ impl ByteBudget {
         }
         let permits = self.permits_for(bytes);
         // The semaphore is never closed, so this always returns a permit.
-        let permit = Arc::clone(&self.semaphore).acquire_many_owned(permits).await;
+        let permit = Arc::clone(&self.semaphore)
+            .acquire_many_owned(permits)
+            .await;
         self.dequeued_bytes.fetch_add(bytes, Ordering::Relaxed);
         permit.ok()
     }

@@ -10,6 +10,8 @@ use arustio_block::{
     TieredStore,
 };
 use arustio_frames::{BufferPool, boot_id};
+use arustio_proto::loader::LoaderContext;
+use arustio_proto::node::v1::DrainProgress;
 use arustio_service::auth::audit::Audit;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::auth::token::Token;
@@ -21,14 +23,16 @@ use arustio_service::random::random;
 use arustio_service::tasks::{Tasks, blocking};
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::Command;
-use arustio_types::{ByteSize, NodeId, SystemClock};
+use arustio_types::{BlockKey, ByteSize, NodeId, SystemClock};
 use tokio::sync::watch;
 
 use crate::cache_policy::{PIN_FILE, PinList, PolicyReceiver};
 use crate::config::{FramesConfig, Passing, SOCKET_NAME};
 use crate::frames::socket::Socket;
 use crate::frames::{self, ClusterIdentityFn, Endpoint, Listeners};
+use crate::loader::{LoaderFn, LoaderLink};
 use crate::metrics::{self, BlockTraffic};
+use crate::overload::Overload;
 use crate::registration::{self, HeartbeatTarget, Registrar};
 use crate::resources::{BlockNodeIdentity, ByteBudget, SharedBytes};
 
@@ -66,7 +70,10 @@ pub struct BlockService {
     store: Arc<dyn BlockStore>,
     fills: Arc<FillCoordinator>,
     policy: Arc<PolicyReceiver>,
+    loader: Arc<LoaderLink>,
     identity: BlockNodeIdentity,
+    connection_limit: usize,
+    overload: Arc<Overload>,
     /// The capacities of the memory tier and the disk tier.
     capacities: [ByteSize; 2],
     metrics: Metrics,
@@ -120,11 +127,17 @@ impl BlockService {
         let first_lease_id = u64::from_le_bytes(random()?);
         let fills = FillCoordinator::new(Arc::clone(&store), config.fill, first_lease_id);
         metrics::watch_fills(metrics, Arc::clone(&fills));
+        let overload = Arc::new(Overload::default());
+        let watched = Arc::clone(&overload);
+        metrics.register_collector(move || watched.samples());
         Ok(Self {
+            connection_limit: settings.frames.connection_limit(machine.descriptors),
+            overload,
             settings,
             store,
             fills,
             policy,
+            loader: Arc::default(),
             identity: BlockNodeIdentity {
                 instance: data.instance()?,
                 ..BlockNodeIdentity::default()
@@ -143,12 +156,15 @@ impl BlockService {
         cluster: ClusterIdentityFn,
         tasks: &Tasks,
     ) {
+        let loader = Arc::clone(&self.loader);
+        tasks.spawn("loader jobs", loader.cancel_idle_jobs(tasks.stop_token()));
         let shared_bytes = SharedBytes::default();
         metrics::watch_shared_blocks(&self.metrics, shared_bytes.clone());
         let endpoint = Arc::new(Endpoint {
             store: Arc::clone(&self.store),
             fills: Arc::clone(&self.fills),
             policy: Arc::clone(&self.policy),
+            loader: Arc::clone(&self.loader),
             last_holder_id: AtomicU64::new(0),
             identity: self.identity.clone(),
             token: authentication.token,
@@ -160,6 +176,8 @@ impl BlockService {
             share_limiter: shared_bytes,
             buffers: BufferPool::default(),
             config: self.settings.frames.clone(),
+            connection_limit: self.connection_limit,
+            overload: Arc::clone(&self.overload),
             metrics: self.metrics.clone(),
             traffic: self.metrics.register(BlockTraffic::register),
         });
@@ -167,6 +185,42 @@ impl BlockService {
             "frames",
             frames::serve(listeners, endpoint, tasks.stop_token()),
         );
+    }
+
+    /// Sets the loader that runs the jobs of `Load` requests. Only the first call has an effect.
+    pub fn set_loader(&self, loader: LoaderFn) {
+        self.loader.run.get_or_init(|| loader);
+    }
+
+    /// Returns the cluster view and the token for the loader, which each heartbeat updates.
+    pub fn loader_context(&self) -> watch::Receiver<LoaderContext> {
+        self.loader.context.subscribe()
+    }
+
+    /// Sets the progress of a drain, which the following heartbeats report.
+    pub fn report_drain(&self, progress: Option<DrainProgress>) {
+        *self.loader.drain.lock() = progress;
+    }
+
+    /// Returns every cached block with the number of its cached bytes, or `None` if the cache cannot
+    /// list them yet.
+    pub async fn cached_blocks(&self) -> Option<Vec<(BlockKey, u64)>> {
+        if self.store.usage().iter().any(|tier| tier.scanning) {
+            return None;
+        }
+        let store = Arc::clone(&self.store);
+        let runtime = tokio::runtime::Handle::current();
+        let scan = move || runtime.block_on(store.scan(None, usize::MAX));
+        let blocks = tokio::task::spawn_blocking(scan)
+            .await
+            .ok()?
+            .ok()?
+            .into_iter();
+        Some(
+            blocks
+                .map(|block| (block.key, block.presence.present))
+                .collect(),
+        )
     }
 
     /// Returns the command that registers this node.
@@ -193,7 +247,9 @@ impl BlockService {
             target,
             store: Arc::clone(&self.store),
             policy: Arc::clone(&self.policy),
+            loader: Arc::clone(&self.loader),
             rejection: self.rejection.clone(),
+            overload: Arc::clone(&self.overload),
         };
         tasks.spawn(
             "heartbeats",

@@ -44,7 +44,8 @@ pub const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(3);
 /// store). Each uses about 250 bytes of memory.
 pub const DEFAULT_MAX_LEASES: usize = 16_384;
 /// Default limit on the readers that wait while another client fetches their data into the cache.
-pub const DEFAULT_MAX_WAITERS: usize = 4096;
+/// Every process of a large job can wait for several ranges on one node.
+pub const DEFAULT_MAX_WAITERS: usize = 65_536;
 
 /// Settings of a block node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::node::v1::TierUsage;
+use arustio_proto::node::v1::{DrainProgress, TierUsage};
 use arustio_types::cluster::{ClusterView, NodeEntry, NodeInfo};
 use arustio_types::{NodeId, WallClock};
 use parking_lot::Mutex;
@@ -53,6 +53,9 @@ pub(crate) struct LastHeartbeat {
     /// The usage of the node's cache tiers (memory and disk), which is reported to operators
     /// unchanged.
     pub(crate) tiers: Vec<TierUsage>,
+    pub(crate) drain: Option<DrainProgress>,
+    pub(crate) saturated: bool,
+    pub(crate) at_connection_limit: bool,
 }
 
 /// Block node counts by state.
@@ -260,9 +263,12 @@ mod tests {
 
     fn test_heartbeat(id: u64) -> Option<LastHeartbeat> {
         Some(LastHeartbeat {
+            drain: None,
             received_at: Instant::now(),
             address: format!("node{id}:1"),
             tiers: Vec::new(),
+            saturated: false,
+            at_connection_limit: false,
         })
     }
 

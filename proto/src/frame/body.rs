@@ -21,6 +21,11 @@ pub(super) const GRANT_LEN: usize = 24;
 /// Handshake feature bit: the node accepts the data of a write in a memfd instead of the payload.
 /// The node sets this bit only for peers that are allowed to send memfds.
 pub const FILES: u32 = 4;
+/// Handshake feature bit: the client already has a connection to the node, so a node with many
+/// connections should reject this one.
+pub const SPARE: u32 = 8;
+/// The offset field of a `Ping` with which a client reports that a transfer was slow.
+pub const PING_AFTER_SLOW_REQUEST: u64 = 1;
 /// Size in bytes of the payload of a `Pass` response, which shares a block's file descriptor. The
 /// payload is the block's checksum.
 pub(super) const PASS_RESPONSE_LEN: usize = 4;
@@ -54,7 +59,7 @@ impl Versions {
 pub struct Hello {
     /// The protocol versions that the sender supports.
     pub versions: Versions,
-    /// The sender's feature bits, of which only [`FILES`] is defined. Unknown bits are ignored.
+    /// The sender's feature bits, such as [`FILES`]. Unknown bits are ignored.
     pub features: u32,
     /// The cluster that the sender belongs to.
     pub cluster: ClusterId,

@@ -27,6 +27,7 @@ fn assess(change: impl FnOnce(&mut State)) -> (HealthStatus, Vec<&'static str>) 
     let nodes = BlockNodes {
         nodes: vec![node(1), node(2)],
         epoch: 1,
+        pin_problems: Vec::new(),
     };
     let mut state = (
         group_from_wire(String::new(), group),
@@ -69,7 +70,10 @@ fn node(id: u64) -> BlockNode {
         is_alive: true,
         since_heartbeat: None,
         has_current_quotas: true,
+        drain: None,
         tiers: vec![tier],
+        is_saturated: false,
+        is_at_connection_limit: false,
     }
 }
 
@@ -174,4 +178,12 @@ fn rare_errors_and_retired_nodes_are_healthy() {
         };
         assert_eq!(assess(retire), healthy);
     }
+}
+
+#[test]
+fn o3_overloaded_nodes_are_reported() {
+    let saturated = assess(|state| state.1.nodes[0].is_saturated = true);
+    assert_eq!(saturated, (HealthStatus::Degraded, vec!["node_saturated"]));
+    let full = assess(|state| state.1.nodes[0].is_at_connection_limit = true);
+    assert_eq!(full, (HealthStatus::Degraded, vec!["connection_limit"]));
 }

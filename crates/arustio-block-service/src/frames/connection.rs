@@ -34,9 +34,10 @@ use tokio_util::task::AbortOnDropHandle;
 use super::access::{Authorization, Link};
 use super::fd_sharing::SharedBlocks;
 use super::fill;
+use super::load::load;
 use super::request::{self, Reply};
 use super::running::{ReadGuard, RunningReads};
-use super::{Endpoint, Peer};
+use super::{Endpoint, Occupancy, Peer};
 use crate::metrics::{OpenConnection, TrafficMetrics};
 use crate::resources::ByteBudget;
 
@@ -72,6 +73,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     read: R,
     write: WriteHalf,
     peer: Peer,
+    occupancy: Occupancy,
     stop: CancellationToken,
 ) {
     let sender = FrameSender::new(write);
@@ -99,6 +101,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
         descriptors: peer.descriptors,
         shared_blocks: peer.shared_blocks,
         link: peer.link,
+        occupancy,
         authentication: peer.authentication,
         authorization: Arc::new(Authorization::anonymous(peer.link)),
         fill_waiter_permits: Arc::new(Semaphore::new(MAX_FILL_WAITERS)),
@@ -145,6 +148,7 @@ struct Connection<R> {
     /// descriptors. `None` if the peer may not receive descriptors.
     shared_blocks: Option<Arc<SharedBlocks>>,
     link: Link,
+    occupancy: Occupancy,
     authentication: Arc<Authentication>,
     /// What the peer may do. Each `Hello` with a valid token replaces it.
     authorization: Arc<Authorization>,
@@ -310,6 +314,9 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             self.reject(header, ErrorKind::Conflict, message)?;
             return Ok(false);
         }
+        if !self.authentication.is_complete() && !self.admit(header, &client_hello)? {
+            return Ok(false);
+        }
         self.authorization = Arc::new(authorization);
         self.authentication.complete();
         // A peer with no protocol version in common detects that from this response and
@@ -331,6 +338,33 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             .with_payload(&payload);
         self.send_frame(&response, payload.into())?;
         Ok(true)
+    }
+
+    /// Applies the connection limit to a new connection. Returns `false` after rejecting it.
+    fn admit(&self, header: &Header, hello: &Hello) -> Result<bool, ProtocolError> {
+        let is_spare = hello.features & body::SPARE != 0;
+        match (self.occupancy, is_spare) {
+            (Occupancy::Low, _) | (Occupancy::High, false) => return Ok(true),
+            (Occupancy::Full, false) => self.endpoint.overload.rejected_connections.record(),
+            (Occupancy::High | Occupancy::Full, true) => {}
+        }
+        let message = body::encode_text(&format!(
+            "the node is at its limit of {} connections, of which one host may use half; raise \
+             its file descriptor limit or frames.connections",
+            self.endpoint.connection_limit
+        ));
+        let busy = request::busy(header, request::RETRY_AFTER_MILLIS).with_payload(&message);
+        self.send_frame(&busy, message.into())?;
+        Ok(false)
+    }
+
+    fn ping(&self, header: &Header) -> Result<(), ProtocolError> {
+        if header.offset == body::PING_AFTER_SLOW_REQUEST {
+            self.endpoint.overload.slow_requests.record();
+        }
+        let mut response = Header::response(FrameOperation::Ping, header.request_id, Status::Ok);
+        response.length = self.endpoint.send_budget.dequeued_bytes();
+        self.send_frame(&response, Bytes::new())
     }
 
     async fn request(&mut self, request: Request) -> Result<(), ProtocolError> {
@@ -362,17 +396,20 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
                 };
                 self.spawn_request(header, work).await
             }
+            FrameOperation::Load => {
+                let payload = self.read_payload(&header).await?;
+                let endpoint = Arc::clone(&self.endpoint);
+                let authorization = Arc::clone(&self.authorization);
+                let work = async move { load(&endpoint, &authorization, &header, payload).await };
+                self.spawn_request(header, Box::pin(work)).await
+            }
             FrameOperation::Remove => {
                 let endpoint = Arc::clone(&self.endpoint);
                 let authorization = Arc::clone(&self.authorization);
                 let work = async move { request::remove(&endpoint, &authorization, &header).await };
                 self.spawn_request(header, work).await
             }
-            FrameOperation::Ping => {
-                let response =
-                    Header::response(FrameOperation::Ping, header.request_id, Status::Ok);
-                self.send_frame(&response, Bytes::new())
-            }
+            FrameOperation::Ping => self.ping(&header),
             FrameOperation::Hello => self.hello(&header).await.map(drop),
             FrameOperation::Pass => self.pass(header).await,
             FrameOperation::Release => {
@@ -525,11 +562,11 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         header: Header,
         work: impl Future<Output = Result<Reply, Failure>> + Send + 'static,
     ) -> Result<(), ProtocolError> {
+        let work = request::time_limited(&header, work);
         self.spawn_cancellable_request(header, None, work).await
     }
 
-    /// Runs a request in its own task, limited by the client's timeout. If `read_guard` is set, the
-    /// peer can cancel the request.
+    /// Runs a request in its own task. If `read_guard` is set, the peer can cancel the request.
     async fn spawn_cancellable_request(
         &mut self,
         header: Header,
@@ -545,14 +582,6 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let metrics = self.endpoint.metrics.clone();
         let traffic = self.traffic.clone();
         self.tasks.spawn(async move {
-            let time_limit = request::request_timeout(&header);
-            let timed_out = |_| {
-                Err(Failure::new(
-                    ErrorKind::Timeout,
-                    "the request timed out on the block node",
-                ))
-            };
-            let work = timeout(time_limit, work);
             let result = match &read_guard {
                 Some(read_guard) => read_guard.run_until_cancelled(work).await,
                 None => Some(work.await),
@@ -560,7 +589,6 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             let Some(result) = result else {
                 return;
             };
-            let result = result.unwrap_or_else(timed_out);
             let reply = result.unwrap_or_else(|failure| Reply::from_failure(&header, &failure));
             let name = header.operation.name();
             metrics.record_request(name, reply.error_kind(), started.elapsed());
@@ -580,7 +608,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     /// Reads a payload whose length has been validated. Fails after the stall timeout.
     async fn read_payload(&mut self, header: &Header) -> Result<ReceivedPayload, ProtocolError> {
         let stall_timeout = self.endpoint.config.stall_timeout;
-        with_stall_timeout(stall_timeout, self.receiver.payload(header, || {})).await
+        with_stall_timeout(stall_timeout, self.receiver.payload(header)).await
     }
 
     async fn skip(&mut self, header: &Header) -> Result<(), ProtocolError> {

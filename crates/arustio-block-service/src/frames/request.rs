@@ -40,7 +40,7 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    fn single(header: Header, payload: Bytes) -> Self {
+    pub(super) fn single(header: Header, payload: Bytes) -> Self {
         Self {
             frames: vec![(header, payload.into())],
             gathered: Vec::new(),
@@ -209,6 +209,24 @@ pub(super) fn request_timeout(header: &Header) -> Duration {
     }
 }
 
+/// Limits `work` to the request's timeout, counted from its first poll. A read must not include its
+/// wait for memory in `work`, because that wait only means that the node is busy.
+pub(super) fn time_limited<T, F: Future<Output = Result<T, Failure>>>(
+    header: &Header,
+    work: F,
+) -> impl Future<Output = Result<T, Failure>> + use<T, F> {
+    let limit = request_timeout(header);
+    async move {
+        let timed_out = |_| {
+            Failure::new(
+                ErrorKind::Timeout,
+                "the request timed out on the block node",
+            )
+        };
+        tokio::time::timeout(limit, work).await.map_err(timed_out)?
+    }
+}
+
 /// Serves a read from the memory tier, or rejects it if it is invalid. Returns `None` if the read
 /// cannot be served without waiting.
 pub(super) fn try_read_memory(endpoint: &Endpoint, header: &Header) -> Option<Reply> {
@@ -234,7 +252,8 @@ pub(super) async fn read(
     // Data read from disk occupies our own buffers until sent, whereas the memory tier's are
     // shared.
     permits.extend(endpoint.send_budget.acquire(range.end - range.start).await);
-    let parts = endpoint.store.read(key, range).await.map_err(failure)?;
+    let read = async { endpoint.store.read(key, range).await.map_err(failure) };
+    let parts = time_limited(header, read).await?;
     Ok(Reply::parts(header, parts, permits).at_epoch(endpoint.identity.epoch()))
 }
 
@@ -327,6 +346,7 @@ pub(super) fn to_block_write(
         mount: header.mount,
         sealed,
         wanted: eviction_hint(header) == Some(EvictionHint::Wanted),
+        local_copy: false,
     })
 }
 

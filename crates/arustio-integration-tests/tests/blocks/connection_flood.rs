@@ -257,3 +257,25 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
         daemon.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_thousand_clients_are_served_with_default_settings() {
+    let _guard = FLOOD_LOCK.lock().await;
+    // This raises the descriptor limit of the test process.
+    flood_size();
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let daemon = Daemon::start(&[]).await;
+    let mut peers = vec![daemon.peer().await];
+    peers[0]
+        .request(whole_write(&key(1, 0), LENGTH))
+        .await
+        .unwrap();
+    for _ in 1..2000.min(descriptors / 4) {
+        let mut peer = daemon.peer().await;
+        let (response, _) = peer.request(read(&key(1, 0), 0, 10)).await.unwrap();
+        assert_eq!(response.status, Status::Ok);
+        peers.push(peer);
+    }
+    drop(peers);
+    daemon.stop().await;
+}

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelector};
-use arustio_proto::frame::body::Hello;
+use arustio_proto::frame::body::{Hello, SPARE};
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_testkit::wait::eventually;
 use arustio_types::{ByteSize, ErrorKind};
@@ -292,18 +292,25 @@ async fn client_that_stops_reading_does_not_block_disk_reads_of_others() {
 
 #[tokio::test]
 async fn connections_are_limited_and_a_freed_slot_is_reused() {
-    let mut server = start(|config| config.frames.connections = 3).await;
+    let mut server = start(|config| config.frames.connections = Some(3)).await;
     let mut peers = Vec::new();
     for _ in 0..3 {
         peers.push(server.peer().await);
     }
     for _ in 0..50 {
         let mut surplus = server.connect_without_handshake().await;
-        let (response, _) = surplus.receive().await.unwrap();
-        assert_eq!((response.status, response.request_id), (Status::Busy, 0));
+        let (response, reason) = surplus.request(hello(&Hello::default())).await.unwrap();
+        assert_eq!(response.status, Status::Busy);
+        assert!(payload_text(&reason).contains("limit of 3 connections"));
         assert!(response.millis > 0);
         assert!(surplus.receive().await.is_none());
     }
+    let block = BlockSelector::Block(key(1, 0));
+    let error = framed()
+        .remove(&server.node(), block, TEST_TIMEOUT)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("frames.connections"), "{error}");
     assert!(peers[0].responds_to_ping().await);
     peers[1].shutdown().await;
     assert!(peers[1].receive().await.is_none());
@@ -393,4 +400,25 @@ async fn unix_socket_serves_frames_and_is_removed_on_shutdown() {
     server.stop().await;
     assert!(!path.exists());
     assert!(peer.receive().await.is_none());
+}
+
+#[tokio::test]
+async fn spare_connections_leave_half_of_the_limit_to_new_clients() {
+    let mut server = start(|config| config.frames.connections = Some(4)).await;
+    let mut peers = Vec::new();
+    for (features, expected) in [
+        (SPARE, Status::Ok),
+        (SPARE, Status::Ok),
+        (SPARE, Status::Busy),
+        (0, Status::Ok),
+    ] {
+        let mut peer = server.connect_without_handshake().await;
+        let request = hello(&Hello {
+            features,
+            ..Hello::default()
+        });
+        assert_eq!(peer.request(request).await.unwrap().0.status, expected);
+        peers.push(peer);
+    }
+    server.stop().await;
 }

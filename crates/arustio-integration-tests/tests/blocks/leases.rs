@@ -41,6 +41,7 @@ impl Fixture<'_> {
             block_length: LENGTH as u64,
             epoch: 3,
             wait,
+            omit_data: false,
         };
         let offer = self
             .client

@@ -71,7 +71,7 @@ impl LocalPeer {
         let receiving = async {
             let bytes = self.receiver.header().await.ok()??;
             let header = Header::decode(&bytes).unwrap();
-            let payload = self.receiver.payload(&header, || {}).await.ok()?;
+            let payload = self.receiver.payload(&header).await.ok()?;
             Some((header, payload.bytes))
         };
         let receiving = tokio::time::timeout(TEST_TIMEOUT, receiving).await;

@@ -174,6 +174,8 @@ pub(crate) fn write(key: BlockKey, length: usize, range: std::ops::Range<usize>)
         pieces: vec![bytes.slice(..half), bytes.slice(half..)],
         checksum,
         wanted: false,
+        copy: false,
+        replicas: 1,
     }
 }
 
@@ -230,7 +232,7 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
         let receiving = async {
             let bytes = self.receiver.header().await.ok()??;
             let header = Header::decode(&bytes).unwrap();
-            let payload = self.receiver.payload(&header, || {}).await.ok()?;
+            let payload = self.receiver.payload(&header).await.ok()?;
             assert_eq!(payload.crc32c, header.payload_crc32c);
             Some((header, payload.bytes))
         };

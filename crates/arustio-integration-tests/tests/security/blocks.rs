@@ -714,3 +714,20 @@ async fn a10_clients_keep_using_the_cache_after_a_leader_change_and_a_node_resta
     assert!(ping.is_none());
     wait_for_cache_hit(&*file).await;
 }
+
+#[tokio::test]
+async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
+    let fixture = Fixture::start(|config| config.frames.connections = Some(1)).await;
+    let _only = fixture.connect_as_admin().await;
+    let token = fixture.block_token(&fixture.user("reader", &[]).await).await;
+    let mut surplus = Connection::open(fixture.server(), Transport::Tls).await;
+    let (status, reason) = surplus.hello(&token).await;
+    assert_eq!(status, Status::Busy);
+    assert!(reason.contains("frames.connections"), "{reason}");
+    eventually(async || {
+        let health = fixture.cluster.admin().health().await.unwrap();
+        let codes: Vec<_> = health.reasons.iter().map(|reason| reason.code).collect();
+        codes.contains(&"connection_limit").then_some(()).ok_or(codes)
+    })
+    .await;
+}

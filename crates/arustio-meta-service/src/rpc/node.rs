@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_auth::block_token::BlockClaims;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::ReadOptions;
 use arustio_meta::{Consensus, MetadataStore as _};
@@ -12,11 +13,12 @@ use arustio_proto::meta::v1::ProposeRequest;
 use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_service::auth::audit::Audit;
-use arustio_service::auth::block_token::TokenIssuer;
+use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::peer::Peer;
 use arustio_service::metrics::Metrics;
 use arustio_service::status::ReceivedReports;
+use arustio_types::access::{Authority, Permissions};
 use arustio_types::cluster::{ClusterView, NodeEntry};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
 use arustio_types::unit::format_duration;
@@ -34,6 +36,8 @@ use crate::node::MetadataNode;
 const MAX_TIERS: usize = 8;
 /// Maximum length of a tier name in a heartbeat, in bytes. Tiers with longer names are ignored.
 const MAX_TIER_NAME_LEN: usize = 32;
+/// Maximum number of characters that are retained of the error of a drain.
+const MAX_DRAIN_ERROR_CHARS: usize = 512;
 
 /// The implementation of the node gRPC service.
 #[derive(Debug)]
@@ -71,6 +75,22 @@ impl NodeService for NodeHandler {
 }
 
 impl NodeHandler {
+    /// Returns the block token for the loader of `node`. Every other node allows it only to read.
+    fn loader_token(&self, node: NodeId) -> wire::IssueBlockTokenResponse {
+        let claims = BlockClaims {
+            user: node.to_string(),
+            authority: Authority::BlockNode,
+            permissions: Permissions::Admin,
+            expires: self.token_issuer.expiry(),
+        };
+        wire::IssueBlockTokenResponse {
+            token: self.token_issuer.sign(&claims).into(),
+            lifetime_millis: millis(self.token_issuer.lifetime),
+            admin: true,
+            ..Default::default()
+        }
+    }
+
     async fn handle_heartbeat(
         &self,
         request: wire::HeartbeatRequest,
@@ -100,7 +120,13 @@ impl NodeHandler {
             let heartbeat = LastHeartbeat {
                 received_at: Instant::now(),
                 address: request.address,
+                drain: request.drain.map(|drain| wire::DrainProgress {
+                    error: drain.error.chars().take(MAX_DRAIN_ERROR_CHARS).collect(),
+                    ..drain
+                }),
                 tiers,
+                saturated: request.saturated,
+                at_connection_limit: request.at_connection_limit,
             };
             liveness.record_heartbeat(term, node, (!request.leaving).then_some(heartbeat));
         }
@@ -112,6 +138,8 @@ impl NodeHandler {
             cache_policy: progress.and_then(|pins| cache_policy.respond(term, node, pins, &view)),
             next_in: Some(self.heartbeat_interval.into()),
             unknown: !known,
+            view: (known && request.view_epoch != view.epoch).then(|| (&view).into()),
+            loader_token: known.then(|| self.loader_token(node)),
             token_issuer: Some(self.token_issuer.describe()),
             metadata_servers: members
                 .members
@@ -168,7 +196,7 @@ fn check_instance<T>(
 
 /// Returns all registered block nodes, whether alive or not, except removed ones. The version
 /// number of the returned list comes from the replicated state.
-pub(super) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
+pub(crate) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
     match query_local(store, Query::ClusterView).await? {
         QueryResponse::ClusterView(view) => Ok(view),
         _ => Ok(ClusterView::default()),

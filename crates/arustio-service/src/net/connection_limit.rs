@@ -276,6 +276,11 @@ impl ConnectionLimiter {
         })
     }
 
+    /// Returns the number of connections that the port can still accept.
+    pub fn free_slots(&self) -> usize {
+        self.slots.available_permits()
+    }
+
     fn warn(&mut self) {
         let is_due = |last_warning: Instant| last_warning.elapsed() >= WARNING_INTERVAL;
         if self.last_warning.is_none_or(is_due) {

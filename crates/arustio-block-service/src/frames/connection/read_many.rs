@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{Connection, ProtocolError, disconnected};
 use crate::frames::Endpoint;
-use crate::frames::request::Reply;
+use crate::frames::request::{Reply, time_limited};
 
 /// Maximum number of concurrent disk reads for one request, so that a batch does not delay the
 /// reads of other clients by its whole length.
@@ -79,11 +79,11 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             let lookups = futures::stream::iter(lookups)
                 .map(|lookup| read_from_disk(&endpoint, lookup))
                 .buffered(MAX_CONCURRENT_DISK_READS)
-                .try_collect()
-                .await?;
+                .try_collect::<Vec<_>>();
+            let lookups = time_limited(&header, lookups).await?;
             Ok(reply(&endpoint, &header, lookups, permits))
         };
-        self.spawn_request(header, work).await
+        self.spawn_cancellable_request(header, None, work).await
     }
 }
 

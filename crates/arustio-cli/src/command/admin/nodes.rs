@@ -12,12 +12,14 @@ use serde_json::{Value, json};
 use super::columns;
 use crate::args::NodeCommand;
 use crate::output::{Output, printable, size};
+use crate::progress::Progress;
 
 /// Runs an `arustio admin node` subcommand.
 pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> Result<(), FsError> {
     let (id, change) = match verb {
         NodeCommand::List => return list(out, &admin.nodes().await?),
-        NodeCommand::Drain { id, undo } => (id, NodeChange::Draining(!undo)),
+        NodeCommand::Drain { id, wait: true, .. } => return drain(admin, out, node_id(id)?).await,
+        NodeCommand::Drain { id, undo, .. } => (id, NodeChange::Draining(!undo)),
         NodeCommand::Weight { id, weight } => (id, NodeChange::Weight(weight)),
         NodeCommand::Remove { id } => (id, NodeChange::Remove),
     };
@@ -34,6 +36,27 @@ pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> R
     } else {
         out.line(&confirmation(id, change))
     }
+}
+
+/// Drains the node `id`, and waits until its blocks have moved.
+async fn drain(admin: &Admin, out: &mut Output, id: NodeId) -> Result<(), FsError> {
+    admin.change_node(id, NodeChange::Draining(true)).await?;
+    let progress = Progress::spinner(out.is_json(), "draining");
+    let drained = admin.wait_for_drain(id, |drain| {
+        progress.set_message(&format!(
+            "draining: {} left",
+            size(drain.remaining_bytes, true)
+        ));
+    });
+    let nodes = drained.await;
+    progress.finish();
+    let nodes = nodes?;
+    if out.is_json() {
+        return print_json(out, &nodes);
+    }
+    out.line(&format!(
+        "block node {id} is drained; stop it and run: arustio admin node remove {id}"
+    ))
 }
 
 /// Prints the cache capacity and usage of each node and tier.
@@ -58,9 +81,8 @@ fn node_id(node_id: u64) -> Result<NodeId, FsError> {
 fn confirmation(id: NodeId, change: NodeChange) -> String {
     match change {
         NodeChange::Draining(true) => format!(
-            "block node {id} is draining: it receives no new blocks but still serves reads; \
-             once other nodes have cached the data you need, stop it and run: arustio admin \
-             node remove {id}"
+            "block node {id} is draining: it receives no new blocks, and moves its blocks to the \
+             other nodes; to wait for that, run: arustio admin node drain --wait {id}"
         ),
         NodeChange::Draining(false) => format!("block node {id} receives new blocks again"),
         NodeChange::Weight(0) => format!(
@@ -98,6 +120,7 @@ fn node_json(nodes: &BlockNodes, node: &BlockNode) -> Value {
         "state": node.state(),
         "weight": info.weight,
         "draining": info.draining,
+        "drain_remaining_bytes": node.drain.as_ref().map(|drain| drain.remaining_bytes),
         "removed": node.entry.removed,
         "lives": node.is_alive,
         "heard_ms_ago": node.since_heartbeat.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
@@ -253,7 +276,10 @@ mod tests {
             },
             is_alive: lives,
             has_current_quotas: lives,
+            drain: None,
             since_heartbeat: heartbeat_age.map(Duration::from_millis),
+            is_saturated: false,
+            is_at_connection_limit: false,
             tiers: match heartbeat_age {
                 Some(_) => vec![tier("memory", 1 << 30, 1 << 29), tier("disk", 1 << 30, 0)],
                 None => Vec::new(),
@@ -270,6 +296,7 @@ mod tests {
                 node(4, false, None),
             ],
             epoch: 7,
+            pin_problems: Vec::new(),
         }
     }
 

@@ -241,7 +241,7 @@ impl Connection {
             self.write.flush().await.ok()?;
             let header = Header::decode(&self.receiver.header().await.ok()??).unwrap();
             assert!(!header.flags.has(Flags::MORE));
-            let payload = self.receiver.payload(&header, || {}).await.ok()?;
+            let payload = self.receiver.payload(&header).await.ok()?;
             Some((header.status, payload.bytes))
         })
         .await

@@ -47,11 +47,12 @@ impl AdminHandler {
             let has_current_quotas = metadata
                 .cache_policy
                 .has_current_quotas(term, entry.node.id);
-            node_state(entry, &live, &heartbeats, has_current_quotas)
+            node_state(entry, &live, &heartbeats, has_current_quotas, view.epoch)
         });
         Ok(wire::ListNodesResponse {
             nodes: states.collect(),
             epoch: view.epoch,
+            incomplete_pins: metadata.cache_policy.incomplete_pins(),
         })
     }
 
@@ -83,15 +84,21 @@ fn node_state(
     live: &HashSet<NodeId>,
     heartbeats: &HashMap<NodeId, LastHeartbeat>,
     has_current_quotas: bool,
+    epoch: u64,
 ) -> wire::NodeState {
     let id = entry.node.id;
     let heartbeat = heartbeats.get(&id);
     wire::NodeState {
         entry: Some(meta::NodeEntry::from(entry)),
         alive: live.contains(&id),
+        drain: heartbeat
+            .and_then(|heartbeat| heartbeat.drain.clone())
+            .filter(|drain| drain.epoch == epoch),
         has_current_quotas,
         heartbeat_age: heartbeat
             .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
+        saturated: heartbeat.is_some_and(|heartbeat| heartbeat.saturated),
+        at_connection_limit: heartbeat.is_some_and(|heartbeat| heartbeat.at_connection_limit),
         tiers: heartbeat
             .map(|heartbeat| heartbeat.tiers.clone())
             .unwrap_or_default(),
