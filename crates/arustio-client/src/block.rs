@@ -18,10 +18,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Checksum, ErrorKind, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
+
+use crate::error::FsError;
 
 pub use arustio_proto::frame::batch::WholeBlock;
 pub use arustio_types::{BlockExtent, BlockSelector};
@@ -40,8 +43,10 @@ pub use local::LocalBlocks;
 /// returned. [`LocalBlocks`] reads data that a node on this host has already verified, and does not
 /// verify it again.
 ///
-/// *Timeouts.* Every call returns when its timeout expires. *Cancellation.* Dropping a future is
-/// safe. *Retries* are left to the caller, which can fall back to the store.
+/// *Timeouts.* A call fails if the node is silent for `timeout`, or transfers less than 64 KiB in
+/// 10 s (or in `timeout`, if that is longer). A call to a busy node has no time limit.
+/// *Cancellation.* Dropping a future is safe. *Retries* are left to the caller, which can fall back
+/// to the store.
 #[async_trait]
 pub trait BlockClient: Send + Sync + fmt::Debug {
     /// Reads the parts of the requested block range that `node` has cached. An empty result is a
@@ -173,6 +178,34 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
+    /// Starts or polls a job of the loader of `node`, whose first block is `key`. Returns `None`
+    /// while the job is running. The node cancels a job that is not polled for a few seconds.
+    ///
+    /// The default implementation fails with [`NodeError::Rejected`].
+    async fn load(
+        &self,
+        node: &NodeInfo,
+        _key: BlockKey,
+        _hint: Option<EvictionHint>,
+        _request: &LoadRequest,
+        _timeout: Duration,
+    ) -> Result<Option<LoadResult>, NodeError> {
+        Err(loaders_unsupported(node))
+    }
+
+    /// Reads like [`read_checked`](Self::read_checked), and also returns the length of the whole
+    /// block, or 0 if `node` has none of it.
+    ///
+    /// The default implementation fails with [`NodeError::Rejected`].
+    async fn read_with_length(
+        &self,
+        node: &NodeInfo,
+        _request: BlockRead,
+        _timeout: Duration,
+    ) -> Result<(Vec<BlockPart>, u64), NodeError> {
+        Err(loaders_unsupported(node))
+    }
+
     /// Requests a file descriptor for a complete block from a node on this host. Returns `None` if
     /// the node does not have the complete block.
     ///
@@ -188,6 +221,13 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
             address: node.address.clone(),
             cause: "this transport does not support passing file descriptors".to_owned(),
         })
+    }
+}
+
+fn loaders_unsupported(node: &NodeInfo) -> NodeError {
+    NodeError::Rejected {
+        address: node.address.clone(),
+        cause: "this transport does not support loaders".to_owned(),
     }
 }
 
@@ -237,6 +277,14 @@ pub struct BlockRead {
     pub lane: Option<u32>,
 }
 
+impl BlockRead {
+    /// Returns whether `parts`, the response to this request, have all of the requested bytes.
+    pub(crate) fn is_covered_by(&self, parts: &[BlockPart]) -> bool {
+        let bytes: u64 = parts.iter().map(|part| part.bytes.len() as u64).sum();
+        bytes == self.range.end - self.range.start
+    }
+}
+
 /// A contiguous byte range read from a block. A requested range may arrive as several adjacent
 /// parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -267,6 +315,10 @@ pub struct NodeWrite {
     /// Whether to send the eviction hint [`EvictionHint::Wanted`], which asks the node to retain
     /// the block.
     pub wanted: bool,
+    /// Whether the data is a copy for the readers on the node's host, which the node evicts first.
+    pub copy: bool,
+    /// The number of nodes to which a background fill sends the data. Nodes do not receive it.
+    pub replicas: usize,
 }
 
 impl NodeWrite {
@@ -293,6 +345,24 @@ pub enum BlockWriteResult {
     /// The data was not cached, because the sender had lost its fill lease (the right to fetch this
     /// range into the cache).
     LeaseLost,
+}
+
+impl BlockWriteResult {
+    /// Fails unless `node`, which sent this response, has the data.
+    pub(crate) fn require_stored(self, node: &NodeInfo) -> Result<(), FsError> {
+        let address = &node.address;
+        match self {
+            Self::Stored | Self::AlreadyPresent => Ok(()),
+            Self::Rejected(reason) => {
+                let message = format!("the block node at {address} rejected a block: {reason}");
+                Err(FsError::new(ErrorKind::NoSpace, message))
+            }
+            Self::LeaseLost => {
+                let message = format!("the fill lease at the block node at {address} was lost");
+                Err(FsError::new(ErrorKind::Timeout, message))
+            }
+        }
+    }
 }
 
 /// A block node's response to a write under a fill lease (the right to fetch a missing range from

@@ -9,6 +9,7 @@
 pub(crate) mod fill;
 pub(crate) mod fill_demand;
 pub(crate) mod hedge;
+pub(crate) mod loaders;
 mod location;
 mod ranges;
 mod requests;
@@ -66,12 +67,11 @@ impl BlockCache {
         config: &ReadConfig,
         buffers: &SharedBuffers,
     ) -> Self {
-        let selection = Arc::new(NodeSelector::default());
         let filler = Filler::new(
             Arc::clone(&metadata),
             Arc::clone(&nodes),
             access.clone(),
-            Arc::clone(&selection),
+            Arc::clone(&usage),
             tasks,
             config,
             buffers.fill.clone(),
@@ -79,7 +79,7 @@ impl BlockCache {
         Self {
             nodes,
             access,
-            selection,
+            selection: Arc::clone(&filler.selector),
             hedges: Hedges::new(config.hedge),
             filler,
             read_memory: Arc::clone(&buffers.read_ahead),

@@ -81,17 +81,13 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
         self.reader.buffer().is_empty() && self.filled == 0
     }
 
-    /// Reads the payload that follows `header`, calling `on_progress` after each read. The caller
-    /// must first check that the payload length in `header` is acceptable.
+    /// Reads the payload that follows `header`. The caller must first check that the payload
+    /// length in `header` is acceptable.
     ///
     /// # Errors
     /// Fails with `UnexpectedEof` if the connection closes within the payload, or with any socket
     /// error.
-    pub async fn payload(
-        &mut self,
-        header: &Header,
-        on_progress: impl Fn(),
-    ) -> io::Result<ReceivedPayload> {
+    pub async fn payload(&mut self, header: &Header) -> io::Result<ReceivedPayload> {
         let length = header.payload_length as usize;
         // A batch has an arbitrary length, which the pool would usually reject as wasteful. Its
         // reader copies the blocks and drops it, so reuse matters more than the unused space.
@@ -100,7 +96,7 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
             _ => length,
         };
         let mut buffer = self.buffers.take(capacity);
-        let crc32c = self.receive(&mut buffer, length, on_progress).await?;
+        let crc32c = self.receive(&mut buffer, length).await?;
         Ok(ReceivedPayload {
             bytes: buffer.freeze(),
             crc32c,
@@ -129,7 +125,7 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
                 self.discard(remaining as u64).await?;
                 return Ok(None);
             }
-            let segment = self.receive(&mut buffer, next, || {}).await?;
+            let segment = self.receive(&mut buffer, next).await?;
             crc32c = Checksum(crc32c)
                 .followed_by(Checksum(segment), next as u64)
                 .0;
@@ -145,12 +141,7 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
     ///
     /// # Errors
     /// Same as [`payload`](Self::payload).
-    pub async fn receive(
-        &mut self,
-        buffer: &mut Buffer,
-        length: usize,
-        on_progress: impl Fn(),
-    ) -> io::Result<u32> {
+    pub async fn receive(&mut self, buffer: &mut Buffer, length: usize) -> io::Result<u32> {
         let end = buffer.filled().len() + length;
         let mut crc32c = 0;
         while buffer.filled().len() < end {
@@ -162,7 +153,6 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
             }
             crc32c = crc32c::crc32c_append(crc32c, &segment[..read]);
             buffer.advance(read);
-            on_progress();
         }
         Ok(crc32c)
     }
@@ -231,7 +221,7 @@ mod tests {
         let buffers = BufferPool::default();
         let header = Header::request(FrameOperation::ReadMany, 1).with_payload(&data);
         let mut receiver = FrameReceiver::new(&data[..], buffers.clone());
-        let payload = receiver.payload(&header, || {}).await.unwrap();
+        let payload = receiver.payload(&header).await.unwrap();
         assert_eq!(payload.bytes, data);
         drop(payload);
         assert!(buffers.idle_bytes() >= data.len());

@@ -204,7 +204,7 @@ mod tests {
                 let header = Header::request(FrameOperation::Write, 1).with_payload(&payload);
                 sender.send(&header, [payload.clone()], Vec::new()).unwrap();
                 assert_eq!(receiver.header().await.unwrap(), Some(header.encode()));
-                let received = receiver.payload(&header, || {}).await.unwrap();
+                let received = receiver.payload(&header).await.unwrap();
                 assert!(received.bytes == payload, "{length}");
             }
             sender.wait_for_capacity(1).await;

@@ -79,7 +79,7 @@ impl Reader {
         let memory = self.memory.try_reserve(length);
         self.state.lock().head = memory.map(|memory| (bytes, memory));
         let stats = self.source.stats();
-        Ok((stats.ufs_bytes > 0 && stats.hedges == 0).then(|| started.elapsed()))
+        Ok((stats.ufs_bytes > 0).then(|| started.elapsed()))
     }
 
     /// Reads `range`, which must not be empty and must end within the file.

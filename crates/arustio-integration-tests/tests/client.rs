@@ -46,6 +46,7 @@ mod runtimes;
 mod stores;
 mod swaps;
 mod takeover;
+mod slow_links;
 mod thundering_herd;
 mod tree_changes;
 mod trees;

@@ -12,6 +12,7 @@
 //! - `connection`: one connection and its in-flight requests.
 //! - `fd_passing`: sends blocks to a node on this host as file descriptors.
 //! - `pool`: the connection pool of one node, with reconnect backoff.
+//! - `watchdog`: distinguishes a busy node from a silent or trickling one.
 //!
 //! A node on this host also shares descriptors with clients over its UNIX socket. See
 //! [`local`](super::local) for how they are used.
@@ -22,20 +23,23 @@ pub(crate) mod fd_passing;
 mod pool;
 #[cfg(test)]
 pub(crate) mod tests;
+mod watchdog;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_frames::BufferPool;
+use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, batch, body};
+use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_transport::credentials::Credentials;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
 use auth::NodeAuth;
 use bytes::Bytes;
-use connection::{FrameRequest, FrameResponse, NodeEndpoint};
+use connection::{Dialer, FrameRequest, FrameResponse, NodeEndpoint};
 use fd_passing::FdPassingConfig;
 use parking_lot::Mutex;
 use pool::Pool;
@@ -52,7 +56,7 @@ use crate::metadata::epoch::ViewEpochHint;
 
 /// The maximum number of connection pools, one per node endpoint. At this limit, all pools are
 /// dropped.
-const MAX_POOLS: usize = 256;
+const MAX_POOLS: usize = 4096;
 
 /// A [`BlockClient`] that connects to block nodes on first use and sends requests as frames
 /// (messages of Arustio's binary block protocol). Dropping it closes its connections.
@@ -116,12 +120,13 @@ impl FramedBlocks {
         if pools.len() >= MAX_POOLS {
             pools.clear();
         }
-        let pool = Arc::new(Pool::new(
-            endpoint.clone(),
-            self.cluster,
-            self.buffers.clone(),
-            self.auth.clone(),
-        ));
+        let pool = Arc::new(Pool::new(Dialer {
+            endpoint: endpoint.clone(),
+            cluster: self.cluster,
+            buffers: self.buffers.clone(),
+            auth: self.auth.clone(),
+            received_bytes: Arc::default(),
+        }));
         pools.insert(endpoint, Arc::clone(&pool));
         pool
     }
@@ -143,8 +148,7 @@ impl FramedBlocks {
         self.request_at(endpoint, node, request, timeout).await
     }
 
-    /// Sends a request to `endpoint`, and retries once if the connection is lost. The retry is safe
-    /// because all requests are idempotent.
+    /// Sends a request to `endpoint`, and records the epoch in its response.
     async fn request_at(
         &self,
         endpoint: NodeEndpoint,
@@ -153,41 +157,34 @@ impl FramedBlocks {
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
         let _phase = crate::telemetry::timing::nodes();
-        let started = Instant::now();
-        let deadline = started + timeout;
-        let address = endpoint.to_string();
-        let pool = self.pool(endpoint);
-        let mut last_error = None;
-        for _ in 0..2 {
-            let connection = pool.connection(node.id, request.lane, deadline).await;
-            let connection = connection.map_err(|cause| NodeError::Unreachable {
-                address: address.clone(),
-                cause,
-            })?;
-            match tokio::time::timeout_at(deadline, connection.request(&request, deadline)).await {
-                Ok(Ok(response)) => {
-                    self.epoch.observe(response.header.epoch);
-                    return Ok(response);
-                }
-                Ok(Err(error)) => last_error = Some(error),
-                Err(_) => {
-                    connection.on_timeout(started);
-                    return Err(NodeError::Timeout {
-                        address,
-                        after: timeout,
-                    });
-                }
-            }
-        }
-        Err(NodeError::Unreachable {
-            address,
-            cause: last_error.unwrap_or_default(),
-        })
+        let response = self
+            .pool(endpoint)
+            .request(node.id, &request, timeout)
+            .await?;
+        self.epoch.observe(response.header.epoch);
+        Ok(response)
     }
-}
 
-fn time_left(deadline: Instant) -> Duration {
-    deadline.saturating_duration_since(Instant::now())
+    /// Returns the `leases` that are still held, given that they may have been granted `age` ago. A
+    /// grant can wait behind block data until another reader has taken it over.
+    async fn confirm_leases(
+        &self,
+        node: &NodeInfo,
+        leases: Vec<BlockLease>,
+        age: Duration,
+        timeout: Duration,
+    ) -> Vec<BlockLease> {
+        let confirm = |lease: BlockLease| async move {
+            let is_lost = age > lease.ttl / 4
+                && self
+                    .update_lease(node, lease.id, LeaseAction::Renew, timeout)
+                    .await
+                    == Ok(false);
+            (!is_lost).then_some(lease)
+        };
+        let confirmed = futures::future::join_all(leases.into_iter().map(confirm)).await;
+        confirmed.into_iter().flatten().collect()
+    }
 }
 
 fn address(node: &NodeInfo) -> String {
@@ -206,6 +203,14 @@ fn rejected(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
     NodeError::Rejected {
         address: address(node),
         cause: cause.into(),
+    }
+}
+
+fn hint_flags(hint: Option<EvictionHint>) -> Flags {
+    match hint {
+        None => Flags::NONE,
+        Some(EvictionHint::Wanted) => Flags::WANTED,
+        Some(EvictionHint::Unwanted) => Flags::UNWANTED,
     }
 }
 
@@ -251,6 +256,8 @@ fn write_request(operation: FrameOperation, write: &NodeWrite) -> Option<FrameRe
     header.payload_crc32c = write.checksum.0;
     if write.wanted {
         header.flags = Flags::WANTED;
+    } else if write.copy {
+        header.flags = Flags::COPY;
     }
     Some(FrameRequest {
         payload: write.pieces.clone(),
@@ -291,6 +298,9 @@ fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
 fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
     let mut header = Header::request(FrameOperation::Read, 0).with_key(&request.key);
     header.flags = Flags::WANT_FILL;
+    if request.omit_data {
+        header.flags = header.flags.with(Flags::NO_DATA);
+    }
     header.epoch = request.epoch;
     header.offset = request.range.start;
     header.length = request.range.end.saturating_sub(request.range.start);
@@ -391,6 +401,44 @@ impl BlockClient for FramedBlocks {
         Ok(check_read_response(node, &request, response)?.streamed_bytes)
     }
 
+    async fn load(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        hint: Option<EvictionHint>,
+        request: &LoadRequest,
+        timeout: Duration,
+    ) -> Result<Option<LoadResult>, NodeError> {
+        let payload = request.to_wire();
+        let mut header = Header::request(FrameOperation::Load, 0)
+            .with_key(&key)
+            .with_payload(&payload);
+        header.flags = hint_flags(hint);
+        let request = FrameRequest {
+            payload: vec![payload],
+            ..FrameRequest::new(header)
+        };
+        let response = self.request(node, request, timeout).await?;
+        match response.header.status {
+            Status::Busy => Ok(None),
+            Status::Ok => LoadResult::from_wire(response.payload)
+                .map(Some)
+                .map_err(|error| rejected(node, error.message())),
+            _ => Err(response_error(node, &response)),
+        }
+    }
+
+    async fn read_with_length(
+        &self,
+        node: &NodeInfo,
+        request: BlockRead,
+        timeout: Duration,
+    ) -> Result<(Vec<BlockPart>, u64), NodeError> {
+        let response = self.request(node, read_request(&request), timeout).await?;
+        let response = check_read_response(node, &request, response)?;
+        Ok((response.parts, response.header.block_length.into()))
+    }
+
     async fn read_many(
         &self,
         node: &NodeInfo,
@@ -438,8 +486,13 @@ impl BlockClient for FramedBlocks {
         let Some(frame) = read_or_lease_request(&request) else {
             return Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported));
         };
+        let sent_at = Instant::now();
         let response = self.request(node, frame, timeout).await?;
-        parse_lease_response(node, &request, response)
+        let response = parse_lease_response(node, &request, response)?;
+        let leases = self
+            .confirm_leases(node, response.leases, sent_at.elapsed(), timeout)
+            .await;
+        Ok(ReadOrLeaseResponse { leases, ..response })
     }
 
     async fn fill(
@@ -494,13 +547,9 @@ impl BlockClient for FramedBlocks {
         hint: Option<EvictionHint>,
         timeout: Duration,
     ) -> Result<Vec<u64>, NodeError> {
-        let deadline = Instant::now() + timeout;
         let mut counts = Vec::with_capacity(extents.len());
         for batch in extents.chunks(MAX_EXTENTS) {
-            counts.extend(
-                self.count_cached_bytes(node, batch, hint, time_left(deadline))
-                    .await?,
-            );
+            counts.extend(self.count_cached_bytes(node, batch, hint, timeout).await?);
         }
         Ok(counts)
     }
@@ -598,11 +647,7 @@ impl FramedBlocks {
     ) -> Result<Vec<u64>, NodeError> {
         let payload = body::encode_extents(extents);
         let mut header = Header::request(FrameOperation::Stat, 0).with_payload(&payload);
-        header.flags = match hint {
-            None => Flags::NONE,
-            Some(EvictionHint::Wanted) => Flags::WANTED,
-            Some(EvictionHint::Unwanted) => Flags::UNWANTED,
-        };
+        header.flags = hint_flags(hint);
         let request = FrameRequest {
             payload: vec![Bytes::from(payload)],
             ..FrameRequest::new(header)

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_frames::{Buffer, BufferPool};
+use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, EvictionHint};
 use async_trait::async_trait;
@@ -374,12 +375,10 @@ impl BlockClient for LocalBlocks {
         request: BlockRead,
         timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        let deadline = Instant::now() + timeout;
         if let Some(parts) = self.read_local(node, &request, timeout).await {
             return Ok(parts);
         }
-        let time_left = deadline.saturating_duration_since(Instant::now());
-        self.shared.inner.read(node, request, time_left).await
+        self.shared.inner.read(node, request, timeout).await
     }
 
     /// Reads through the wrapped socket client, which verifies checksums, and never through a
@@ -400,22 +399,46 @@ impl BlockClient for LocalBlocks {
         timeout: Duration,
         sink: PartSink,
     ) -> Result<u64, NodeError> {
-        let deadline = Instant::now() + timeout;
         if let Some(parts) = self.read_local(node, &request, timeout).await {
             return Ok(parts
                 .into_iter()
                 .map(|part| send_to_sink(&sink, part))
                 .sum());
         }
-        let time_left = deadline.saturating_duration_since(Instant::now());
         self.shared
             .inner
-            .read_into(node, request, time_left, sink)
+            .read_into(node, request, timeout, sink)
             .await
     }
 
     /// Reads through the socket, because one request for all blocks is cheaper than a descriptor
     /// request for each.
+    async fn load(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        hint: Option<EvictionHint>,
+        request: &LoadRequest,
+        timeout: Duration,
+    ) -> Result<Option<LoadResult>, NodeError> {
+        self.shared
+            .inner
+            .load(node, key, hint, request, timeout)
+            .await
+    }
+
+    async fn read_with_length(
+        &self,
+        node: &NodeInfo,
+        request: BlockRead,
+        timeout: Duration,
+    ) -> Result<(Vec<BlockPart>, u64), NodeError> {
+        self.shared
+            .inner
+            .read_with_length(node, request, timeout)
+            .await
+    }
+
     async fn read_many(
         &self,
         node: &NodeInfo,

@@ -15,8 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::access::Access;
+use arustio_types::client_usage::FillDropReason;
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{Checksum, EvictionHint, NodeId};
+use arustio_types::{Checksum, EvictionHint, MountId, NodeId};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -35,14 +36,14 @@ use crate::error::FsError;
 use crate::metadata::MetadataClient;
 use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
+use crate::telemetry::usage_counters::UsageCounters;
 
 /// The maximum number of blocks in the queue of eviction hints. These hints tell nodes to evict the
 /// blocks of deleted or replaced files first. A node rejects a request that covers more blocks than
 /// this.
 const MAX_PENDING_OBSOLETE_BLOCKS: u64 = 1_000_000;
-/// The minimum timeout for sending one block to a node to be cached. It is longer than the read
-/// timeout because no caller waits for the result.
-const MIN_FILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a lease is renewed within its duration, so that a delayed renewal is still in time.
+const RENEWALS_PER_TTL: u32 = 4;
 
 /// A fill lease that this client holds at a block node: the right to fetch a missing range from the
 /// store while other readers wait for it.
@@ -55,6 +56,7 @@ pub(crate) struct Lease {
     pub(crate) ttl: Duration,
     /// Whether the node has ended the lease, or this client has asked it to.
     ended: AtomicBool,
+    renewed_at: Mutex<Instant>,
 }
 
 impl Lease {
@@ -66,10 +68,14 @@ impl Lease {
     /// longer be completed.
     pub(crate) async fn fill(self: &Arc<Self>, write: NodeWrite, demand: &Arc<FillDemand>) -> bool {
         if self.ended.load(Ordering::Relaxed) {
+            self.filler
+                .record_drop(write.mount, FillDropReason::LeaseLost);
             return false;
         }
         let buffer_budget = &self.filler.buffer_budget;
         let Some(permit) = buffer_budget.acquire(write.len()).await else {
+            self.filler
+                .record_drop(write.mount, FillDropReason::BufferFull);
             self.update(LeaseAction::Release);
             return false;
         };
@@ -85,6 +91,7 @@ impl Lease {
     /// Sends fetched data to the node under this lease, and waits until the node has acknowledged
     /// it. The other replicas get it on a best-effort basis.
     pub(crate) async fn fill_acknowledged(&self, write: NodeWrite) -> Result<(), FsError> {
+        let mount = write.mount;
         let filler = &self.filler;
         let node = &self.node;
         let filled = filler
@@ -94,8 +101,18 @@ impl Lease {
             async { write.replicas > 1 && filler.write_to_owners(write, Some(node.id)).await };
         let (filled, _) = tokio::join!(filled, replicated);
         let result = filled.map(|filled| filled.write_result);
-        filler.record_result(node, result.clone());
+        filler.record_result(node, mount, result.clone());
         result.map_err(FsError::caused_by)?.require_stored(node)
+    }
+
+    /// Renews the lease in the background, unless it was granted or renewed recently.
+    pub(crate) fn renew(self: &Arc<Self>) {
+        let mut renewed_at = self.renewed_at.lock();
+        if renewed_at.elapsed() >= self.ttl / RENEWALS_PER_TTL {
+            *renewed_at = Instant::now();
+            drop(renewed_at);
+            self.update(LeaseAction::Renew);
+        }
     }
 
     /// Sends a lease update to the node in the background. Does nothing if the lease has already
@@ -135,13 +152,14 @@ impl Lease {
     async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
         let filler = &self.filler;
         let node = &self.node;
+        let mount = write.mount;
         let replica_write = (write.replicas > 1).then(|| write.clone());
         let filled = filler.blocks.fill(node, self.id, write, filler.timeout);
-        let filled = filled.await;
+        let filled = renewing(std::slice::from_ref(self), filled).await;
         if let Ok(filled) = &filled {
             demand.record_response(filled.has_waiters);
         }
-        match filler.record_result(node, filled.map(|filled| filled.write_result)) {
+        match filler.record_result(node, mount, filled.map(|filled| filled.write_result)) {
             Some(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
             // The node has ended the lease.
             Some(BlockWriteResult::Rejected(_) | BlockWriteResult::LeaseLost) => {
@@ -151,6 +169,20 @@ impl Lease {
         }
         if let Some(replica_write) = replica_write {
             filler.write_to_owners(replica_write, Some(node.id)).await;
+        }
+    }
+}
+
+/// Awaits `work` and renews `leases` until it completes. Use this for waits that are not caused by
+/// the store, since another reader could not fetch the data any sooner.
+pub(crate) async fn renewing<T>(leases: &[Arc<Lease>], work: impl Future<Output = T>) -> T {
+    let ttl = leases.iter().map(|lease| lease.ttl).min();
+    let interval = ttl.unwrap_or(Duration::MAX) / RENEWALS_PER_TTL;
+    let mut work = std::pin::pin!(work);
+    loop {
+        leases.iter().for_each(Lease::renew);
+        if let Ok(output) = tokio::time::timeout(interval, work.as_mut()).await {
+            return output;
         }
     }
 }
@@ -170,7 +202,7 @@ pub(crate) struct Filler {
     metadata: Arc<dyn MetadataClient>,
     blocks: Arc<dyn BlockClient>,
     access: CacheAccess,
-    selector: Arc<NodeSelector>,
+    pub(super) selector: Arc<NodeSelector>,
     /// Limits the bytes in flight to nodes.
     buffer_budget: Budget,
     obsolete: Arc<Mutex<ObsoleteBlocks>>,
@@ -178,6 +210,7 @@ pub(crate) struct Filler {
     replicas: usize,
     timeout: Duration,
     enabled: bool,
+    usage: Arc<UsageCounters>,
 }
 
 impl Filler {
@@ -185,7 +218,7 @@ impl Filler {
         metadata: Arc<dyn MetadataClient>,
         blocks: Arc<dyn BlockClient>,
         access: CacheAccess,
-        selector: Arc<NodeSelector>,
+        usage: Arc<UsageCounters>,
         tasks: ClientTasks,
         read: &ReadConfig,
         buffer_budget: Budget,
@@ -194,13 +227,14 @@ impl Filler {
             metadata,
             blocks,
             access,
-            selector,
+            selector: Arc::default(),
             buffer_budget,
             obsolete: Arc::default(),
             tasks,
             replicas: read.replicas,
-            timeout: MIN_FILL_TIMEOUT.max(read.node_timeout),
+            timeout: read.node_timeout,
             enabled: read.cache,
+            usage,
         }
     }
 
@@ -213,7 +247,10 @@ impl Filler {
         if !self.enabled || write.is_empty() {
             return None;
         }
-        let permit = self.buffer_budget.try_acquire(write.len())?;
+        let Some(permit) = self.buffer_budget.try_acquire(write.len()) else {
+            self.record_drop(write.mount, FillDropReason::BufferFull);
+            return None;
+        };
         let (result_tx, result_rx) = oneshot::channel();
         let filler = self.clone();
         self.tasks.lingering(async move {
@@ -244,6 +281,7 @@ impl Filler {
             id: granted.id,
             ttl: granted.ttl,
             ended: AtomicBool::new(false),
+            renewed_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -363,29 +401,46 @@ impl Filler {
             return false;
         }
         let Ok(view) = self.metadata.cluster_view().await else {
+            self.record_drop(write.mount, FillDropReason::NodeFailed);
             return false;
         };
         let owners = self
             .selector
             .write_targets(&view, &write.key, write.replicas, Instant::now());
+        if owners.is_empty() {
+            self.record_drop(write.mount, FillDropReason::NodeFailed);
+        }
         let others = owners.into_iter().filter(|node| Some(node.id) != except);
         let sent = others.map(|node| self.write_to_node(node, write.clone()));
         join_all(sent).await.contains(&true)
     }
 
     async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> bool {
+        let mount = write.mount;
         let stored = self.blocks.write(node, write, self.timeout).await;
-        let stored = self.record_result(node, stored);
+        let stored = self.record_result(node, mount, stored);
         stored.is_some_and(|stored| !matches!(stored, BlockWriteResult::Rejected(_)))
     }
 
-    /// Updates the node's health from the result of a write. Returns the node's response, or `None`
-    /// if the request failed.
+    /// Counts a write to the cache that was dropped.
+    pub(crate) fn record_drop(&self, mount: MountId, reason: FillDropReason) {
+        self.usage.mount(mount).record_dropped_fill(reason);
+    }
+
+    /// Updates the node's health and the counters of `mount` from the result of a write. Returns the
+    /// node's response, or `None` if the request failed.
     fn record_result(
         &self,
         node: &NodeInfo,
+        mount: MountId,
         stored: Result<BlockWriteResult, NodeError>,
     ) -> Option<BlockWriteResult> {
+        match &stored {
+            Ok(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
+            Ok(BlockWriteResult::Rejected(_)) => self.record_drop(mount, FillDropReason::Rejected),
+            Ok(BlockWriteResult::LeaseLost) => self.record_drop(mount, FillDropReason::LeaseLost),
+            Err(_) => self.record_drop(mount, FillDropReason::NodeFailed),
+        }
         match stored {
             Ok(stored) => {
                 self.selector.record_success(node.id);

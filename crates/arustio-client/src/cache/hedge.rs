@@ -1,7 +1,7 @@
 //! Hedged reads: if a node is slow, a backup request is sent and the first result is used.
 //!
 //! This follows Dean and Barroso, "The Tail at Scale" (2013). If a node has not responded within
-//! the p99 of its recent latencies, a second request goes to a replica or to the store. A budget
+//! the p99 of its recent latencies, a second request goes to another replica. A budget
 //! prevents this from adding load when everything is slow: at any time, hedges are at most 2% of
 //! all requests since the client started. The losing request is dropped, which cancels it.
 //!
@@ -58,7 +58,7 @@ pub(crate) struct HedgedResult<T, E> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HedgeStats {
-    /// The number of primary read requests sent to block nodes.
+    /// The number of read requests that could be hedged, because their blocks have replicas.
     pub requests: u64,
     /// The number of backup requests, which is at most 2% of `requests`.
     pub hedges: u64,
@@ -102,14 +102,12 @@ impl Hedges {
     /// Awaits `primary`, a request to `node`. If it is slow, also starts the request `backup` and
     /// races the two.
     ///
-    /// `backup` is called at most once, and only if the hedging budget allows. It is never called
-    /// before `min_delay`, which should be the backup's best-case latency. If the backup has
+    /// `backup` is called at most once, and only if the hedging budget allows. If the backup has
     /// started and `primary` fails or its result does not satisfy `is_sufficient`, this waits for
     /// the backup. Dropping the future drops both requests.
     pub(crate) async fn race<T, E, B>(
         &self,
         node: NodeId,
-        min_delay: Duration,
         primary: impl Future<Output = Result<T, E>>,
         is_sufficient: impl Fn(&T) -> bool,
         backup: impl FnOnce() -> B,
@@ -118,7 +116,7 @@ impl Hedges {
         B: Future<Output = Option<T>>,
     {
         let started = Instant::now();
-        let delay = self.start_request(node).max(min_delay);
+        let delay = self.start_request(node);
         let mut primary = std::pin::pin!(primary);
         let result = tokio::select! {
             biased;

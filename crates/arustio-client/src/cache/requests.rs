@@ -77,15 +77,14 @@ impl BlockCache {
         self.record_health(node, result)
     }
 
-    /// Reads a block range from `node`, and races it against `backup` if the node is slow and at
-    /// least `min_delay` has passed. With a `sink`, the node's data is passed to it as it arrives.
+    /// Reads a block range from `node`, and races it against `backup` if the node is slow.
+    /// With a `sink`, the node's data is passed to it as it arrives.
     pub(crate) async fn read_hedged<B>(
         &self,
         node: &NodeInfo,
         request: &BlockRead,
         sink: Option<&PartSink>,
-        min_delay: Duration,
-        backup: impl FnOnce() -> B,
+        backup: Option<impl FnOnce() -> B>,
     ) -> HedgedResult<NodeReadResult, NodeError>
     where
         B: Future<Output = Option<Vec<BlockPart>>>,
@@ -101,16 +100,19 @@ impl BlockCache {
             let parts = Vec::new();
             Ok(NodeReadResult { bytes, parts })
         };
+        let Some(backup) = backup else {
+            return HedgedResult {
+                primary: Some(self.record_read(node, request.key, primary.await).await),
+                backup: None,
+            };
+        };
         // Boxed because the future is large and rarely needed.
         let backup = || {
             let backup = backup();
             Box::pin(async move { backup.await.map(NodeReadResult::from_parts) })
         };
         let is_hit = |result: &NodeReadResult| result.bytes > 0;
-        let mut raced = self
-            .hedges
-            .race(node.id, min_delay, primary, is_hit, backup)
-            .await;
+        let mut raced = self.hedges.race(node.id, primary, is_hit, backup).await;
         match raced.primary {
             Some(result) => raced.primary = Some(self.record_read(node, request.key, result).await),
             None => self.selection.record_lost_hedge(node.id, Instant::now()),
@@ -147,13 +149,6 @@ impl BlockCache {
             None => self.nodes.write(node, write, timeout).await,
         };
         self.record_health(node, result)
-    }
-
-    /// Hints that `node` should retain `extents`, and returns how many bytes of each it has cached.
-    /// The result is empty if the node is unavailable.
-    pub(crate) async fn retain_on(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
-        self.count_on(node, extents, Some(EvictionHint::Wanted))
-            .await
     }
 
     /// Returns how many bytes of each extent `node` has cached, and applies `hint` to them. The
@@ -195,7 +190,7 @@ impl BlockCache {
     }
 
     /// Records whether a request to `node` succeeded, and returns its result.
-    fn record_health<T>(
+    pub(super) fn record_health<T>(
         &self,
         node: &NodeInfo,
         result: Result<T, NodeError>,

@@ -6,7 +6,8 @@
 //! (R4). Any successful response resets the backoff.
 //!
 //! Requests that were in flight together when a node died count as one failure. A node that
-//! repeatedly loses to hedged requests is treated as failing.
+//! repeatedly loses to hedged requests is avoided in the same way, but only in favor of other
+//! replicas: it may be merely busy.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const NODE_BACKOFF: Backoff = Backoff {
     max: Duration::from_secs(30),
 };
 /// How long a failed node gets no other requests while one probe request tests whether it has
-/// recovered. This is longer than a read may take. The limit ensures that a canceled probe does not
+/// recovered. This is longer than a node may be silent. The limit ensures that a canceled probe does not
 /// block the node permanently.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node is avoided as slow after it loses this many races in a row. It loses a race when a backup
@@ -53,6 +54,8 @@ struct Health {
     /// How many times in a row a backup (hedged) request finished before this node responded. The
     /// count restarts when the node fails.
     lost_hedges: u32,
+    /// Whether a request has failed. Otherwise the node has only been slow.
+    has_failed: bool,
     /// The node gets no requests until this time.
     avoid_until: Instant,
     /// Whether a probe request is in flight to check if the node has recovered.
@@ -122,6 +125,13 @@ impl NodeSelector {
     /// `false` until the node's backoff expires. It then allows a single request, which tests
     /// whether the node has recovered.
     pub(crate) fn admit_request(&self, node: NodeId, now: Instant) -> bool {
+        let has_failed = self.nodes.lock().get(&node).is_some_and(|it| it.has_failed);
+        !has_failed || self.admit_preferred(node, now)
+    }
+
+    /// Works like [`admit_request`](Self::admit_request), but also avoids a node that loses to
+    /// hedged requests. Use it only if another replica can serve the request.
+    pub(crate) fn admit_preferred(&self, node: NodeId, now: Instant) -> bool {
         let mut nodes = self.nodes.lock();
         match nodes.get_mut(&node) {
             Some(health) if health.avoid_until > now => false,
@@ -158,8 +168,8 @@ impl NodeSelector {
         warned_at.insert(node, now);
         drop(warned_at);
         tracing::warn!(
-            "{error}; reading from other nodes or the store instead; check that node {node} is \
-             running and that no firewall blocks its port"
+            "{error}; reading from other nodes or the store instead; check node {node} with: \
+             arustio admin doctor"
         );
         true
     }
@@ -179,7 +189,10 @@ impl NodeSelector {
 
     /// Records that a request to `node` failed or timed out.
     fn record_failure(&self, node: NodeId, now: Instant) {
-        self.update_health(node, now, |health| health.fail(now));
+        self.update_health(node, now, |health| {
+            health.has_failed = true;
+            health.fail(now);
+        });
     }
 
     /// Records that a request to `node` was canceled because its hedged request finished first.
@@ -198,6 +211,7 @@ impl NodeSelector {
         change(nodes.entry(node).or_insert(Health {
             failures: 0,
             lost_hedges: 0,
+            has_failed: false,
             avoid_until: now,
             probe_in_flight: false,
             unreachable_at: None,

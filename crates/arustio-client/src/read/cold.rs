@@ -13,45 +13,51 @@
 //! None of this is needed for correctness. Readers fall back to the store, as if there were no
 //! cache, if a node fails, is busy or does not support leases, or if other readers deliver nothing
 //! for `read.fill_wait` (R4).
+//!
+//! Loads use the same loop, but fail where a reader would bypass the cache ([`FillPurpose`]).
+
+mod leased_fetch;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::block::{BlockSlice, CHUNK, slices};
-use arustio_types::cluster::NodeInfo;
+use arustio_types::client_usage::BypassReason;
+use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::{BlockKey, ErrorKind};
 use bytes::Bytes;
-use futures::future::join_all;
-use futures::stream::{BoxStream, try_unfold};
+use futures::stream::{BoxStream, FuturesUnordered, try_unfold};
 use futures::{StreamExt as _, pin_mut};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece, StoreRangeReader};
-use super::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
+use self::leased_fetch::run_leased_fetch;
+use super::fetch::{Fetcher, Piece};
 use super::plan;
 use crate::block::{
-    CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    BlockRead, CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
-use crate::cache::fill::Lease;
+use crate::cache::fill::{Lease, renewing};
 use crate::error::{FsError, Result};
 use crate::telemetry::timing;
 
-/// Data from the store is split at multiples of this many bytes before it is sent to a node.
-pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;
 /// How long a node may wait for other readers' data before it sends an empty response (long
 /// polling).
-pub(super) const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait time (zero) for block node requests that must not wait for another reader's fetch,
 /// because this reader has its own ranges to fetch from the store.
 const NO_WAIT: Duration = Duration::ZERO;
 /// The maximum number of blocks for which a reader concurrently requests fill leases (the right to
 /// fetch a missing range from the store). It requests the next batch only if it was granted leases
 /// on the preceding blocks.
-pub(super) const LEASE_BATCH_BLOCKS: usize = 8;
+const LEASE_BATCH_BLOCKS: usize = 8;
+/// How long a load waits for data from another lease holder. `read.fill_wait` does not apply,
+/// because it may be zero.
+const LOAD_FILL_WAIT: Duration = Duration::from_secs(60);
 /// The number of node failures after which readers fall back to the store.
 const MAX_NODE_FAILURES: u32 = 3;
 
@@ -64,12 +70,20 @@ impl Fetcher {
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<Piece>>> {
         if !self.can_use_fill_leases(&range) {
-            return Ok(self.read_from_store(range).await?.boxed());
+            let reason = if self.read_path.config.cache && !self.may_fill() {
+                BypassReason::NoGrant
+            } else {
+                BypassReason::Disabled
+            };
+            self.content.mounted.usage.record_bypass(reason);
+            return Ok(self.read_without_lease(range).await.boxed());
         }
-        let reader = ColdRangeReader::new(self.clone(), range);
+        let reader = ColdRangeReader::new(self.clone(), range, FillPurpose::Read);
         let pieces = try_unfold(reader, |mut reader| async move {
-            let piece = reader.next().await?;
-            Ok(piece.map(|piece| (piece, reader)))
+            match reader.next().await {
+                Ok(piece) => Ok(piece.map(|piece| (piece, reader))),
+                Err(FillError::Store(error) | FillError::Cache(error)) => Err(error),
+            }
         });
         Ok(pieces.boxed())
     }
@@ -82,6 +96,53 @@ impl Fetcher {
     }
 }
 
+/// What the caller of a [`ColdRangeReader`] needs.
+#[derive(Clone)]
+pub(super) enum FillPurpose {
+    /// The data. Caching it is best effort.
+    Read,
+    /// That the data is cached. The limiter, if there is one, paces the fetches.
+    Load(Option<Arc<BandwidthLimiter>>),
+}
+
+impl FillPurpose {
+    fn is_load(&self) -> bool {
+        matches!(self, Self::Load(_))
+    }
+}
+
+/// Why a [`ColdRangeReader`] failed.
+pub(super) enum FillError {
+    /// The store did not return the data, even after retries.
+    Store(FsError),
+    /// The data of a load was not cached. A retry may succeed.
+    Cache(FsError),
+}
+
+/// Returns the error of a load that cannot use the cache for `reason`.
+fn bypass_error(reason: BypassReason) -> FillError {
+    let (kind, message) = match reason {
+        BypassReason::Uncacheable => (
+            ErrorKind::Conflict,
+            "it was modified too recently to be cached, because its version cannot yet be \
+             distinguished from the next one; load it again",
+        ),
+        BypassReason::FillWait => (
+            ErrorKind::Timeout,
+            "another client holds a fill lease on part of it but sends no data; load it again",
+        ),
+        BypassReason::NodeBusy => (
+            ErrorKind::Unavailable,
+            "the block node is currently too busy to accept more data",
+        ),
+        _ => (
+            ErrorKind::Unavailable,
+            "no block node is responding; see: arustio admin node list",
+        ),
+    };
+    FillError::Cache(FsError::new(kind, message))
+}
+
 /// Data that has been received, or is being read from the store, but has not been returned yet.
 enum PendingData {
     Bytes(Bytes),
@@ -91,7 +152,7 @@ enum PendingData {
 /// A store read in progress. The channel for its data has no capacity limit, but never holds more
 /// than the size of the requested range.
 struct StoreRead {
-    pieces: mpsc::UnboundedReceiver<Result<Piece>>,
+    pieces: mpsc::UnboundedReceiver<Result<Piece, FillError>>,
     /// Aborts the store read when dropped. Only set for a read without a fill lease, because no
     /// other reader waits for its data.
     _task: Option<AbortOnDropHandle<()>>,
@@ -113,8 +174,10 @@ impl Drop for FillLeaseGuard {
     }
 }
 
-struct ColdRangeReader {
+/// Returns the bytes of a chunk-aligned range in order, and fills the cache with the missing ones.
+pub(super) struct ColdRangeReader {
     fetcher: Fetcher,
+    purpose: FillPurpose,
     range: Range<u64>,
     /// The content offset up to which all bytes have been returned.
     position: u64,
@@ -126,9 +189,10 @@ struct ColdRangeReader {
 }
 
 impl ColdRangeReader {
-    fn new(fetcher: Fetcher, range: Range<u64>) -> Self {
+    pub(super) fn new(fetcher: Fetcher, range: Range<u64>, purpose: FillPurpose) -> Self {
         let mut reader = Self {
             fetcher,
+            purpose,
             position: range.start,
             range,
             pending: BTreeMap::new(),
@@ -139,7 +203,8 @@ impl ColdRangeReader {
         reader
     }
 
-    async fn next(&mut self) -> Result<Option<Piece>> {
+    /// Returns the next piece, or `None` at the end of the range.
+    pub(super) async fn next(&mut self) -> Result<Option<Piece>, FillError> {
         while self.position < self.range.end {
             let Some(mut first) = self
                 .pending
@@ -175,7 +240,11 @@ impl ColdRangeReader {
     }
 
     fn extend_deadline(&mut self) {
-        self.wait_deadline = Instant::now() + self.fetcher.read_path.config.fill_wait;
+        let wait = match self.purpose {
+            FillPurpose::Read => self.fetcher.read_path.config.fill_wait,
+            FillPurpose::Load(_) => LOAD_FILL_WAIT,
+        };
+        self.wait_deadline = Instant::now() + wait;
     }
 
     /// Returns the range from the current position to the next pending data, or to the end of the
@@ -191,19 +260,25 @@ impl ColdRangeReader {
     async fn schedule_next_range(&mut self) {
         let gap = self.gap();
         let time_left = self.wait_deadline.saturating_duration_since(Instant::now());
-        if self.node_failures >= MAX_NODE_FAILURES || time_left.is_zero() {
-            return self.fall_back_to_store(gap);
+        if self.node_failures >= MAX_NODE_FAILURES {
+            return self.bypass_cache(gap, BypassReason::NodeFailed);
+        }
+        if time_left.is_zero() {
+            return self.bypass_cache(gap, BypassReason::FillWait);
         }
         let mut blocks = self.blocks(&gap);
         let Some((key, slice)) = blocks.pop_front() else {
-            return self.fall_back_to_store(gap);
+            return self.bypass_cache(gap, BypassReason::NoNode);
         };
         let mut leases = Vec::new();
         let sent_at = Instant::now();
         let wait = LEASE_POLL_INTERVAL.min(time_left);
         // The node delays its response while another reader is fetching the range.
         let phase = timing::waiting();
-        let response = self.fetcher.read_or_lease(key, slice.clone(), wait).await;
+        let response = self
+            .fetcher
+            .read_or_lease(key, slice.clone(), wait, &self.purpose)
+            .await;
         drop(phase);
         let Some(response) = response else {
             self.node_failures += 1;
@@ -211,7 +286,7 @@ impl ColdRangeReader {
         };
         if response.is_empty() {
             match response.bypass {
-                Some(_) => self.fall_back_to_store(gap),
+                Some(reason) => self.bypass_cache(gap, reason.into()),
                 // The node returned early without data. Count that as a failure to avoid a busy
                 // loop.
                 None if sent_at.elapsed() < wait / 2 => self.node_failures += 1,
@@ -247,13 +322,21 @@ impl ColdRangeReader {
         leases: &mut Vec<FillLeaseGuard>,
     ) -> bool {
         let fetcher = &self.fetcher;
-        let futures = blocks
-            .iter()
-            .map(|(key, slice)| fetcher.read_or_lease(*key, slice.clone(), NO_WAIT));
-        let responses = join_all(futures).await;
+        let mut requests = FuturesUnordered::new();
+        for (index, (key, slice)) in blocks.iter().enumerate() {
+            let request = fetcher.read_or_lease(*key, slice.clone(), NO_WAIT, &self.purpose);
+            requests.push(async move { (index, request.await.unwrap_or_default()) });
+        }
+        // The leases from one node must stay valid while a busier node has not responded.
+        let mut held: Vec<_> = leases.iter().map(|it| Arc::clone(&it.lease)).collect();
+        let mut responses = BTreeMap::new();
+        while let Some((index, response)) = renewing(&held, requests.next()).await {
+            held.extend(response.leases.iter().map(|it| Arc::clone(&it.lease)));
+            responses.insert(index, response);
+        }
+        drop(requests);
         let mut owns_end = true;
-        for (response, (_, slice)) in responses.into_iter().zip(&blocks) {
-            let response = response.unwrap_or_default();
+        for (response, (_, slice)) in responses.into_values().zip(&blocks) {
             owns_end &= self.accept_response(response, slice, leases);
         }
         owns_end
@@ -298,7 +381,7 @@ impl ColdRangeReader {
         let fetcher = self.fetcher.clone();
         // The task may need to outlive this reader, because other readers wait for its data.
         let tasks = &self.fetcher.read_path.tasks;
-        tasks.lingering(run_leased_fetch(fetcher, run, sender));
+        tasks.lingering(run_leased_fetch(fetcher, self.purpose.clone(), run, sender));
         let run = StoreRead {
             pieces,
             _task: None,
@@ -307,14 +390,25 @@ impl ColdRangeReader {
     }
 
     /// Starts reading `gap` directly from the store, without a fill lease, so that other readers do
-    /// not wait for this request.
-    fn fall_back_to_store(&mut self, gap: Range<u64>) {
+    /// not wait for this request. A load fails instead.
+    fn bypass_cache(&mut self, gap: Range<u64>, reason: BypassReason) {
         let (sender, pieces) = mpsc::unbounded_channel();
         let start = gap.start;
-        let task = tokio::spawn(fetch_without_lease(self.fetcher.clone(), gap, sender));
+        let task = if self.purpose.is_load() {
+            // This cannot fail, because the receiver exists.
+            let _ = sender.send(Err(bypass_error(reason)));
+            None
+        } else {
+            self.fetcher.content.mounted.usage.record_bypass(reason);
+            Some(tokio::spawn(fetch_without_lease(
+                self.fetcher.clone(),
+                gap,
+                sender,
+            )))
+        };
         let run = StoreRead {
             pieces,
-            _task: Some(AbortOnDropHandle::new(task)),
+            _task: task.map(AbortOnDropHandle::new),
         };
         self.pending.insert(start, PendingData::StoreRead(run));
     }
@@ -346,6 +440,7 @@ impl Fetcher {
         key: BlockKey,
         range: Range<u64>,
         wait: Duration,
+        purpose: &FillPurpose,
     ) -> Option<LeaseResult> {
         let read_path = &self.read_path;
         let Ok(view) = read_path.cache.view().await else {
@@ -356,7 +451,8 @@ impl Fetcher {
             ..LeaseResult::default()
         };
         let Some(node) = read_path.cache.choose_node(&view, &key) else {
-            return Some(no_node());
+            let has_serving_node = view.nodes.iter().any(|node| !node.draining);
+            return (!has_serving_node).then(no_node);
         };
         let request = ReadOrLeaseRequest {
             key,
@@ -364,13 +460,20 @@ impl Fetcher {
             block_length: key.len_in(self.content.length()),
             epoch: view.epoch,
             wait,
+            omit_data: false,
         };
-        let timeout = wait + read_path.config.node_timeout;
+        let local = read_path
+            .cache
+            .copy_target(&view, &key, self.content.replicas);
+        let response = match local.filter(|local| local.id != node.id && !purpose.is_load()) {
+            Some(local) => Box::pin(self.copy_or_lease(&view, local, node, request)).await,
+            None => self.read_or_lease_from(node, request).await,
+        };
         let ReadOrLeaseResponse {
             parts,
             leases,
             bypass,
-        } = self.read_or_lease_from(node, request, timeout).await.ok()?;
+        } = response.ok()?;
         let start = key.start();
         let pieces = parts.into_iter().map(|part| Piece {
             offset: start + part.offset,
@@ -389,14 +492,47 @@ impl Fetcher {
         })
     }
 
+    /// Requests fill leases from `owner`, but reads its data through the node `local`, so that the
+    /// readers on this host receive it over the network only once.
+    async fn copy_or_lease(
+        &self,
+        view: &ClusterView,
+        local: &NodeInfo,
+        owner: &NodeInfo,
+        mut request: ReadOrLeaseRequest,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let without_data = ReadOrLeaseRequest {
+            omit_data: true,
+            ..request.clone()
+        };
+        let mut response = self.read_or_lease_from(owner, without_data).await?;
+        if !response.leases.is_empty() {
+            return Ok(response);
+        }
+        let read = BlockRead {
+            key: request.key,
+            range: request.range.clone(),
+            epoch: request.epoch,
+            lane: None,
+        };
+        let copy = self.read_path.cache.read_local_copy(view, local, &read, 1);
+        response.parts = copy.await.unwrap_or_default();
+        if response.parts.is_empty() {
+            request.wait = NO_WAIT;
+            return self.read_or_lease_from(owner, request).await;
+        }
+        self.record_cached_parts(&response.parts);
+        Ok(response)
+    }
+
     /// Requests a block range from `node`, or fill leases (the right to fetch from the store) on
     /// its missing parts. Updates the node's health and the read counters.
-    pub(super) async fn read_or_lease_from(
+    async fn read_or_lease_from(
         &self,
         node: &NodeInfo,
         request: ReadOrLeaseRequest,
-        timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let timeout = self.read_path.config.node_timeout;
         let result = self
             .read_path
             .cache
@@ -408,175 +544,13 @@ impl Fetcher {
     }
 }
 
-type Sender = mpsc::UnboundedSender<Result<Piece>>;
+type Sender = mpsc::UnboundedSender<Result<Piece, FillError>>;
 
 async fn fetch_without_lease(fetcher: Fetcher, range: Range<u64>, sender: Sender) {
-    let pieces = match fetcher.read_from_store(range).await {
-        Ok(pieces) => pieces,
-        Err(error) => {
-            // The reader may have dropped the receiver.
-            let _ = sender.send(Err(error));
-            return;
-        }
-    };
+    let pieces = fetcher.read_without_lease(range).await;
     pin_mut!(pieces);
     while let Some(piece) = pieces.next().await {
-        let _ = sender.send(piece);
-    }
-}
-
-async fn run_leased_fetch(fetcher: Fetcher, leases: Vec<FillLeaseGuard>, sender: Sender) {
-    let has_no_waiters =
-        |guard: &FillLeaseGuard| fetcher.content.fill_demand.has_no_waiters(guard.lease.ttl);
-    let max_delay = if leases.first().is_some_and(has_no_waiters) {
-        COALESCE_DELAY_WITHOUT_WAITERS
-    } else {
-        COALESCE_DELAY
-    };
-    let mut fetch = LeasedFetch {
-        last_renewal: Instant::now(),
-        leases: leases.into(),
-        coalescer: FillCoalescer::new(fetcher.read_path.config.fill_buffer.get(), max_delay),
-        fetcher,
-    };
-    if let Err(error) = fetch.run(&sender).await {
-        fetch.flush().await;
-        fetch.end_after_error(&error);
-        let _ = sender.send(Err(error));
-    }
-}
-
-/// One store request for a contiguous run of fill leases (missing ranges that this reader must
-/// fetch). Its data goes to both the reader and the block nodes.
-struct LeasedFetch {
-    fetcher: Fetcher,
-    /// The fill leases (ranges to fetch for the cache) whose bytes have not all been sent to their
-    /// nodes yet, in order.
-    leases: VecDeque<FillLeaseGuard>,
-    /// Buffers the bytes of the first leased range that have not been sent to its block node yet.
-    coalescer: FillCoalescer,
-    last_renewal: Instant,
-}
-
-/// The result of waiting for more data from the store.
-enum FetchEvent {
-    Piece(Piece),
-    Finished,
-    /// The reader was dropped before the end of the range, so the fetch stops.
-    ReaderDropped,
-}
-
-impl LeasedFetch {
-    async fn run(&mut self, sender: &Sender) -> Result<()> {
-        let (Some(first), Some(last)) = (self.leases.front(), self.leases.back()) else {
-            return Ok(());
-        };
-        let range = first.range.start..last.range.end;
-        let alignment = FILL_ALIGNMENT.min(self.fetcher.content.block_size.bytes());
-        let mut splitter = BlockSplitter::new(range.start, alignment);
-        let mut source = self.fetcher.open_store_range(range).await?;
-        if !source.cacheable {
-            self.end_leases(LeaseAction::Uncacheable);
-        }
-        while !source.is_done() {
-            let piece = match self.next(&mut source, sender).await? {
-                FetchEvent::Piece(piece) => piece,
-                FetchEvent::Finished => break,
-                FetchEvent::ReaderDropped => return Ok(()),
-            };
-            let block_pieces = splitter.push(piece.bytes.clone());
-            // The reader may have just dropped the receiver.
-            let _ = sender.send(Ok(piece));
-            for block_piece in block_pieces {
-                self.coalesce(block_piece).await;
-            }
-            self.renew();
-        }
-        self.coalesce(splitter.finish()).await;
-        self.flush().await;
-        Ok(())
-    }
-
-    /// Waits for the next data from the store. While waiting, flushes buffered bytes when they are
-    /// due, so that other readers are not delayed.
-    async fn next(&mut self, source: &mut StoreRangeReader, sender: &Sender) -> Result<FetchEvent> {
-        let fetcher = self.fetcher.clone();
-        let next = source.next(&fetcher);
-        pin_mut!(next);
-        loop {
-            let due = self.coalescer.flush_deadline();
-            tokio::select! {
-                biased;
-                next = &mut next => return Ok(next?.map_or(FetchEvent::Finished, FetchEvent::Piece)),
-                () = sender.closed() => return Ok(FetchEvent::ReaderDropped),
-                () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.flush().await;
-                }
-            }
-        }
-    }
-
-    async fn coalesce(&mut self, block_piece: BlockPiece) {
-        let Some(end) = self.leases.front().map(|guard| guard.range.end) else {
-            return;
-        };
-        if let Some(block_piece) = self.coalescer.push(block_piece, end, Instant::now()) {
-            self.send(block_piece).await;
-        }
-    }
-
-    async fn flush(&mut self) {
-        if let Some(block_piece) = self.coalescer.take() {
-            self.send(block_piece).await;
-        }
-    }
-
-    /// Sends `block_piece` to the block node that granted the current fill lease, and so expects
-    /// this data for its cache.
-    async fn send(&mut self, block_piece: BlockPiece) {
-        let Some(guard) = self.leases.front_mut() else {
-            return;
-        };
-        let Some(write) = self.fetcher.to_node_write(block_piece) else {
-            return;
-        };
-        let end = write.key.start() + write.offset + write.len();
-        let demand = &self.fetcher.content.fill_demand;
-        let accepted = guard.lease.fill(write, demand).await;
-        self.fetcher.record_fill(accepted);
-        if end >= guard.range.end {
-            guard.sent = true;
-            self.leases.pop_front();
-        }
-    }
-
-    /// Renews the fill leases (the right to fetch a range for the cache) on the ranges after the
-    /// current range. It is called whenever data arrives, so the leases stay valid while the fetch
-    /// makes progress. Renewals are sent at most once per third of the lease TTL.
-    fn renew(&mut self) {
-        let Some(last) = self.leases.back() else {
-            return;
-        };
-        if self.leases.len() < 2 || self.last_renewal.elapsed() < last.lease.ttl / 3 {
-            return;
-        }
-        self.last_renewal = Instant::now();
-        for guard in self.leases.iter().skip(1) {
-            guard.lease.update(LeaseAction::Renew);
-        }
-    }
-
-    fn end_after_error(&mut self, error: &FsError) {
-        match error.kind() {
-            ErrorKind::Stale => self.end_leases(LeaseAction::Stale),
-            _ => self.end_leases(LeaseAction::Release),
-        }
-    }
-
-    fn end_leases(&mut self, action: LeaseAction) {
-        for mut guard in self.leases.drain(..) {
-            guard.lease.update(action);
-            guard.sent = true;
-        }
+        // The reader may have dropped the receiver.
+        let _ = sender.send(piece.map_err(FillError::Store));
     }
 }

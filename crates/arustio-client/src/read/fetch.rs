@@ -5,10 +5,11 @@
 //! are checked (R1). Data from the store is split into blocks and checksummed on arrival, so that a
 //! node never accepts different bytes.
 
+pub(super) mod source;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use arustio_types::block::slices;
 use arustio_types::meta::store_access::RefreshScope;
@@ -18,10 +19,9 @@ use bytes::{Buf as _, Bytes};
 use futures::future::{BoxFuture, join_all};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{Stream, StreamExt as _};
-use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::time::{Instant, sleep_until};
 
+use self::source::RangeSource;
 use super::open_content::{Counters, OpenContent, StoredObject};
 use crate::block::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
 use crate::cache::fill::checksum;
@@ -77,31 +77,11 @@ pub(crate) struct StreamState {
     /// The lane: a tag that all requests of this stream carry, so that block nodes serve them in
     /// the order in which they are consumed.
     pub(crate) lane: u32,
-    /// When the stream last received data from a node.
-    last_received: Arc<Mutex<Instant>>,
 }
 
 impl StreamState {
     pub(crate) fn new(lane: u32) -> Self {
-        Self {
-            lane,
-            last_received: Arc::new(Mutex::new(Instant::now())),
-        }
-    }
-
-    fn record_activity(&self) {
-        *self.last_received.lock() = Instant::now();
-    }
-
-    /// Waits until the stream has received nothing for `duration`. Cancel safe.
-    pub(super) async fn wait_until_idle(&self, duration: Duration) {
-        loop {
-            let until = *self.last_received.lock() + duration;
-            if Instant::now() >= until {
-                return;
-            }
-            sleep_until(until).await;
-        }
+        Self { lane }
     }
 }
 
@@ -164,11 +144,7 @@ impl Fetcher {
         let reads = blocks.map(|slice| {
             let key = self.key(slice.index);
             let pieces = pieces.clone();
-            let stream_state = self.stream.clone();
             let sink: PartSink = Arc::new(move |part| {
-                if let Some(stream_state) = &stream_state {
-                    stream_state.record_activity();
-                }
                 // The reader may have dropped the receiver.
                 let _ = pieces.send(Piece {
                     offset: key.start() + part.offset,
@@ -204,14 +180,25 @@ impl Fetcher {
             epoch: view.epoch,
             lane: self.stream.as_ref().map(|stream_state| stream_state.lane),
         };
-        let Some(node) = cache.choose_node(&view, &key) else {
-            return Box::pin(self.read_from_fallback_nodes(&view, None, &request)).await;
-        };
-        if self.is_likely_cold() && cache.fallback_nodes(&view, &key, Some(node.id)).is_empty() {
+        let replicas = self.content.replicas;
+        if self.is_likely_cold() && replicas == 1 {
             return Vec::new();
         }
+        if let Some(local) = cache.copy_target(&view, &key, replicas) {
+            let copy = Box::pin(cache.read_local_copy(&view, local, &request, replicas)).await;
+            // The request for a fill lease also returns what the owner has of the rest.
+            let rest_follows =
+                replicas == 1 && self.can_use_fill_leases(&(0..self.content.length()));
+            if let Some(parts) = copy.filter(|parts| rest_follows || request.is_covered_by(parts)) {
+                self.record_cached_parts(&parts);
+                return parts;
+            }
+        }
+        let Some(node) = cache.choose_replica(&view, &key, replicas) else {
+            return Vec::new();
+        };
         let backup = || self.read_backup(&view, node.id, &request);
-        let raced = cache.read_hedged(node, &request, sink, self.min_hedge_delay(), backup);
+        let raced = cache.read_hedged(node, &request, sink, (replicas > 1).then_some(backup));
         let raced = raced.await;
         let result = raced
             .primary
@@ -270,32 +257,29 @@ impl Fetcher {
         }
     }
 
-    /// Streams `range` from the store without a fill lease, so without coordinating with other
-    /// readers, and fills the cache with it in the background.
-    pub(super) async fn read_from_store(
+    /// Streams `range` from its previous owners or the store without a fill lease, so without
+    /// coordinating with other readers, and fills the cache with it in the background.
+    pub(super) async fn read_without_lease(
         &self,
         range: Range<u64>,
-    ) -> Result<impl Stream<Item = Result<Piece>> + Send + use<>> {
+    ) -> impl Stream<Item = Result<Piece>> + Send + use<> {
         let splitter = BlockSplitter::new(range.start, self.content.block_size.bytes());
-        let source = self.open_store_range(range).await?;
+        let source = RangeSource::open(self, range, Vec::new()).await;
         let state = (self.clone(), source, splitter);
-        Ok(try_unfold(
-            state,
-            |(fetcher, mut source, mut splitter)| async move {
-                let Some(piece) = source.next(&fetcher).await? else {
-                    if source.cacheable {
-                        fetcher.try_fill(splitter.finish());
-                    }
-                    return Ok(None);
-                };
-                for block_piece in splitter.push(piece.bytes.clone()) {
-                    if source.cacheable {
-                        fetcher.try_fill(block_piece);
-                    }
+        try_unfold(state, |(fetcher, mut source, mut splitter)| async move {
+            let Some(piece) = source.next(&fetcher).await? else {
+                if source.cacheable {
+                    fetcher.try_fill(splitter.finish());
                 }
-                Ok(Some((piece, (fetcher, source, splitter))))
-            },
-        ))
+                return Ok(None);
+            };
+            for block_piece in splitter.push(piece.bytes.clone()) {
+                if source.cacheable {
+                    fetcher.try_fill(block_piece);
+                }
+            }
+            Ok(Some((piece, (fetcher, source, splitter))))
+        })
     }
 
     /// Starts reading `range` of the pinned version from the store, following the object if it was
@@ -381,7 +365,7 @@ impl Fetcher {
     /// Refreshes the file's metadata from the store, so that the namespace records the file as a
     /// symbolic link. Store listings do not identify links, so a reader can be the first to
     /// discover that a file is a link (guarantee U2).
-    async fn record_symlink(&self) {
+    pub(super) async fn record_symlink(&self) {
         let path = &self.content.status.path;
         let (Some(dir), Some(name)) = (path.parent(), path.name()) else {
             return;
@@ -439,6 +423,8 @@ impl Fetcher {
             checksum: checksum(&block_piece.pieces),
             pieces: block_piece.pieces,
             wanted: false,
+            copy: false,
+            replicas: self.content.replicas,
         })
     }
 
@@ -598,28 +584,5 @@ impl BlockSplitter {
         };
         self.piece_start = self.position;
         block_piece
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn stream_is_idle_after_receiving_nothing_for_the_given_duration() {
-        const IDLE: Duration = Duration::from_millis(100);
-        let stream_state = StreamState::new(0);
-        let started = Instant::now();
-        let other = stream_state.clone();
-        let receiving = async {
-            for _ in 0..3 {
-                tokio::time::sleep(Duration::from_millis(60)).await;
-                other.record_activity();
-            }
-        };
-        tokio::join!(stream_state.wait_until_idle(IDLE), receiving);
-        assert_eq!(started.elapsed(), Duration::from_millis(280));
-        stream_state.wait_until_idle(IDLE).await;
-        assert_eq!(started.elapsed(), Duration::from_millis(280));
     }
 }

@@ -69,8 +69,9 @@ async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
         instance: Some(entry.instance.into()),
         address: entry.node.address.clone(),
         leaving: true,
-        pins: None,
-        tiers: Vec::new(),
+        ..HeartbeatRequest::default()
+saturated: false,
+at_connection_limit: false,
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);
     let endpoint = Endpoint::from_shared(metadata).unwrap();
@@ -389,8 +390,8 @@ impl ResponseOverrides for CorruptNode {
     }
 }
 
-/// A fake node that serves one file from memory without any delay, so that even a slow machine
-/// triggers no hedged read. Once `stalled` is set, it never responds.
+/// Fake nodes that serve one file from memory without any delay, so that even a slow machine
+/// triggers no hedged read. Once `stalled` is set, the next request gets no response.
 #[derive(Debug)]
 struct StallingNode {
     content: Bytes,
@@ -404,7 +405,7 @@ impl ResponseOverrides for StallingNode {
         _: &NodeInfo,
         request: &BlockRead,
     ) -> Option<Result<Vec<BlockPart>, NodeError>> {
-        if self.stalled.load(Ordering::Relaxed) {
+        if self.stalled.swap(false, Ordering::Relaxed) {
             // Only the hedged request can complete this read.
             return std::future::pending().await;
         }
@@ -417,10 +418,9 @@ impl ResponseOverrides for StallingNode {
     }
 }
 
-/// Caches a file on a fake block node and then makes the node stop responding. Returns a client and
-/// the file's content. Hedged reads are limited to a share of all requests, and the client has
-/// already sent enough requests to be allowed one.
-async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (Client, Bytes) {
+#[tokio::test(flavor = "multi_thread")]
+async fn r4_stalled_read_is_hedged_to_a_replica_and_fills_no_node() {
+    let cluster = metadata_only().await;
     let content = bytes(4);
     cluster.put("f", content.clone());
     let blocks = Arc::new(FakeBlocks {
@@ -430,8 +430,8 @@ async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (Client, Bytes) {
         },
         nodes: NoBlocks,
     });
-    let node = NodeInfo {
-        id: NodeId::new(1),
+    let node = |id| NodeInfo {
+        id: NodeId::new(id),
         address: "nowhere:1".to_owned(),
         weight: 1,
         draining: false,
@@ -439,45 +439,22 @@ async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (Client, Bytes) {
     };
     let view = ClusterView {
         epoch: 1,
-        nodes: vec![node],
+        nodes: vec![node(1), node(2)],
     };
     let mut config = cluster.client_config();
     config.read.hedge = true;
+    config.read.replicas = 2;
     let builder = builder_with_view(view, config);
     let fs = builder.blocks(Arc::clone(&blocks) as _).connect();
     let fs = fs.await.unwrap();
     small_blocks(&fs).await;
+    // These requests earn the credits for one hedge.
     let stats = read_with(&fs, "/data/f", &content).await;
     assert_eq!((stats.ufs_requests, stats.hedges), (0, 0));
     blocks.overrides.stalled.store(true, Ordering::Relaxed);
-    (fs, content)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn r4_read_from_a_stalled_node_is_hedged_to_the_store() {
-    let cluster = metadata_only().await;
-    let (fs, content) = cached_on_a_stalled_node(&cluster).await;
-    let reader = fs.open_with(&p("/data/f"), OpenOptions::default()).await;
-    let reader = reader.unwrap();
-    let wanted = content.slice(..100);
-    assert_eq!(with_timeout(reader.read_at(0, 100)).await.unwrap(), wanted);
-    let stats = reader.stats();
+    let stats = read_with(&fs, "/data/f", &content).await;
     assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
-    assert_eq!((stats.ufs_requests, stats.cache_bytes), (1, 0));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn r5_stalled_stream_is_hedged_to_the_store() {
-    let cluster = metadata_only().await;
-    let (fs, content) = cached_on_a_stalled_node(&cluster).await;
-    let reader = fs.open_with(&p("/data/f"), OpenOptions::default()).await;
-    let reader = reader.unwrap();
-    let chunks = reader.stream(0..100).try_collect::<Vec<_>>();
-    let chunks = with_timeout(chunks).await.unwrap();
-    assert_eq!(chunks.concat(), content.slice(..100));
-    let stats = reader.stats();
-    assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
-    assert_eq!((stats.ufs_requests, stats.cache_bytes), (1, 0));
+    assert_eq!((stats.ufs_requests, stats.fills), (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

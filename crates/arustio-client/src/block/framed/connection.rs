@@ -33,6 +33,7 @@ use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::auth::{NodeAuth, NodeToken, check_socket_owner};
@@ -40,8 +41,13 @@ use crate::block::tokens::{BlockToken, BlockTokens};
 use crate::block::{BlockPart, PartSink};
 use crate::metadata::ClusterIdentity;
 
-/// The connection is closed if the node accepts no data for this long.
-const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The connection is closed if the node accepts no data for this long. It only frees the queue of
+/// abandoned requests, because the pool detects a stall much earlier.
+const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The delays before an interrupted handshake is retried. A node closes the oldest handshakes if
+/// more than about a thousand clients connect concurrently.
+const HANDSHAKE_RETRY_DELAYS: [Duration; 2] =
+    [Duration::from_millis(100), Duration::from_millis(400)];
 /// The number of bytes that may be queued for sending on one connection. Beyond it, callers wait
 /// (backpressure).
 const SEND_WINDOW_BYTES: usize = 16 << 20;
@@ -156,8 +162,13 @@ impl Drop for ReleaseGuard {
 }
 
 /// The reason why a connection to a block node could not be established.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub(super) enum ConnectError {
+    #[display("the connection attempt timed out")]
+    TimedOut,
+    /// The node accepted the connection, but closed it without a response.
+    #[display("the node closed the connection during the handshake")]
+    Interrupted,
     /// Nothing responds at the address, or the peer is not the expected block node.
     Unreachable(String),
     /// The node rejected the token.
@@ -168,8 +179,24 @@ pub(super) enum ConnectError {
 
 impl From<io::Error> for ConnectError {
     fn from(error: io::Error) -> Self {
-        Self::Unreachable(error.to_string())
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::BrokenPipe => Self::Interrupted,
+            _ => Self::Unreachable(error.to_string()),
+        }
     }
+}
+
+/// Opens connections to one endpoint of a block node.
+#[derive(Debug, Clone)]
+pub(super) struct Dialer {
+    pub(super) endpoint: NodeEndpoint,
+    pub(super) cluster: ClusterIdentity,
+    pub(super) buffers: BufferPool,
+    pub(super) auth: NodeAuth,
+    /// The bytes received on all of these connections.
+    pub(super) received_bytes: Arc<AtomicU64>,
 }
 
 /// An open connection to a block node. Dropping it closes the connection.
@@ -204,9 +231,8 @@ struct Shared {
     /// File descriptors that were received on the socket but not yet matched to the response
     /// messages that they accompany.
     descriptors: ReceivedFds,
-    opened: Instant,
-    /// When data was last received, in milliseconds since `opened`.
-    last_received_ms: AtomicU64,
+    /// The bytes received, plus the payload bytes that were queued for sending.
+    bytes: AtomicU64,
     in_flight: Mutex<InFlightRequests>,
 }
 
@@ -220,6 +246,7 @@ struct InFlightRequests {
 #[derive(derive_more::Debug)]
 #[debug("Entry {{ operation: {operation:?}, wanted: {expected_range:?}, .. }}")]
 struct InFlightRequest {
+    lane: Option<u32>,
     operation: FrameOperation,
     /// For a read, the part of the requested range that may still arrive.
     expected_range: Range<u64>,
@@ -232,23 +259,34 @@ struct InFlightRequest {
     response_tx: oneshot::Sender<FrameResponse>,
 }
 
-impl Connection {
-    /// Connects to `endpoint` and performs the handshake. Cancel safe.
+impl Dialer {
+    /// Connects to `node` and performs the handshake. `is_spare` means that the client can work
+    /// without this connection. Cancel safe.
     pub(super) async fn open(
-        endpoint: &NodeEndpoint,
+        &self,
         node: NodeId,
-        cluster: ClusterIdentity,
-        buffers: &BufferPool,
-        auth: &NodeAuth,
-    ) -> Result<Self, ConnectError> {
+        is_spare: bool,
+    ) -> Result<Connection, ConnectError> {
         let hello = Hello {
-            cluster: cluster.cluster,
-            incarnation: cluster.incarnation,
+            cluster: self.cluster.cluster,
+            incarnation: self.cluster.incarnation,
             node,
+            features: if is_spare { body::SPARE } else { 0 },
             ..Hello::default()
         };
-        // Boxed because a TLS handshake is large, and every request's future contains this one.
-        let connect = || Box::pin(Self::connect(endpoint, &hello, buffers, auth));
+        let mut delays = HANDSHAKE_RETRY_DELAYS.into_iter();
+        loop {
+            match (self.try_open(hello.clone()).await, delays.next()) {
+                (Err(ConnectError::Interrupted), Some(delay)) => tokio::time::sleep(delay).await,
+                (opened, _) => return opened,
+            }
+        }
+    }
+
+    async fn try_open(&self, hello: Hello) -> Result<Connection, ConnectError> {
+        let auth = &self.auth;
+        // Boxed because a TLS handshake is large.
+        let connect = || Box::pin(self.connect(&hello));
         let (mut token, mut opened) = connect().await?;
         // A node that has restarted does not know the tokens of a former leader.
         if let (Err(ConnectError::Denied(_)), NodeToken::Block(rejected), Some((_, tokens))) =
@@ -268,21 +306,19 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Connects to `endpoint` and verifies the node. Returns the token that was then presented, and
+    /// Connects to and verifies the node. Returns the token that was then presented, and
     /// the result of the `Hello` exchange.
     async fn connect(
-        endpoint: &NodeEndpoint,
+        &self,
         hello: &Hello,
-        buffers: &BufferPool,
-        auth: &NodeAuth,
-    ) -> io::Result<(NodeToken, Result<Self, ConnectError>)> {
+    ) -> io::Result<(NodeToken, Result<Connection, ConnectError>)> {
+        let auth = &self.auth;
         let descriptors = ReceivedFds::default();
-        let buffers = buffers.clone();
         let with_token = |token: &NodeToken| Hello {
             token: token.secret().to_vec(),
             ..hello.clone()
         };
-        match endpoint {
+        match &self.endpoint {
             NodeEndpoint::Tcp(address) => {
                 let socket = net::connect(address).await?;
                 let peer = socket.peer_addr()?;
@@ -294,12 +330,14 @@ impl Connection {
                     let trust = trust.ok_or_else(|| io::Error::other("the CA is unknown"))?;
                     let (socket, session) = trust.connect(socket, BLOCK_NAME).await?.into_inner();
                     let (read, write) = split_tls(socket, session);
-                    let receiver = FrameReceiver::new(read, buffers);
-                    Self::handshake(receiver, WriteHalf::Tls(write), descriptors, hello).await
+                    // The TLS handshake has shown that the node is not silent.
+                    self.received_bytes.fetch_add(1, Ordering::Relaxed);
+                    self.handshake(read, WriteHalf::Tls(write), descriptors, hello)
+                        .await
                 } else {
                     let (read, write) = socket.into_split();
-                    let receiver = FrameReceiver::new(read, buffers);
-                    Self::handshake(receiver, WriteHalf::Tcp(write), descriptors, hello).await
+                    self.handshake(read, WriteHalf::Tcp(write), descriptors, hello)
+                        .await
                 };
                 Ok((token, opened))
             }
@@ -321,30 +359,38 @@ impl Connection {
                     NodeToken::Block(_) => check_socket_owner(&socket, *owner)?,
                 }
                 let (read, write) = socket.into_split();
-                let receiver =
-                    FrameReceiver::new(FdReader::new(read, descriptors.clone()), buffers);
+                let read = FdReader::new(read, descriptors.clone());
                 let write = WriteHalf::Unix(write);
                 let hello = with_token(&token);
-                let opened = Self::handshake(receiver, write, descriptors, hello).await;
+                let opened = self.handshake(read, write, descriptors, hello).await;
                 Ok((token, opened))
             }
         }
     }
 
     async fn handshake<R: AsyncRead + Unpin + Send + 'static>(
-        mut receiver: FrameReceiver<R>,
+        &self,
+        read: R,
         write: WriteHalf,
         descriptors: ReceivedFds,
         hello: Hello,
-    ) -> Result<Self, ConnectError> {
+    ) -> Result<Connection, ConnectError> {
         let shared = Arc::new(Shared {
             sender: FrameSender::new(write),
             next_request_id: AtomicU64::new(1),
             descriptors,
-            opened: Instant::now(),
-            last_received_ms: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
             in_flight: Mutex::default(),
         });
+        let node_bytes = Arc::clone(&self.received_bytes);
+        let counted = Arc::clone(&shared);
+        let read = InspectReader::new(read, move |bytes: &[u8]| {
+            node_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            counted
+                .bytes
+                .fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        });
+        let mut receiver = FrameReceiver::new(read, self.buffers.clone());
         let writer = Arc::clone(&shared);
         let writer = tokio::spawn(async move { writer.sender.run(SEND_STALL_TIMEOUT).await });
         let writer = AbortOnDropHandle::new(writer);
@@ -357,13 +403,30 @@ impl Connection {
             };
             reader_shared.close(&reason);
         });
-        Ok(Self {
+        Ok(Connection {
             shared,
             features,
             renewal: None,
             _reader: AbortOnDropHandle::new(reader),
             _writer: writer,
         })
+    }
+}
+
+impl Connection {
+    /// Returns the bytes received, plus about the payload bytes that the socket has accepted.
+    pub(super) fn transferred_bytes(&self) -> u64 {
+        let bytes = self.shared.bytes.load(Ordering::Relaxed);
+        bytes.saturating_sub(self.shared.sender.queued_bytes() as u64)
+    }
+
+    /// Returns whether all in-flight requests belong to the stream `lane`.
+    pub(super) fn serves_only(&self, lane: u32) -> bool {
+        let in_flight = self.shared.in_flight.lock();
+        in_flight
+            .entries
+            .values()
+            .all(|entry| entry.lane == Some(lane))
     }
 
     /// Returns the number of in-flight requests.
@@ -383,6 +446,7 @@ impl Connection {
 
     /// Sends a request and waits for its response. Renews the connection's block token first if the
     /// client has a newer one, and retries once with a new token if the node denies the request.
+    /// `work_limit` bounds the time that the node spends on it once it has left the queue.
     /// Cancel safe: dropping the future unregisters the request.
     ///
     /// # Errors
@@ -390,22 +454,22 @@ impl Connection {
     pub(super) async fn request(
         &self,
         request: &FrameRequest,
-        deadline: Instant,
+        work_limit: Duration,
     ) -> Result<FrameResponse, String> {
         let Some(renewal) = &self.renewal else {
-            return self.exchange(request, deadline).await;
+            return self.exchange(request, work_limit).await;
         };
         let token = renewal.tokens.current().await;
         let token = token.ok_or("the metadata service issued no block token")?;
         self.present(renewal, &token);
-        let response = self.exchange(request, deadline).await?;
+        let response = self.exchange(request, work_limit).await?;
         let is_denied = matches!(
             response.header.status,
             Status::Failed(ErrorKind::Unauthenticated | ErrorKind::PermissionDenied)
         );
         if is_denied && let Some(newer) = renewal.tokens.replace(&token).await {
             self.present(renewal, &newer);
-            return self.exchange(request, deadline).await;
+            return self.exchange(request, work_limit).await;
         }
         Ok(response)
     }
@@ -433,16 +497,15 @@ impl Connection {
     async fn exchange(
         &self,
         request: &FrameRequest,
-        deadline: Instant,
+        work_limit: Duration,
     ) -> Result<FrameResponse, String> {
         let shared = &self.shared;
         shared.sender.wait_for_capacity(SEND_WINDOW_BYTES).await;
         let id = shared.next_request_id.fetch_add(1, Ordering::Relaxed);
         let (entry, response_rx) = InFlightRequest::new(request);
         let mut guard = shared.register(id, entry)?;
-        let time_left = deadline.saturating_duration_since(Instant::now());
         let millis = match request.header.millis {
-            0 => u32::try_from(time_left.as_millis())
+            0 => u32::try_from(work_limit.as_millis())
                 .unwrap_or(u32::MAX)
                 .max(1),
             // The request sets its own time limit.
@@ -465,18 +528,28 @@ impl Connection {
         if sent.is_err() {
             shared.close("the connection is closed");
         }
+        shared
+            .bytes
+            .fetch_add(header.payload_length.into(), Ordering::Relaxed);
         guard.cancel_on_drop = header.operation == FrameOperation::Read;
         response_rx.await.map_err(|_| shared.close_reason())
     }
 
-    /// Handles a request timeout. Closes the connection if nothing was received on it since
-    /// `sent_at`, so that later requests do not wait on an unresponsive connection.
-    pub(super) fn on_timeout(&self, sent_at: Instant) {
-        let last_received =
-            Duration::from_millis(self.shared.last_received_ms.load(Ordering::Relaxed));
-        if self.shared.opened + last_received < sent_at {
-            self.shared.close("the node stopped responding");
-        }
+    /// Pings the node, and returns the bytes of all reads that have left its queue for memory.
+    pub(super) async fn ping(&self) -> Result<u64, String> {
+        let request = FrameRequest::new(Header::request(FrameOperation::Ping, 0));
+        Ok(self.exchange(&request, Duration::ZERO).await?.header.length)
+    }
+
+    /// Notifies the node that a transfer was slow, so that it can report saturation.
+    pub(super) fn report_slow_request(&self) {
+        self.shared
+            .send_notification(FrameOperation::Ping, body::PING_AFTER_SLOW_REQUEST);
+    }
+
+    /// Closes the connection, and fails its requests with `reason`.
+    pub(super) fn close(&self, reason: &str) {
+        self.shared.close(reason);
     }
 }
 
@@ -504,6 +577,7 @@ impl InFlightRequest {
         let (response_tx, response_rx) = oneshot::channel();
         let entry = Self {
             operation: request.header.operation,
+            lane: request.lane,
             expected_range: request.expected_range.clone(),
             sink: request.sink.clone(),
             streamed_bytes: 0,
@@ -608,12 +682,6 @@ impl Shared {
         in_flight.close_reason.clone().unwrap_or_default()
     }
 
-    fn record_activity(&self) {
-        let millis = self.opened.elapsed().as_millis();
-        let millis = u64::try_from(millis).unwrap_or(u64::MAX);
-        self.last_received_ms.store(millis, Ordering::Relaxed);
-    }
-
     /// Closes the connection. All in-flight requests fail, because their response senders are
     /// dropped.
     fn close(&self, reason: &str) {
@@ -626,12 +694,12 @@ impl Shared {
         self.sender.close();
     }
 
-    /// Sends a `Release` or `Cancel` message to notify the node that the descriptor or data of
-    /// `request_id` is no longer needed. Does not wait for a response.
-    fn send_notification(&self, operation: FrameOperation, request_id: u64) {
+    /// Sends a request whose only argument is `offset`, and ignores its response. For `Release` and
+    /// `Cancel`, that is the ID of the request whose descriptor or data is no longer needed.
+    fn send_notification(&self, operation: FrameOperation, offset: u64) {
         let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let header = Header {
-            offset: request_id,
+            offset,
             ..Header::request(operation, id)
         };
         if self.sender.send(&header, [], Vec::new()).is_err() {
@@ -664,20 +732,17 @@ impl Shared {
         receiver: &mut FrameReceiver<R>,
     ) -> io::Result<()> {
         while let Some(bytes) = receiver.header().await? {
-            self.record_activity();
             let header = Header::decode(&bytes).map_err(io::Error::other)?;
             let received_file = self.take_received_file(&header)?;
             match self.payload_action(&header, receiver.buffers())? {
                 PayloadAction::Discard => receiver.skip(&header).await?,
                 PayloadAction::Part(mut buffer) => {
                     let length = header.payload_length as usize;
-                    let crc32c = receiver
-                        .receive(&mut buffer, length, || self.record_activity())
-                        .await?;
+                    let crc32c = receiver.receive(&mut buffer, length).await?;
                     self.on_part(&header, buffer, crc32c == header.payload_crc32c);
                 }
                 PayloadAction::Whole => {
-                    let payload = receiver.payload(&header, || self.record_activity()).await?;
+                    let payload = receiver.payload(&header).await?;
                     let corrupt = payload.crc32c != header.payload_crc32c;
                     // A corrupt block in the node's cache is not a fault of the connection.
                     let is_block_data =
@@ -791,8 +856,7 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
     let sent = sender.send(&header, [Bytes::from(payload)], Vec::new());
     sent.map_err(|broken| ConnectError::Unreachable(broken.to_string()))?;
     let header = receiver.header().await?;
-    let header =
-        header.ok_or_else(|| unreachable("the node closed the connection during the handshake"))?;
+    let header = header.ok_or(ConnectError::Interrupted)?;
     // An undecodable header means another protocol version, or a peer that is not a block node.
     let header = Header::decode(&header)
         .map_err(|error| ConnectError::IncompatibleVersion(error.to_string()))?;
@@ -801,7 +865,7 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
             "the node did not respond to the handshake with a hello frame",
         ));
     }
-    let payload = receiver.payload(&header, || {}).await?.bytes;
+    let payload = receiver.payload(&header).await?.bytes;
     match header.status {
         Status::Ok => {}
         Status::UnknownVersion | Status::UnknownOperation | Status::Unsupported => {
@@ -813,6 +877,7 @@ async fn exchange_hello<R: AsyncRead + Unpin>(
         Status::Failed(ErrorKind::Unauthenticated) => {
             return Err(ConnectError::Denied(body::decode_text(&payload)));
         }
+        Status::Busy => return Err(ConnectError::Unreachable(body::decode_text(&payload))),
         other => {
             return Err(ConnectError::Unreachable(format!(
                 "the handshake failed with status {other:?}"

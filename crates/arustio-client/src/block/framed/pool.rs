@@ -1,207 +1,436 @@
-//! The connection pool for one block node, with reconnect backoff.
+//! The connections to one block node, and the supervision of the requests on them.
 //!
-//! Connections are multiplexed, so a few are enough. A new one is opened when all existing ones are
-//! busy. Requests with the same lane share a connection, so that their responses arrive in the
-//! order in which they are consumed.
+//! Connections are multiplexed, so a serial reader needs only one. Concurrent requests open *spare*
+//! connections in the background. Pings and lease renewals use a *control* connection, where they
+//! do not queue behind block data. Both kinds are opened on demand and closed when idle.
 //!
-//! A node that is unreachable, or that uses an incompatible protocol version, is not retried until
-//! a backoff expires, which doubles with each failure. Only one caller connects at a time. The
-//! others use an existing connection, or wait if there is none.
+//! A node that is unreachable, that stalls, or that uses an incompatible protocol version is not
+//! retried until a backoff expires. Connecting runs in its own task, so that a caller whose future
+//! is dropped or not polled delays no other caller.
+//!
+//! A connection's locks are acquired inside the pool's lock.
 
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_frames::BufferPool;
+use arustio_proto::frame::{Flags, FrameOperation, Status};
 use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{self, Instant};
+use tokio_util::task::AbortOnDropHandle;
 
-use super::auth::NodeAuth;
-use super::connection::{ConnectError, Connection, NodeEndpoint};
-use crate::metadata::ClusterIdentity;
+use super::connection::{
+    ConnectError, Connection, Dialer, FrameRequest, FrameResponse, NodeEndpoint,
+};
+use super::watchdog::{
+    MIN_PROGRESS_BYTES, Progress, Stall, Verdict, Watchdog, check_interval, progress_window,
+};
+use crate::block::NodeError;
 
-/// The error message for a connection attempt that timed out.
-const CONNECT_TIMEOUT_MESSAGE: &str = "the connection attempt timed out";
-/// The maximum number of connections to one node. Each connection receives and checksums data on
-/// one CPU core.
-const MAX_CONNECTIONS_PER_NODE: usize = 4;
+/// The maximum number of connections that transfer data from one node. Each receives and checksums
+/// data on one CPU core.
+const DATA_SLOTS: usize = 4;
+const CONTROL_SLOT: usize = DATA_SLOTS;
 /// Another connection is opened once every connection has this many requests in flight.
 const TARGET_REQUESTS_PER_CONNECTION: usize = 2;
+/// A spare or control connection is closed after a whole period of this length without traffic.
+/// Closing ends the fill leases that were granted on it, so this is much longer than a fill.
+pub(super) const SPARE_IDLE_PERIOD: Duration = Duration::from_secs(30);
 const RECONNECT_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(60),
 };
+/// How long a trickling node is avoided. It still completes handshakes and small requests, so those
+/// do not show that it has recovered.
+const TRICKLE_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Pool {
-    place: NodeEndpoint,
-    cluster: ClusterIdentity,
-    buffers: BufferPool,
-    auth: NodeAuth,
+    dialer: Dialer,
     state: Mutex<State>,
-    connecting: tokio::sync::Mutex<()>,
+    /// Notified when a connection attempt ends.
+    attempt_ended: Notify,
+    /// See [`Progress::dequeued_bytes`].
+    dequeued_bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    open: Vec<PooledConnection>,
+    slots: [Slot; DATA_SLOTS + 1],
     failures: u32,
     /// The end of the reconnect backoff, and the error that caused it.
     backoff: Option<(Instant, String)>,
+    ping: Option<AbortOnDropHandle<()>>,
+    /// The queue counter in the node's last ping response.
+    reported_dequeued_bytes: Option<u64>,
 }
 
-/// An open connection in the pool, with a number (`lane`) that is unique within the pool. Each
-/// sequential read is mapped to one such number, so that all its requests use the same connection.
-#[derive(Debug)]
-struct PooledConnection {
-    lane: u32,
-    connection: Arc<Connection>,
+#[derive(Debug, Default)]
+struct Slot {
+    connection: Option<Arc<Connection>>,
+    /// Opens the connection, and later closes it when it is idle.
+    task: Option<AbortOnDropHandle<()>>,
+    /// The earliest time for another attempt to open a spare or control connection.
+    retry_at: Option<Instant>,
 }
 
-/// Maps a request's lane (the ID of its sequential stream) to the number of the pooled connection
-/// that serves it.
-fn connection_slot(lane: u32) -> u32 {
-    lane % MAX_CONNECTIONS_PER_NODE as u32
+/// The kind of connection that a request needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    /// The least loaded connection.
+    Any,
+    /// The connection of a sequential stream, whose responses should arrive in order.
+    Lane(u32),
+    Control,
 }
 
-/// The pool's decision on how to serve a request.
-enum Choice {
-    Use(Arc<Connection>),
-    /// Open a new connection. If that is not possible, fall back to the existing connection given
-    /// here, if any.
-    Open(Option<Arc<Connection>>),
-    Backoff(String),
+impl Route {
+    fn of(request: &FrameRequest) -> Self {
+        let header = &request.header;
+        let is_renewal = header.operation == FrameOperation::Fill
+            && header.length == 0
+            && header.status == Status::Ok;
+        if is_renewal {
+            Self::Control
+        } else {
+            request.lane.map_or(Self::Any, Self::Lane)
+        }
+    }
 }
 
 impl Pool {
-    pub(super) fn new(
-        endpoint: NodeEndpoint,
-        cluster: ClusterIdentity,
-        buffers: BufferPool,
-        auth: NodeAuth,
-    ) -> Self {
+    pub(super) fn new(dialer: Dialer) -> Self {
         Self {
-            place: endpoint,
-            cluster,
-            buffers,
-            auth,
+            dialer,
             state: Mutex::default(),
-            connecting: tokio::sync::Mutex::default(),
+            attempt_ended: Notify::new(),
+            dequeued_bytes: AtomicU64::new(0),
         }
     }
 
-    /// Returns a connection to `node`, opening one if needed, or the reason why none is available.
-    /// Requests with the same `lane` (the ID of a sequential stream) share a connection. Cancel
-    /// safe.
-    pub(super) async fn connection(
-        &self,
+    /// Sends a request, and waits for as long as the node makes progress and is never silent for
+    /// `timeout`. Retries once if the connection is lost, because all requests are idempotent.
+    pub(super) async fn request(
+        self: &Arc<Self>,
         node: NodeId,
-        lane: Option<u32>,
-        deadline: Instant,
-    ) -> Result<Arc<Connection>, String> {
-        let _connect_guard = match self.choose(lane) {
-            Choice::Use(connection) => return Ok(connection),
-            Choice::Backoff(reason) => return Err(reason),
-            Choice::Open(Some(fallback)) => match self.connecting.try_lock() {
-                Ok(guard) => guard,
-                Err(_) => return Ok(fallback),
-            },
-            Choice::Open(None) => {
-                let guard = tokio::time::timeout_at(deadline, self.connecting.lock()).await;
-                guard.map_err(|_| CONNECT_TIMEOUT_MESSAGE.to_owned())?
+        request: &FrameRequest,
+        timeout: Duration,
+    ) -> Result<FrameResponse, NodeError> {
+        let mut cause = String::new();
+        for _ in 0..2 {
+            let connection = self.connection(node, Route::of(request), timeout).await?;
+            let exchange = pin!(connection.request(request, progress_window(timeout)));
+            match self.watch(node, Some(&connection), timeout, exchange).await {
+                Ok((Ok(response), waited)) => {
+                    if is_slow(request, waited, timeout) {
+                        connection.report_slow_request();
+                    }
+                    return Ok(response);
+                }
+                Ok((Err(error), _)) => cause = error,
+                Err(Stall::Connection) => {
+                    cause = "the connection has stalled".to_owned();
+                    connection.close(&cause);
+                }
+                Err(Stall::Trickling) => return Err(self.leave_trickling(timeout)),
+                Err(Stall::Silent) => {
+                    self.leave(&format!("it has sent nothing for {timeout:?}"), None);
+                    return Err(NodeError::Timeout {
+                        address: self.dialer.endpoint.to_string(),
+                        after: timeout,
+                    });
+                }
+            }
+        }
+        Err(self.unreachable(cause))
+    }
+
+    /// Returns a connection to `node`, opening one if needed. Cancel safe.
+    pub(super) async fn connection(
+        self: &Arc<Self>,
+        node: NodeId,
+        route: Route,
+        timeout: Duration,
+    ) -> Result<Arc<Connection>, NodeError> {
+        let connecting = pin!(self.wait_for_connection(node, route, timeout));
+        let cause = match self.watch(node, None, timeout, connecting).await {
+            Ok((Ok(connection), _)) => return Ok(connection),
+            Ok((Err(cause), _)) => cause,
+            Err(stall) => {
+                let cause = ConnectError::TimedOut.to_string();
+                if stall != Stall::Connection {
+                    self.leave(&cause, None);
+                }
+                cause
             }
         };
-        // Check again: another caller may have connected or failed while this one waited for the
-        // lock.
-        match self.choose(lane) {
-            Choice::Use(connection) => Ok(connection),
-            Choice::Backoff(reason) => Err(reason),
-            Choice::Open(fallback) => self.open(node, lane, deadline, fallback).await,
-        }
+        Err(self.unreachable(cause))
     }
 
-    fn choose(&self, lane: Option<u32>) -> Choice {
-        let mut state = self.state.lock();
-        state.open.retain(|open| open.connection.is_open());
-        let now = Instant::now();
-        let backoff = state.backoff.as_ref().filter(|(backoff, _)| now < *backoff);
-        let open = &state.open;
-        let own_lane = lane.map(connection_slot);
-        if let Some(pooled) = open.iter().find(|open| Some(open.lane) == own_lane) {
-            return Choice::Use(Arc::clone(&pooled.connection));
-        }
-        let least_loaded = open
-            .iter()
-            .min_by_key(|open| open.connection.in_flight_count());
-        let least_loaded = least_loaded.map(|open| Arc::clone(&open.connection));
-        match least_loaded {
-            Some(least_loaded) if open.len() >= MAX_CONNECTIONS_PER_NODE || backoff.is_some() => {
-                Choice::Use(least_loaded)
-            }
-            Some(least_loaded)
-                if lane.is_none()
-                    && least_loaded.in_flight_count() < TARGET_REQUESTS_PER_CONNECTION =>
-            {
-                Choice::Use(least_loaded)
-            }
-            Some(least_loaded) => Choice::Open(Some(least_loaded)),
-            None => match backoff {
-                Some((_, reason)) => Choice::Backoff(reason.clone()),
-                None => Choice::Open(None),
-            },
-        }
-    }
-
-    async fn open(
-        &self,
+    /// Awaits `work` unless the node stalls. Also returns about how long it has waited.
+    async fn watch<F: Future>(
+        self: &Arc<Self>,
         node: NodeId,
-        lane: Option<u32>,
-        deadline: Instant,
-        fallback: Option<Arc<Connection>>,
+        connection: Option<&Connection>,
+        timeout: Duration,
+        mut work: Pin<&mut F>,
+    ) -> Result<(F::Output, Duration), Stall> {
+        let progress = || Progress {
+            node_bytes: self.dialer.received_bytes.load(Ordering::Relaxed),
+            connection_bytes: connection.map_or(0, Connection::transferred_bytes),
+            dequeued_bytes: self.dequeued_bytes.load(Ordering::Relaxed),
+        };
+        let mut watchdog = Watchdog::new(timeout, progress());
+        let mut waited = Duration::ZERO;
+        loop {
+            if let Ok(output) = time::timeout(check_interval(timeout), work.as_mut()).await {
+                return Ok((output, waited));
+            }
+            waited += check_interval(timeout);
+            match watchdog.check(progress()) {
+                Verdict::Wait => {}
+                Verdict::Ping => self.start_ping(node, timeout),
+                Verdict::Abort(stall) => return Err(stall),
+            }
+        }
+    }
+
+    /// Pings the node in the background, unless another request has just done so.
+    fn start_ping(self: &Arc<Self>, node: NodeId, timeout: Duration) {
+        let mut state = self.state.lock();
+        if state.ping.as_ref().is_some_and(|ping| !ping.is_finished()) {
+            return;
+        }
+        // The handshake of a new connection serves as the first ping.
+        let Ok(Some(connection)) = self.choose(&mut state, node, Route::Control, timeout) else {
+            return;
+        };
+        let pool = Arc::downgrade(self);
+        state.ping = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            let next_ping = time::sleep(check_interval(timeout) / 2);
+            let Ok(Ok(reported)) = time::timeout(timeout, connection.ping()).await else {
+                return connection.close("the node did not respond to a ping");
+            };
+            if let Some(pool) = pool.upgrade() {
+                let previous = pool.state.lock().reported_dequeued_bytes.replace(reported);
+                let added = reported.saturating_sub(previous.unwrap_or(reported));
+                pool.dequeued_bytes.fetch_add(added, Ordering::Relaxed);
+            }
+            next_ping.await;
+        })));
+    }
+
+    async fn wait_for_connection(
+        self: &Arc<Self>,
+        node: NodeId,
+        route: Route,
+        timeout: Duration,
     ) -> Result<Arc<Connection>, String> {
-        let opening = Connection::open(&self.place, node, self.cluster, &self.buffers, &self.auth);
-        let opened = tokio::time::timeout_at(deadline, opening).await;
-        let timed_out = |_| ConnectError::Unreachable(CONNECT_TIMEOUT_MESSAGE.to_owned());
-        match opened.map_err(timed_out).and_then(|opened| opened) {
-            Ok(connection) => {
-                let connection = Arc::new(connection);
-                let mut state = self.state.lock();
-                state.failures = 0;
-                state.backoff = None;
-                let lane = lane.map_or_else(|| state.free_lane(), connection_slot);
-                state.open.push(PooledConnection {
-                    lane,
-                    connection: Arc::clone(&connection),
-                });
-                Ok(connection)
+        loop {
+            let attempt_ended = self.attempt_ended.notified();
+            let chosen = self.choose(&mut self.state.lock(), node, route, timeout)?;
+            match chosen {
+                Some(connection) => return Ok(connection),
+                None => attempt_ended.await,
             }
-            Err(reason) => {
-                let endpoint = &self.place;
-                tracing::debug!(%endpoint, ?reason, "failed to connect to a block node");
-                let reason = self.state.lock().record_failure(reason, Instant::now());
-                fallback.ok_or(reason)
+        }
+    }
+
+    /// Returns the connection for `route`, or `None` if it is being opened. Starts opening one if
+    /// that is needed or would spread the load.
+    fn choose(
+        self: &Arc<Self>,
+        state: &mut State,
+        node: NodeId,
+        route: Route,
+        timeout: Duration,
+    ) -> Result<Option<Arc<Connection>>, String> {
+        let now = Instant::now();
+        if let Some((_, reason)) = state.backoff.as_ref().filter(|(until, _)| now < *until) {
+            return Err(reason.clone());
+        }
+        for slot in &mut state.slots {
+            if slot.connection.as_ref().is_some_and(|it| !it.is_open()) {
+                *slot = Slot::default();
             }
+        }
+        let (connection, wanted) = state.select(route, now);
+        if let Some(index) = wanted.filter(|index| state.slots[*index].task.is_none()) {
+            let opener = Opener {
+                pool: Arc::downgrade(self),
+                index,
+                is_spare: connection.is_some(),
+            };
+            let task = opener.run(self.dialer.clone(), node, progress_window(timeout));
+            state.slots[index].task = Some(AbortOnDropHandle::new(tokio::spawn(Box::pin(task))));
+        }
+        Ok(connection)
+    }
+
+    fn leave_trickling(&self, timeout: Duration) -> NodeError {
+        let cause = format!(
+            "it has transferred less than {} KiB in {:?}",
+            MIN_PROGRESS_BYTES >> 10,
+            progress_window(timeout)
+        );
+        self.leave(&cause, Some(TRICKLE_BACKOFF));
+        self.unreachable(cause)
+    }
+
+    /// Fails all requests to the node with `reason`, and starts a backoff. It lasts for `delay`, or
+    /// by default doubles with each failure.
+    fn leave(&self, reason: &str, delay: Option<Duration>) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        if state
+            .backoff
+            .as_ref()
+            .is_none_or(|(until, _)| *until <= now)
+        {
+            let delay = delay.unwrap_or_else(|| RECONNECT_BACKOFF.delay(state.failures));
+            state.failures = state.failures.saturating_add(1);
+            state.backoff = Some((now + delay, reason.to_owned()));
+        }
+        let slots = std::mem::take(&mut state.slots);
+        drop(state);
+        for connection in slots.into_iter().filter_map(|slot| slot.connection) {
+            connection.close(reason);
+        }
+        self.attempt_ended.notify_waiters();
+    }
+
+    fn unreachable(&self, cause: String) -> NodeError {
+        NodeError::Unreachable {
+            address: self.dialer.endpoint.to_string(),
+            cause,
         }
     }
 }
 
 impl State {
-    fn free_lane(&self) -> u32 {
-        let taken = |lane: &u32| self.open.iter().any(|open| open.lane == *lane);
-        (0..).find(|lane| !taken(lane)).unwrap_or_default()
+    fn data_connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
+        let slots = self.slots[..DATA_SLOTS].iter();
+        slots.filter_map(|slot| slot.connection.as_ref())
     }
 
-    /// Records a failed connection attempt and starts the backoff. Returns the error message.
-    fn record_failure(&mut self, reason: ConnectError, now: Instant) -> String {
-        let (delay, reason) = match reason {
-            ConnectError::Unreachable(reason) | ConnectError::Denied(reason) => {
-                (RECONNECT_BACKOFF.delay(self.failures), reason)
-            }
-            // The version only changes when the node is replaced, so use the maximum backoff.
-            ConnectError::IncompatibleVersion(reason) => (RECONNECT_BACKOFF.max, reason),
+    /// Returns the connection to use now, and the slot that should have a connection.
+    fn select(&self, route: Route, now: Instant) -> (Option<Arc<Connection>>, Option<usize>) {
+        let may_open = |index: &usize| self.slots[*index].retry_at.is_none_or(|at| at <= now);
+        if route == Route::Control && may_open(&CONTROL_SLOT) {
+            let control = self.slots[CONTROL_SLOT].connection.clone();
+            return (control, Some(CONTROL_SLOT));
+        }
+        let Some(first) = self.data_connections().next() else {
+            return (None, Some(0));
         };
-        self.failures = self.failures.saturating_add(1);
-        self.backoff = Some((now + delay, reason.clone()));
-        reason
+        let (connection, wanted) = if let Route::Lane(lane) = route {
+            let index = lane as usize % DATA_SLOTS;
+            match &self.slots[index].connection {
+                Some(own) if own.in_flight_count() > 0 => (own, None),
+                _ if first.serves_only(lane) => (first, None),
+                Some(own) => (own, None),
+                None => (first, Some(index)),
+            }
+        } else {
+            let least_loaded = self
+                .data_connections()
+                .min_by_key(|it| it.in_flight_count());
+            let least_loaded = least_loaded.unwrap_or(first);
+            let is_busy = least_loaded.in_flight_count() >= TARGET_REQUESTS_PER_CONNECTION;
+            let free = (0..DATA_SLOTS).find(|index| self.slots[*index].connection.is_none());
+            (least_loaded, free.filter(|_| is_busy))
+        };
+        (Some(Arc::clone(connection)), wanted.filter(may_open))
     }
+}
+
+/// The task of one slot.
+struct Opener {
+    pool: Weak<Pool>,
+    index: usize,
+    is_spare: bool,
+}
+
+impl Opener {
+    async fn run(self, dialer: Dialer, node: NodeId, timeout: Duration) {
+        let opened = time::timeout(timeout, dialer.open(node, self.is_spare)).await;
+        self.install(opened.unwrap_or(Err(ConnectError::TimedOut)));
+        // Closing a UNIX connection would release the blocks that were shared over it.
+        if matches!(dialer.endpoint, NodeEndpoint::Tcp(_)) || self.index == CONTROL_SLOT {
+            let mut transferred = None;
+            while let Some(bytes) = self.close_if_idle(transferred) {
+                transferred = Some(bytes);
+                time::sleep(SPARE_IDLE_PERIOD).await;
+            }
+        }
+    }
+
+    fn install(&self, opened: Result<Connection, ConnectError>) {
+        let Some(pool) = self.pool.upgrade() else {
+            return;
+        };
+        match opened {
+            Ok(connection) => {
+                let mut state = pool.state.lock();
+                state.failures = 0;
+                state.slots[self.index].connection = Some(Arc::new(connection));
+            }
+            Err(error) => {
+                let endpoint = &pool.dialer.endpoint;
+                tracing::debug!(%endpoint, %error, "failed to connect to a block node");
+                let delay = if self.is_spare {
+                    SPARE_IDLE_PERIOD
+                } else if self.index == CONTROL_SLOT {
+                    RECONNECT_BACKOFF.initial
+                } else {
+                    // The version only changes when the node is replaced.
+                    let is_lasting = matches!(error, ConnectError::IncompatibleVersion(_));
+                    let delay = is_lasting.then_some(RECONNECT_BACKOFF.max);
+                    return pool.leave(&error.to_string(), delay);
+                };
+                pool.state.lock().slots[self.index] = Slot {
+                    retry_at: Some(Instant::now() + delay),
+                    ..Slot::default()
+                };
+            }
+        }
+        pool.attempt_ended.notify_waiters();
+    }
+
+    /// Closes the slot's connection if it is not the first, and its byte counter still equals
+    /// `transferred`. Returns that counter if the connection stays open.
+    fn close_if_idle(&self, transferred: Option<u64>) -> Option<u64> {
+        let pool = self.pool.upgrade()?;
+        let mut state = pool.state.lock();
+        let connection = state.slots[self.index].connection.as_ref()?;
+        let bytes = connection.transferred_bytes();
+        let first = state.data_connections().next();
+        let is_first = first.is_some_and(|first| Arc::ptr_eq(first, connection));
+        if is_first || transferred != Some(bytes) || connection.in_flight_count() > 0 {
+            return Some(bytes);
+        }
+        state.slots[self.index] = Slot::default();
+        None
+    }
+}
+
+/// Returns whether a transfer took so long that the node should count it toward saturation.
+fn is_slow(request: &FrameRequest, waited: Duration, timeout: Duration) -> bool {
+    let header = &request.header;
+    let is_transfer = matches!(
+        header.operation,
+        FrameOperation::Read
+            | FrameOperation::ReadMany
+            | FrameOperation::Write
+            | FrameOperation::Fill
+    );
+    let long_poll = if header.flags.has(Flags::WANT_FILL) {
+        Duration::from_millis(header.millis.into())
+    } else {
+        Duration::ZERO
+    };
+    is_transfer && waited.saturating_sub(long_poll) >= timeout / 2
 }

@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
+use super::pool::{Route, SPARE_IDLE_PERIOD};
 use super::*;
 
 /// A timeout that only a hung test reaches.
@@ -155,7 +156,7 @@ async fn responses_are_matched_by_request_id_in_any_order() {
         let connected = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
         // Connect first, so that both reads share one connection.
         connected
-            .connection(node.id, None, Instant::now() + TEST_TIMEOUT)
+            .connection(node.id, Route::Any, TEST_TIMEOUT)
             .await
             .unwrap();
         let (one, two) = tokio::join!(
@@ -332,9 +333,8 @@ async fn unresponsive_node_times_out_and_its_connection_is_closed() {
     let server_side = async {
         let mut silent = Peer::accept(&listener).await;
         silent.receiver.next_request().await;
-        let cancel = silent.receiver.next_request().await;
-        assert_eq!(cancel.operation, FrameOperation::Cancel);
         let closed = silent.receiver.is_closed().await;
+        let _control_connection = listener.accept().await.unwrap();
         let mut peer = Peer::accept(&listener).await;
         let request = peer.receiver.next_request().await;
         peer.send_part(&request, 0, b"fine", false).await;
@@ -342,17 +342,18 @@ async fn unresponsive_node_times_out_and_its_connection_is_closed() {
     };
     let client_side = async {
         let short = Duration::from_millis(200);
-        // Connect first, so that the last data received (the handshake) is older than the request.
+        // Connect first, so that the request times out and not the handshake.
         let pool = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
-        pool.connection(node.id, None, Instant::now() + TEST_TIMEOUT)
+        pool.connection(node.id, Route::Any, TEST_TIMEOUT)
             .await
             .unwrap();
-        tokio::time::sleep(Duration::from_millis(20)).await;
         let late = client.read(&node, read(0..4), short).await;
         assert!(
             matches!(late, Err(NodeError::Timeout { .. })),
             "expected a timeout"
         );
+        // Outlast the reconnect backoff.
+        tokio::time::sleep(Duration::from_millis(500)).await;
         let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
         assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
@@ -458,8 +459,9 @@ async fn unresponsive_node_is_retried_with_exponential_backoff() {
     // The listener is non-blocking, so this counts the connections in its accept queue.
     let listener = listener.into_std().unwrap();
     let attempts = std::iter::from_fn(|| listener.accept().ok()).count();
+    // Each attempt also opens a control connection.
     assert!(
-        (4..10).contains(&attempts),
+        (8..20).contains(&attempts),
         "{attempts} connection attempts in a minute"
     );
 }
@@ -491,6 +493,7 @@ fn lease_request(range: std::ops::Range<u64>) -> ReadOrLeaseRequest {
         block_length: 4 << 20,
         epoch: 1,
         wait: Duration::from_millis(700),
+        omit_data: false,
     }
 }
 
@@ -583,7 +586,7 @@ async fn cancel_once_received<T>(
 }
 
 #[tokio::test]
-async fn dropped_and_timed_out_reads_are_canceled_at_the_node() {
+async fn dropped_reads_are_canceled_at_the_node() {
     let (listener, node) = listen().await;
     let client = client();
     let (read_received_tx, read_received_rx) = tokio::sync::oneshot::channel();
@@ -599,16 +602,12 @@ async fn dropped_and_timed_out_reads_are_canceled_at_the_node() {
             // The client discards data that was in flight, even if the response is incomplete.
             peer.send_part(&request, 0, b"late", true).await;
         }
-        // A completed request sends no cancel, and one that times out sends at most one.
+        // A completed request sends no cancel, and a timeout closes the connection.
         let request = peer.receiver.next_request().await;
         peer.send_part(&request, 0, b"fine", false).await;
         let late = peer.receiver.next_request().await;
         assert_eq!(late.operation, FrameOperation::Read);
-        let cancel = peer.receiver.next_request().await;
-        assert_eq!(
-            (cancel.operation, cancel.offset),
-            (FrameOperation::Cancel, late.request_id)
-        );
+        assert!(peer.receiver.is_closed().await);
         peer
     };
     let client_side = async {
@@ -629,4 +628,110 @@ async fn dropped_and_timed_out_reads_are_canceled_at_the_node() {
         assert!(matches!(late, Err(NodeError::Timeout { .. })));
     };
     let (_peer, ()) = tokio::join!(server_side, client_side);
+}
+
+fn read_in_lane(lane: u32) -> BlockRead {
+    BlockRead {
+        lane: Some(lane),
+        ..read(0..4)
+    }
+}
+
+#[tokio::test]
+async fn only_concurrent_streams_open_a_spare_connection_which_closes_when_idle() {
+    let (listener, node) = listen().await;
+    let client = client();
+    let server_side = async {
+        let mut first = Peer::accept(&listener).await;
+        for _ in 0..24 {
+            let request = first.receiver.next_request().await;
+            first.send_part(&request, 0, b"fine", false).await;
+        }
+        let spare = Peer::accept(&listener).await;
+        for _ in 0..2 {
+            let request = first.receiver.next_request().await;
+            first.send_part(&request, 0, b"fine", false).await;
+        }
+        (first, spare)
+    };
+    let pool = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
+    let read = async |lane| {
+        client
+            .read(&node, read_in_lane(lane), TEST_TIMEOUT)
+            .await
+            .unwrap()
+    };
+    let client_side = async {
+        for lane in 0..24 {
+            read(lane).await;
+        }
+        tokio::join!(read(1), read(2));
+    };
+    let ((_first, mut spare), ()) = tokio::join!(server_side, client_side);
+    let first = pool
+        .connection(node.id, Route::Any, TEST_TIMEOUT)
+        .await
+        .unwrap();
+    tokio::time::pause();
+    tokio::time::sleep(3 * SPARE_IDLE_PERIOD).await;
+    tokio::time::resume();
+    assert!(
+        tokio::time::timeout(SPARE_IDLE_PERIOD, spare.receiver.is_closed())
+            .await
+            .unwrap()
+    );
+    let kept = pool
+        .connection(node.id, Route::Any, TEST_TIMEOUT)
+        .await
+        .unwrap();
+    assert!(Arc::ptr_eq(&first, &kept));
+    assert!(
+        listener.into_std().unwrap().accept().is_err(),
+        "a third connection"
+    );
+}
+
+#[tokio::test]
+async fn r5_node_that_responds_to_pings_is_awaited_and_a_late_lease_is_confirmed() {
+    let (listener, node) = listen().await;
+    let client = client();
+    let server_side = async {
+        let mut data = Peer::accept(&listener).await;
+        let request = data.receiver.next_request().await;
+        let mut control = Peer::accept(&listener).await;
+        for pings in 0.. {
+            let next = control.receiver.next_request().await;
+            let is_ping = next.operation == FrameOperation::Ping;
+            let status = if is_ping { Status::Ok } else { Status::Miss };
+            control
+                .send_frame(
+                    Header::response(next.operation, next.request_id, status),
+                    b"",
+                )
+                .await;
+            if !is_ping {
+                break;
+            }
+            // By now, the request is twice as old as its timeout.
+            if pings == 16 {
+                let mut header =
+                    Header::response(FrameOperation::Read, request.request_id, Status::YouFill);
+                header.millis = 100;
+                let grant = body::LeaseGrant {
+                    lease: 9,
+                    offset: 0,
+                    length: 10,
+                };
+                data.send_frame(header, &body::encode_grants(&[grant]))
+                    .await;
+            }
+        }
+        (data, control)
+    };
+    let client_side = async {
+        let response =
+            client.read_or_lease(&node, lease_request(0..10), Duration::from_millis(500));
+        assert_eq!(response.await, Ok(ReadOrLeaseResponse::default()));
+    };
+    tokio::join!(server_side, client_side);
 }

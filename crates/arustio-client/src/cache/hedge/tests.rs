@@ -30,7 +30,7 @@ async fn unexpected_backup() -> Option<u32> {
 async fn warmed_up(wait: Duration, reads: u32) -> Hedges {
     let hedges = Hedges::new(true);
     for _ in 0..reads {
-        let raced = hedges.race(NODE, ZERO, after(wait, 1), |_| true, unexpected_backup);
+        let raced = hedges.race(NODE, after(wait, 1), |_| true, unexpected_backup);
         assert_eq!(raced.await.backup, None);
     }
     hedges
@@ -41,9 +41,7 @@ async fn backup_wins_when_the_node_exceeds_its_p99_latency() {
     let hedges = warmed_up(ms(20), 100).await;
     let started = Instant::now();
     let backup = || async { after(ms(5), 7).await.ok() };
-    let raced = hedges
-        .race(NODE, ZERO, after(ms(900), 1), |_| true, backup)
-        .await;
+    let raced = hedges.race(NODE, after(ms(900), 1), |_| true, backup).await;
     assert!(raced.primary.is_none());
     assert_eq!(raced.backup, Some(7));
     let latency = started.elapsed();
@@ -66,9 +64,7 @@ async fn backup_is_dropped_when_the_primary_finishes_first() {
         let _counter = counter;
         pending::<Option<u32>>().await
     };
-    let raced = hedges
-        .race(NODE, ZERO, after(ms(40), 1), |_| true, backup)
-        .await;
+    let raced = hedges.race(NODE, after(ms(40), 1), |_| true, backup).await;
     assert_eq!((raced.primary, raced.backup), (Some(Ok(1)), None));
     assert_eq!(hedges.stats().hedges, 1);
     assert_eq!(dropped.load(Ordering::Relaxed), 1);
@@ -84,9 +80,7 @@ async fn backup_keeps_running_when_the_primary_misses_or_fails() {
             late
         };
         let backup = || async { after(ms(60), 7).await.ok() };
-        let raced = hedges
-            .race(NODE, ZERO, primary, |got| *got > 0, backup)
-            .await;
+        let raced = hedges.race(NODE, primary, |got| *got > 0, backup).await;
         assert_eq!((raced.primary, raced.backup), (Some(late), Some(7)));
     }
     // If the backup finds nothing, the primary's result is used.
@@ -95,9 +89,7 @@ async fn backup_keeps_running_when_the_primary_misses_or_fails() {
         sleep(ms(5)).await;
         None
     };
-    let raced = hedges
-        .race(NODE, ZERO, after(ms(200), 3), |_| true, backup)
-        .await;
+    let raced = hedges.race(NODE, after(ms(200), 3), |_| true, backup).await;
     assert_eq!((raced.primary, raced.backup), (Some(Ok(3)), None));
 }
 
@@ -113,9 +105,7 @@ async fn at_most_2_percent_of_requests_are_hedged() {
             _ => ms(rng.random_range(1..30)),
         };
         let backup = || async { after(ms(1), 7).await.ok() };
-        hedges
-            .race(node, ZERO, after(wait, 1), |_| true, backup)
-            .await;
+        hedges.race(node, after(wait, 1), |_| true, backup).await;
         let stats = hedges.stats();
         assert!(stats.hedges * 50 <= stats.requests, "{stats:?}");
     }
@@ -156,25 +146,12 @@ async fn hedge_delay_tracks_node_latency_within_its_bounds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_hedge_when_disabled_or_before_the_minimum_delay() {
-    let slow = |hedges: Hedges, min_delay| async move {
-        for _ in 0..100 {
-            let raced = hedges.race(
-                NODE,
-                min_delay,
-                after(ms(1), 1),
-                |_| true,
-                unexpected_backup,
-            );
-            raced.await;
-        }
-        let primary = after(ms(90), 1);
-        hedges
-            .race(NODE, min_delay, primary, |_| true, unexpected_backup)
-            .await
-    };
-    assert_eq!(slow(Hedges::new(false), ZERO).await.primary, Some(Ok(1)));
-    assert_eq!(slow(Hedges::new(true), ms(100)).await.primary, Some(Ok(1)));
+async fn no_hedge_when_disabled() {
+    let hedges = Hedges::new(false);
+    for millis in [1; 100].into_iter().chain([90]) {
+        let raced = hedges.race(NODE, after(ms(millis), 1), |_| true, unexpected_backup);
+        assert_eq!(raced.await.primary, Some(Ok(1)));
+    }
 }
 
 #[test]

@@ -93,18 +93,22 @@ fn consecutive_lost_hedges_start_a_backoff_and_a_success_resets_the_count() {
     let node = NodeId::new(1);
     selector.record_lost_hedge(node, start);
     selector.record_lost_hedge(node, start);
-    assert!(selector.admit_request(node, start));
+    assert!(selector.admit_preferred(node, start));
     selector.record_success(node);
     selector.record_lost_hedge(node, start);
     selector.record_lost_hedge(node, start);
-    assert!(selector.admit_request(node, start));
+    assert!(selector.admit_preferred(node, start));
     selector.record_lost_hedge(node, start);
-    assert!(!selector.admit_request(node, start + ms(499)));
+    assert!(!selector.admit_preferred(node, start + ms(499)));
+    assert!(
+        selector.admit_request(node, start),
+        "a slow node still owns its blocks"
+    );
     // The probe also loses to its hedge, which counts as a failure immediately.
-    assert!(selector.admit_request(node, start + ms(500)));
+    assert!(selector.admit_preferred(node, start + ms(500)));
     selector.record_lost_hedge(node, start + ms(600));
-    assert!(!selector.admit_request(node, start + ms(1_599)));
-    assert!(selector.admit_request(node, start + ms(1_600)));
+    assert!(!selector.admit_preferred(node, start + ms(1_599)));
+    assert!(selector.admit_preferred(node, start + ms(1_600)));
 }
 
 #[test]
