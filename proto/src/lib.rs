@@ -23,6 +23,8 @@ pub mod forwarding;
 pub mod frame;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
+#[cfg(feature = "grpc")]
+pub mod loader;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
@@ -108,6 +110,9 @@ opaque_debug!(
     cluster::UpdateKeysRequest,
     meta::PresignedRead,
     node::IssueBlockTokenResponse,
+    node::LoadOrder,
+    node::LoadRequest,
+    meta::SignedLoadOrder,
     users::NewToken,
     users::CreateS3KeyResponse,
     users::S3KeyResolution

@@ -50,7 +50,7 @@ pub use console::ConsoleLogin;
 pub use doctor::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
 pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, RotatedKey};
-pub use nodes::{BlockNode, BlockNodes, NodeTier};
+pub use nodes::{BlockNode, BlockNodes, DrainStatus, NodeTier, PinProblem};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
 pub use summary::{
     ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient, TrafficHistory,

@@ -8,6 +8,12 @@
 //!        | name length (2) | user name | mount ID (4) and access (1), for each mount | signature (64)
 //! ```
 //!
+//! A load order is signed with the same key, and differs in its first bytes:
+//!
+//! ```text
+//! "ARL1" | public key (32) | clock ID (8) | expiry in ms (8) | encoded order | signature (64)
+//! ```
+//!
 //! The expiry is a reading of the issuer's monotonic clock, so wall clocks do not matter.
 
 use arustio_types::access::{Access, Authority, Permissions};
@@ -18,6 +24,8 @@ use crate::keys::{ClusterKey, Purpose};
 
 /// The first bytes of every block token. The digit is the format's version.
 pub const MAGIC: &[u8; 4] = b"ARB1";
+/// The first bytes of every load order.
+const ORDER_MAGIC: &[u8; 4] = b"ARL1";
 /// The maximum length of a block token, in bytes.
 pub const MAX_BLOCK_TOKEN_BYTES: usize = 64 << 10;
 /// The maximum number of mounts in a token, which is more than a cluster can have.
@@ -87,12 +95,9 @@ pub fn public_key(key: &ClusterKey) -> BlockTokenKey {
 impl BlockClaims {
     /// Returns the token for these claims, which is a secret of at most [`MAX_BLOCK_TOKEN_BYTES`].
     pub fn sign(&self, key: &ClusterKey) -> Vec<u8> {
-        let pair = key_pair(key);
-        let mut token = [MAGIC, pair.public_key().as_ref()].concat();
-        self.encode(&mut token);
-        let signature = pair.sign(&token);
-        token.extend(signature.as_ref());
-        token
+        let mut claims = Vec::new();
+        self.encode(&mut claims);
+        sign(MAGIC, &claims, key)
     }
 
     /// Returns the claims of `token` if one of `keys` has signed it. The caller checks the expiry.
@@ -100,17 +105,7 @@ impl BlockClaims {
     /// # Errors
     /// Fails if the token is malformed, names another key, or has an invalid signature.
     pub fn verify(token: &[u8], keys: &[BlockTokenKey]) -> Result<Self, InvalidBlockToken> {
-        let split = || {
-            let (signed, signature) = token.split_last_chunk::<SIGNATURE_BYTES>()?;
-            let (key, claims) = signed.strip_prefix(MAGIC)?.split_first_chunk::<32>()?;
-            (token.len() <= MAX_BLOCK_TOKEN_BYTES).then_some((signed, signature, key, claims))
-        };
-        let (signed, signature, key, claims) = split().ok_or(InvalidBlockToken::Malformed)?;
-        if !keys.contains(key) {
-            return Err(InvalidBlockToken::UnknownIssuer);
-        }
-        let verified = UnparsedPublicKey::new(&ED25519, key).verify(signed, signature);
-        verified.map_err(|_| InvalidBlockToken::Forged)?;
+        let claims = verify(MAGIC, token, keys)?;
         Self::decode(claims).ok_or(InvalidBlockToken::Malformed)
     }
 
@@ -194,6 +189,59 @@ impl BlockClaims {
     }
 }
 
+/// Signs an encoded load order that is valid until `expires`.
+pub fn sign_order(order: &[u8], expires: IssuerTime, key: &ClusterKey) -> Vec<u8> {
+    let expiry = [expires.clock, expires.millis].map(u64::to_le_bytes);
+    sign(ORDER_MAGIC, &[expiry.as_flattened(), order].concat(), key)
+}
+
+/// Returns the encoded order in `signed` and its expiry, which the caller checks.
+///
+/// # Errors
+/// Fails unless one of `keys` has signed it as a load order.
+pub fn verify_order<'a>(
+    signed: &'a [u8],
+    keys: &[BlockTokenKey],
+) -> Result<(&'a [u8], IssuerTime), InvalidBlockToken> {
+    let malformed = InvalidBlockToken::Malformed;
+    let body = verify(ORDER_MAGIC, signed, keys)?;
+    let (clock, rest) = body.split_first_chunk().ok_or(malformed)?;
+    let (millis, order) = rest.split_first_chunk().ok_or(malformed)?;
+    let expires = IssuerTime {
+        clock: u64::from_le_bytes(*clock),
+        millis: u64::from_le_bytes(*millis),
+    };
+    Ok((order, expires))
+}
+
+fn sign(magic: &[u8], body: &[u8], key: &ClusterKey) -> Vec<u8> {
+    let pair = key_pair(key);
+    let mut token = [magic, pair.public_key().as_ref(), body].concat();
+    let signature = pair.sign(&token);
+    token.extend(signature.as_ref());
+    token
+}
+
+/// Returns the bytes between the public key and the signature of `token`.
+fn verify<'a>(
+    magic: &[u8],
+    token: &'a [u8],
+    keys: &[BlockTokenKey],
+) -> Result<&'a [u8], InvalidBlockToken> {
+    let split = || {
+        let (signed, signature) = token.split_last_chunk::<SIGNATURE_BYTES>()?;
+        let (key, body) = signed.strip_prefix(magic)?.split_first_chunk::<32>()?;
+        (token.len() <= MAX_BLOCK_TOKEN_BYTES).then_some((signed, signature, key, body))
+    };
+    let (signed, signature, key, body) = split().ok_or(InvalidBlockToken::Malformed)?;
+    if !keys.contains(key) {
+        return Err(InvalidBlockToken::UnknownIssuer);
+    }
+    let verified = UnparsedPublicKey::new(&ED25519, key).verify(signed, signature);
+    verified.map_err(|_| InvalidBlockToken::Forged)?;
+    Ok(body)
+}
+
 fn key_pair(key: &ClusterKey) -> Ed25519KeyPair {
     let pair = Ed25519KeyPair::from_seed_unchecked(&key.derive(Purpose::BlockToken));
     pair.expect("any 32 bytes are an Ed25519 seed")
@@ -207,6 +255,7 @@ fn key_pair(key: &ClusterKey) -> Ed25519KeyPair {
 #[cfg(any(test, feature = "testing"))]
 pub fn fuzz(bytes: &[u8]) {
     let key = [7; 32];
+    assert!(verify_order(&[ORDER_MAGIC, &key[..], bytes].concat(), &[key]).is_err());
     assert!(BlockClaims::verify(bytes, &[key]).is_err());
     assert!(BlockClaims::verify(&[MAGIC, &key[..], bytes].concat(), &[key]).is_err());
     if let Some(claims) = BlockClaims::decode(bytes) {

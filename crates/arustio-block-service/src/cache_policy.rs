@@ -5,6 +5,7 @@
 //! file has a magic number with the format version, the list's version, the IDs, and a CRC32C of
 //! all preceding bytes, each in big-endian order.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -125,6 +126,14 @@ impl Download {
     }
 }
 
+/// The placements that determine which pinned blocks a node protects.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Placements {
+    current: NodePlacement,
+    /// The placement for which the leader last repaired the pins.
+    repaired: NodePlacement,
+}
+
 /// Applies the pins and quotas in heartbeat responses to a block node's cache.
 #[derive(Debug)]
 pub(crate) struct PolicyReceiver {
@@ -134,7 +143,7 @@ pub(crate) struct PolicyReceiver {
     /// The latest complete list, which the background task applies.
     received: watch::Sender<PinList>,
     /// The latest placement, which the background task applies.
-    placement: watch::Sender<NodePlacement>,
+    placement: watch::Sender<Placements>,
     applied_version: AtomicU64,
     quota_version: AtomicU64,
     enforcement_needed: Notify,
@@ -157,7 +166,7 @@ impl PolicyReceiver {
             applied_version: AtomicU64::new(applied.version),
             quota_version: AtomicU64::new(0),
             received: watch::Sender::new(applied),
-            placement: watch::Sender::new(NodePlacement::default()),
+            placement: watch::Sender::default(),
             enforcement_needed: Notify::new(),
             heartbeat_needed: Notify::new(),
         }
@@ -181,12 +190,16 @@ impl PolicyReceiver {
 
     /// Accepts the policy in a heartbeat response, without waiting for it to be applied.
     pub(crate) fn receive(&self, policy: &CachePolicy) {
-        let weights = policy.weights.iter();
-        let placement = NodePlacement {
+        let decode = |weights: &BTreeMap<u64, u32>| NodePlacement {
             node: NodeId::new(policy.node),
             weights: weights
+                .iter()
                 .map(|(node, weight)| (NodeId::new(*node), *weight))
                 .collect(),
+        };
+        let placement = Placements {
+            current: decode(&policy.weights),
+            repaired: decode(&policy.repaired_weights),
         };
         let is_new_placement = *self.placement.borrow() != placement;
         if is_new_placement {
@@ -229,24 +242,24 @@ impl PolicyReceiver {
         let mut received = self.received.subscribe();
         let mut saved_version = self.applied_version.load(Ordering::Acquire);
         let mut placements = self.placement.subscribe();
-        let mut applied_placement = NodePlacement::default();
+        let mut applied_placement = Placements::default();
         let mut ticker = Ticker::every(SAVE_RETRY_INTERVAL).until(stop);
         loop {
-            let placement = placements.borrow_and_update().clone();
-            if placement != applied_placement {
-                applied_placement.clone_from(&placement);
-                let store = Arc::clone(&self.store);
-                let _ = tokio::task::spawn_blocking(move || store.set_placement(placement)).await;
-                self.enforcement_needed.notify_one();
-            }
+            // A heartbeat sets the placement first, so this order never pairs a list with an older one.
             let list = received.borrow_and_update().clone();
+            let placement = placements.borrow_and_update().clone();
             let version = list.version;
-            if version != saved_version || version != self.applied_version.load(Ordering::Acquire) {
+            let is_saved = version == saved_version;
+            let is_applied = version == self.applied_version.load(Ordering::Acquire);
+            if !is_saved || !is_applied || placement != applied_placement {
+                applied_placement.clone_from(&placement);
                 let store = Arc::clone(&self.store);
                 let path = self.path.clone();
                 let apply = move || {
-                    store.protect(&list.contents);
-                    list.save(&path)
+                    store.set_placement(placement.current.clone());
+                    let owned = list.contents.primary_copies(&Arc::new(placement.current));
+                    store.protect(&owned.and_previous_copies(placement.repaired));
+                    if is_saved { Ok(()) } else { list.save(&path) }
                 };
                 match blocking(apply).await {
                     Ok(()) => saved_version = version,

@@ -575,10 +575,10 @@ pub struct UpdateMountArgs {
 /// The arguments of `arustio fs load`.
 #[derive(Debug, Args)]
 pub struct LoadArgs {
-    /// Number of block nodes that cache each block [default: read.replicas, normally 1]
+    /// Number of block nodes that cache each block [default: cache.replicas, normally 1]
     ///
-    /// If there are fewer nodes, all of them are used. Readers use the additional replicas only if
-    /// their read.replicas setting is above 1 or the first node fails.
+    /// If there are fewer nodes, all of them are used. Readers spread over as many replicas as
+    /// the path's cache.replicas specifies, or else their read.replicas.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
     /// Check at the end that all data is still cached, and fail with NoSpace (exit code 8) if not
@@ -616,7 +616,7 @@ pub struct PinArgs {
     /// Remove the pin after this time, such as 12h or 7d [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
-    /// Only create the pin, for example to load the data afterward with `fs load --shard`
+    /// Only create the pin, and leave it to the cluster to load the data in the background
     #[arg(long)]
     pub no_load: bool,
     /// File, directory or mount point to pin
@@ -874,9 +874,9 @@ pub enum NodeCommand {
     #[command(alias = "ls")]
     #[command(after_help = examples(&["arustio admin node list"]))]
     List,
-    /// Stop placing new blocks on a node; it continues to serve the blocks it has
+    /// Move a node's blocks to the other nodes, and stop placing new blocks on it
     #[command(after_help = examples(&[
-        "arustio admin node drain 3",
+        "arustio admin node drain --wait 3",
         "arustio admin node drain --undo 3",
     ]))]
     Drain {
@@ -885,6 +885,9 @@ pub enum NodeCommand {
         /// Resume placing new blocks on the node
         #[arg(long)]
         undo: bool,
+        /// Wait until the blocks have moved, so that the node can be stopped
+        #[arg(long, conflicts_with = "undo")]
+        wait: bool,
     },
     /// Set a node's weight, which determines its share of the blocks
     #[command(after_help = examples(&["arustio admin node weight 3 200"]))]

@@ -10,6 +10,7 @@ pub(crate) mod fill;
 pub(crate) mod fill_demand;
 pub(crate) mod hedge;
 pub(crate) mod loaders;
+mod locality;
 mod location;
 mod ranges;
 mod requests;
@@ -36,6 +37,7 @@ use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::{MountCounters, UsageCounters};
 use fill::{Filler, Lease};
 use hedge::{HedgeStats, Hedges};
+use locality::Locality;
 use selection::NodeSelector;
 
 /// The timeout for removing all cached blocks of a mount, as a multiple of the `read.node_timeout`
@@ -49,6 +51,7 @@ pub(crate) struct BlockCache {
     access: CacheAccess,
     selection: Arc<NodeSelector>,
     hedges: Hedges,
+    locality: Locality,
     filler: Filler,
     read_memory: Arc<ReadMemory>,
     metadata: Arc<dyn MetadataClient>,
@@ -81,6 +84,7 @@ impl BlockCache {
             access,
             selection: Arc::clone(&filler.selector),
             hedges: Hedges::new(config.hedge),
+            locality: Locality::default(),
             filler,
             read_memory: Arc::clone(&buffers.read_ahead),
             metadata,
@@ -150,18 +154,6 @@ impl BlockCache {
     ) -> Vec<&'a NodeInfo> {
         self.selection
             .write_targets(view, key, replicas, Instant::now())
-    }
-
-    /// Returns the other nodes that may have the block `key` after a cache miss on `first`. Call
-    /// [`admit_request`](Self::admit_request) before contacting one.
-    pub(crate) fn fallback_nodes<'a>(
-        &self,
-        view: &'a ClusterView,
-        key: &BlockKey,
-        first: Option<NodeId>,
-    ) -> Vec<&'a NodeInfo> {
-        self.selection
-            .fallback_nodes(view, key, first, self.config.replicas)
     }
 
     /// Returns whether a request may be sent to `node`, which is not the case for some time after

@@ -8,6 +8,7 @@ mod copy;
 mod explain;
 mod files;
 mod fuse_support;
+pub(crate) mod loader;
 mod markers;
 mod multipart;
 mod s3_keys;

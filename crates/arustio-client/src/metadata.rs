@@ -24,6 +24,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::LogIndex;
 use arustio_types::access::Permissions;
 use arustio_types::cluster::ClusterView;
@@ -115,6 +116,12 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     /// Returns a presigned URL for a file's object, for a client that has only a read grant. Fails
     /// with `Stale` if no file of `mount` is stored in `source`.
     async fn sign_read(&self, _mount: MountId, _source: Source) -> Result<PresignedRead> {
+        Err(no_store_access())
+    }
+
+    /// Returns an order with which loaders fetch the file that is stored in `source`. Fails with
+    /// `Stale` if there is no such file, and with `Unsupported` if servers cannot access the store.
+    async fn sign_load(&self, _mount: MountId, _source: Source) -> Result<SignedLoadOrder> {
         Err(no_store_access())
     }
 

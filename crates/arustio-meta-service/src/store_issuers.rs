@@ -98,6 +98,17 @@ impl UnsealedMount {
             .map(drop)
     }
 
+    /// Returns whether a loader needs a presigned URL to read the mount's store. Fails as
+    /// [`check_serves_readers`](Self::check_serves_readers) does.
+    pub(crate) fn needs_presigned_reads(
+        &self,
+        allowed_stores: &[UfsUri],
+    ) -> Result<bool, Rejection> {
+        let request = self.open_request(allowed_stores, &Environment::default())?;
+        let needs_credentials = !self.secrets.is_empty() || request.needs_process_credentials();
+        Ok(needs_credentials && request.uri.scheme() != Scheme::File)
+    }
+
     fn open_request(
         &self,
         allowed_stores: &[UfsUri],

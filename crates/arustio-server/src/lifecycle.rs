@@ -2,5 +2,6 @@
 
 pub(crate) mod compose;
 mod join;
+mod loader;
 pub(crate) mod server;
 mod status;

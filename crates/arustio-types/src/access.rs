@@ -65,7 +65,8 @@ pub enum Authority {
     /// An S3 endpoint that acts for the user of an S3 key, with that key's delegation token. It has
     /// the user's access to files, may fill the cache wherever it may read, and administers nothing.
     S3Key,
-    /// A block node, which may only register itself and send heartbeats.
+    /// A block node, which may only register itself and send heartbeats. Its loader may also read
+    /// the blocks of other nodes.
     BlockNode,
     /// A standalone S3 server, which may only resolve S3 keys and renew its certificates.
     S3Endpoint,

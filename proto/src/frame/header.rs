@@ -19,6 +19,8 @@ use super::{
 /// Added to an error kind's code to form the wire code of `Status::Failed`. Lower codes are the
 /// other statuses.
 const FAILURE_CODE_BASE: u16 = 0x100;
+/// The maximum payload size of a `Load`, in bytes. An order has a path, a mount and a presigned URL.
+const MAX_LOAD_LEN: usize = 64 << 10;
 
 /// The operation of a request or response frame (a message of the block data protocol). The
 /// discriminants are the wire codes.
@@ -55,11 +57,13 @@ pub enum FrameOperation {
     Cancel,
     /// Reads several small blocks in full. [`batch`] describes the payloads.
     ReadMany,
+    /// Starts or polls a job of the node's loader. The response is `Busy` until the job has ended.
+    Load,
 }
 
 impl FrameOperation {
     /// All operations, in wire code order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Hello,
         Self::Read,
         Self::Write,
@@ -71,6 +75,7 @@ impl FrameOperation {
         Self::Release,
         Self::Cancel,
         Self::ReadMany,
+        Self::Load,
     ];
 
     /// Returns the operation's wire code.
@@ -99,6 +104,7 @@ impl FrameOperation {
             Self::Release => "frame_release",
             Self::Cancel => "frame_cancel",
             Self::ReadMany => "frame_read_many",
+            Self::Load => "frame_load",
         }
     }
 
@@ -109,6 +115,7 @@ impl FrameOperation {
             Self::Write | Self::Fill => MAX_PAYLOAD_LEN as usize,
             Self::Stat => MAX_EXTENTS * body::EXTENT_LEN,
             Self::ReadMany => batch::MAX_REQUEST_LEN,
+            Self::Load => MAX_LOAD_LEN,
             Self::Read | Self::Remove | Self::Pass | Self::Ping | Self::Release | Self::Cancel => 0,
         }
     }
@@ -120,6 +127,7 @@ impl FrameOperation {
             Self::Read => MAX_PAYLOAD_LEN as usize,
             Self::Stat => MAX_EXTENTS * body::COUNT_LEN,
             Self::ReadMany => batch::MAX_RESPONSE_LEN,
+            Self::Load => MAX_LOAD_LEN,
             Self::Pass => body::PASS_RESPONSE_LEN,
             Self::Write | Self::Fill | Self::Remove | Self::Ping | Self::Release | Self::Cancel => {
                 0
@@ -217,6 +225,12 @@ impl Flags {
     /// On a `Stat`: a hint to evict these blocks first, as they are unlikely to be read again. May
     /// be ignored.
     pub const UNWANTED: Self = Self(0x0008);
+    /// On a `Write`: the data is a copy for the readers on the node's host, and is evicted first.
+    /// May be ignored.
+    pub const COPY: Self = Self(0x0010);
+    /// On a `Read` with `WANT_FILL`: omit the cached parts from the response, because the client
+    /// reads them through the node on its own host. May be ignored.
+    pub const NO_DATA: Self = Self(0x0020);
     /// The frame is a response.
     pub const ANSWER: Self = Self(0x0100);
     /// Another frame of the same response follows.
@@ -230,7 +244,7 @@ impl Flags {
     pub const IN_FILE: Self = Self(0x2000);
 
     /// Mask of all defined flags. 0x0400 was used before release 0.2 and must not be reused.
-    const KNOWN: u16 = 0x3b0f;
+    const KNOWN: u16 = 0x3b3f;
     const MUST_BE_KNOWN: u16 = 0xff00;
 
     /// Creates flags from raw bits, preserving unknown ones.

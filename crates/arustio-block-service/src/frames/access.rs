@@ -56,6 +56,8 @@ pub(super) struct Authorization {
     permissions: Permissions,
     /// When the permissions end. The local token does not expire.
     expires: Option<Instant>,
+    /// Whether the peer is the loader of another node, which may only read.
+    is_other_loader: bool,
 }
 
 impl Authorization {
@@ -64,6 +66,7 @@ impl Authorization {
         Self {
             caller: Caller::anonymous(link.address()),
             permissions: Permissions::NONE,
+            is_other_loader: false,
             expires: None,
         }
     }
@@ -83,6 +86,7 @@ impl Authorization {
         let system = || Self {
             caller: Caller::unnamed(Authority::System, link.address()),
             permissions: Permissions::Admin,
+            is_other_loader: false,
             expires: None,
         };
         let Some(local_token) = &endpoint.token else {
@@ -99,11 +103,15 @@ impl Authorization {
         let verified = endpoint.identity.token_verifier.verify(token).await;
         let (claims, expires) = verified.map_err(failure)?;
         let mut caller = Caller::unnamed(claims.authority, link.address());
+        let own_id = endpoint.identity.node.lock().unwrap_or_default();
+        let is_other_loader =
+            claims.authority == Authority::BlockNode && claims.user != own_id.to_string();
         caller.principal.user = claims.user;
         Ok(Self {
             caller,
             permissions: claims.permissions,
             expires: Some(expires),
+            is_other_loader,
         })
     }
 
@@ -127,6 +135,13 @@ impl Authorization {
             FrameOperation::Stat | FrameOperation::ReadMany => Ok(()),
             FrameOperation::Read if has(Flags::WANT_FILL) => require(mount, Access::ReadFill),
             FrameOperation::Read | FrameOperation::Pass => require(mount, Access::Read),
+            // The peer supplies no data, and a local copy is evicted before any other block.
+            FrameOperation::Load
+                if self.is_other_loader || has(Flags::UNWANTED) && !has(Flags::WANTED) =>
+            {
+                require(mount, Access::Read)
+            }
+            FrameOperation::Load => require(mount, Access::ReadFill),
             FrameOperation::Write => require_write(),
             FrameOperation::Fill => {
                 if let Some(block) = endpoint.fills.leased_block(LeaseId(header.epoch)) {
@@ -195,7 +210,9 @@ impl Authorization {
             .is_some_and(|expires| expires <= Instant::now())
         {
             failure(block_token::InvalidBlockToken::Expired)
-        } else if self.permissions.allows(mount, needed) {
+        } else if self.permissions.allows(mount, needed)
+            && (needed == Access::Read || !self.is_other_loader)
+        {
             return Ok(());
         } else {
             let message = format!("this request needs the grant `{needed}` on mount {mount}");
@@ -206,7 +223,7 @@ impl Authorization {
     }
 
     /// Records a denial in the audit log, and returns `reason`.
-    fn deny(
+    pub(super) fn deny(
         &self,
         endpoint: &Endpoint,
         operation: FrameOperation,

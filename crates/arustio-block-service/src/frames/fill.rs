@@ -39,8 +39,11 @@ pub(super) async fn read_or_lease(
         holder,
     };
     let budgets = [read_budget, &endpoint.send_budget];
-    let (offer, permits) =
+    let (mut offer, permits) =
         resources::wait_for_offer(&endpoint.fills, &budgets, &want, deadline).await?;
+    if header.flags.has(Flags::NO_DATA) {
+        offer.parts.parts.clear();
+    }
     let leases = offer.grants.iter().map(|grant| grant.lease).collect();
     let reply = offer_to_reply(header, offer, permits).at_epoch(endpoint.identity.epoch());
     Ok((reply, leases))

@@ -346,7 +346,7 @@ pub(super) fn to_block_write(
         mount: header.mount,
         sealed,
         wanted: eviction_hint(header) == Some(EvictionHint::Wanted),
-        local_copy: false,
+        local_copy: header.flags.has(Flags::COPY),
     })
 }
 

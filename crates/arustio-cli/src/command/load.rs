@@ -1,6 +1,6 @@
 //! `load`: loads files and directory trees into the cache and reports the result for each file.
 //!
-//! The CLI process does the work itself; no service continues the load after it exits. A failed
+//! The CLI process directs the loaders; no service continues the load after it exits. A failed
 //! file does not stop the load. Failures are listed at the end, one per line, and the exit code is
 //! 11, or that of the first error if nothing was loaded. Data that was already loaded stays cached,
 //! even after Ctrl-C.

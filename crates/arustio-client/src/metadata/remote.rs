@@ -458,6 +458,10 @@ impl MetadataClient for RemoteMetadata {
         self.store_access.sign_read(mount, source).await
     }
 
+    async fn sign_load(&self, mount: MountId, source: Source) -> Result<wire::SignedLoadOrder> {
+        self.store_access.sign_load(mount, source).await
+    }
+
     async fn refresh(&self, request: RefreshRequest) -> Result<RefreshReport> {
         self.store_access.refresh(&request).await
     }

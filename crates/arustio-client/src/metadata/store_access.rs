@@ -31,14 +31,23 @@ pub(super) struct StoreAccessClient {
     router: Arc<LeaderRouter>,
     request_timeout: Duration,
     signatures: RequestBatcher<(MountId, Source), SignResult>,
+    orders: RequestBatcher<(MountId, Source), wire::SignedLoadOrder>,
 }
 
 impl StoreAccessClient {
     pub(super) fn new(router: &Arc<LeaderRouter>, request_timeout: Duration) -> Self {
         let batch_router = Arc::clone(router);
+        let order_router = Arc::clone(router);
         Self {
             router: Arc::clone(router),
             request_timeout,
+            orders: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |objects| {
+                Box::pin(sign_orders(
+                    Arc::clone(&order_router),
+                    request_timeout,
+                    objects,
+                ))
+            }),
             signatures: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |objects| {
                 Box::pin(sign_batch(
                     Arc::clone(&batch_router),
@@ -52,6 +61,20 @@ impl StoreAccessClient {
     pub(super) async fn sign_read(&self, mount: MountId, source: Source) -> Result<PresignedRead> {
         let signed = self.signatures.submit((mount, source)).await?;
         signed.map_err(FsError::from_rejection)
+    }
+
+    pub(super) async fn sign_load(
+        &self,
+        mount: MountId,
+        source: Source,
+    ) -> Result<wire::SignedLoadOrder> {
+        let signed = self.orders.submit((mount, source)).await?;
+        match signed.rejected {
+            Some(rejected) => Err(FsError::from_rejection(
+                rejected.try_into().map_err(invalid_response)?,
+            )),
+            None => Ok(signed),
+        }
     }
 
     /// Repeats `refresh` until the server reports its result. The server holds each request for a
@@ -110,6 +133,24 @@ async fn sign_batch(
     let decode = |result: wire::SignReadResult| result.try_into().map_err(invalid_response);
     let first = decode(results.next().unwrap_or_default())?;
     Ok((first, results.map(decode).collect::<Result<_>>()?))
+}
+
+/// Requests load orders for `objects`. Returns the first, and the others.
+async fn sign_orders(
+    router: Arc<LeaderRouter>,
+    timeout: Duration,
+    objects: Vec<(MountId, Source)>,
+) -> Result<(wire::SignedLoadOrder, Vec<wire::SignedLoadOrder>)> {
+    let objects = &objects;
+    let sent = router.call(leader_call(timeout), |channel, time_left| async move {
+        let message = request(encode_objects(objects), time_left);
+        StoreAccessServiceClient::new(channel)
+            .sign_loads(message)
+            .await
+    });
+    let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+    let mut orders = response.orders.into_iter();
+    Ok((orders.next().unwrap_or_default(), orders.collect()))
 }
 
 fn leader_call(timeout: Duration) -> CallOptions {

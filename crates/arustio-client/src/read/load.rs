@@ -6,16 +6,20 @@
 //! fetching the same bytes. It uses fill leases as readers do, so all loads and reads of the same
 //! uncached range share one store request.
 //!
-//! The `file` module finds the missing blocks, copies blocks between nodes, and verifies them.
-//! `fill_task` fetches from the store. [`BandwidthLimiter`] limits the throughput. One shared
-//! [`LoadJob`] bounds the work across all files, their runs of blocks, and the bytes in flight.
+//! The `file` module finds the missing blocks and verifies them. `delegate` has the loaders of their
+//! nodes fetch them, and `ordered` is the loader's side of that. `fill_task` fetches from the store,
+//! in a loader or, if that fails, in the caller. `repair` restores pinned blocks for the leader. One
+//! shared [`LoadJob`] bounds the work across all files, their runs of blocks, and the bytes in flight.
 //!
 //! Invariant: if a file is reported without an error, the nodes that own its blocks acknowledged
 //! every byte. The data may still be evicted later.
 
+mod delegate;
 mod file;
 mod fill_task;
+pub(crate) mod ordered;
 mod rate_limit;
+pub(crate) mod repair;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,25 +36,23 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::file::Loader;
+use self::delegate::{Delegation, JOBS_PER_LOADER};
+use self::file::FileLoad;
 use self::rate_limit::{RateLimit, RateLimitAction};
-use super::fetch::Fetcher;
-use super::open_content::{Counters, OpenContent};
+use super::open_content::Counters;
+use crate::cache::loaders::COPY_CHUNK_BYTES;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
 use crate::read::ReadPath;
 use crate::runtime::budget::Budget;
 use crate::runtime::cancellation::Reach;
 
-/// The number of files loaded concurrently, enough to hide the time to first byte of small files.
-const FILE_CONCURRENCY: usize = 16;
+/// The maximum number of files that are loaded concurrently, and of runs of blocks in each.
+const MAX_CONCURRENCY: usize = 1024;
 /// The maximum number of concurrent store requests of one load.
 const STORE_REQUEST_CONCURRENCY: usize = 16;
 /// The number of events that are buffered until the caller consumes them.
 const EVENT_CHANNEL_CAPACITY: usize = 64;
-/// The number of bytes per request when a block is copied between nodes or read back for
-/// verification.
-const COPY_CHUNK_BYTES: u64 = 4 << 20;
 /// The maximum number of replicas, the same limit as for `read.replicas`.
 const MAX_REPLICAS: usize = 8;
 
@@ -103,7 +105,7 @@ async fn run(
         }));
         async move { work.await.map_err(|_| task_panicked_error())? }
     });
-    let loads = loads.try_buffer_unordered(FILE_CONCURRENCY);
+    let loads = loads.try_buffer_unordered(job.concurrency);
     loads
         .try_for_each(|file| async {
             job.emit(LoadEvent::File(file)).await;
@@ -125,13 +127,16 @@ fn task_panicked_error() -> FsError {
 #[derive(Debug)]
 pub(super) struct LoadJob {
     read_path: Arc<ReadPath>,
-    /// The number of nodes that each block is written to.
+    /// The number of nodes that each block is written to, unless its path specifies that.
     replicas: usize,
-    verify: bool,
+    options: LoadOptions,
+    /// The number of files, and of runs of blocks in each, that keeps all loaders busy.
+    concurrency: usize,
+    delegation: Delegation,
     /// Limits the bytes in flight to nodes.
     buffer_budget: Budget,
     requests: Semaphore,
-    limiter: Option<BandwidthLimiter>,
+    limiter: Option<Arc<BandwidthLimiter>>,
     /// Set when a file fails because nodes do not accept blocks, so that later files fail without
     /// waiting as long. Any progress clears it.
     fail_fast: AtomicBool,
@@ -159,7 +164,8 @@ impl LoadJob {
         if !(1..=MAX_REPLICAS).contains(&requested_replicas) {
             return reject("replicas must be from 1 to 8");
         }
-        let replicas = requested_replicas.min(count_writable_nodes(read_path).await?);
+        let nodes = count_writable_nodes(read_path).await?;
+        let replicas = requested_replicas.min(nodes);
         if replicas == 0 {
             let message = "cannot load files because no running block node accepts blocks; see: \
                            arustio admin node list";
@@ -168,13 +174,15 @@ impl LoadJob {
         Ok(Self {
             read_path: Arc::clone(read_path),
             replicas,
-            verify: options.verify,
+            options,
+            concurrency: (nodes * JOBS_PER_LOADER).min(MAX_CONCURRENCY),
+            delegation: Delegation::default(),
             // The budget must fit the largest single request.
             buffer_budget: Budget::new(read.fill_buffer.get().max(COPY_CHUNK_BYTES)),
             requests: Semaphore::new(STORE_REQUEST_CONCURRENCY),
             limiter: options
                 .bandwidth
-                .map(|bandwidth| BandwidthLimiter::new(bandwidth.get())),
+                .map(|bandwidth| Arc::new(BandwidthLimiter::new(bandwidth.get()))),
             fail_fast: AtomicBool::new(false),
             rate_limit: Mutex::default(),
             quotas: Mutex::default(),
@@ -217,10 +225,7 @@ impl LoadJob {
 
     /// Waits until `bytes` fit in the budget for data in flight (backpressure), and reserves them.
     async fn reserve_buffer(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
-        let permit = self
-            .buffer_budget
-            .acquire_timeout(bytes, Duration::MAX)
-            .await;
+        let permit = self.buffer_budget.acquire(bytes).await;
         // The semaphore is never closed.
         permit.ok_or_else(task_panicked_error)
     }
@@ -268,16 +273,9 @@ impl LoadJob {
             return Ok(());
         }
         self.check_quota(&status).await?;
-        let fetcher = Fetcher {
-            content: Arc::new(OpenContent::new(&self.read_path, status).await?),
-            read_path: Arc::clone(&self.read_path),
-            counters: Arc::clone(counters),
-            stream: None,
-        };
-        fetcher.check_mount().await?;
-        let loader = Loader { job: self, fetcher };
+        let loader = FileLoad::new(self, status, Arc::clone(counters)).await?;
         loader.load().await?;
-        if self.verify {
+        if self.options.verify {
             loader.verify().await
         } else {
             Ok(())

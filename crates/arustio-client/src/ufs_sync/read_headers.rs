@@ -103,13 +103,25 @@ impl UfsSync {
         file: &FileStatus,
         object: &ObjectEntry,
     ) {
+        if !object.link {
+            self.observe_regular_file(mounted, file, object.headers.clone());
+        }
+    }
+
+    /// Retains that a read has shown `file` to be a regular file with `headers`.
+    pub(crate) fn observe_regular_file(
+        self: &Arc<Self>,
+        mounted: &OpenedMount,
+        file: &FileStatus,
+        headers: ResponseHeaders,
+    ) {
         // Cloud Storage adds headers to a download. In any other store, none means none.
         let shows_headers = !mounted.entry.spec.uri.starts_with("gs://");
         let is_useful = file.maybe_link || (shows_headers && file.headers.is_none());
-        let Some(content) = file.content_id().filter(|_| is_useful && !object.link) else {
+        let Some(content) = file.content_id().filter(|_| is_useful) else {
             return;
         };
-        let headers = shows_headers.then(|| object.headers.clone().unwrap_or_default());
+        let headers = shows_headers.then(|| headers.unwrap_or_default());
         let may_record = !mounted.is_reader() || self.read_headers.records_for_readers;
         let mut state = self.read_headers.state.lock();
         if state.insert(content, headers) && may_record && state.queue.len() < MAX_QUEUED_FILES {

@@ -203,6 +203,57 @@ async fn a9_every_frame_operation_needs_its_grant_on_the_mount_of_the_content_id
     .await;
 }
 
+#[tokio::test]
+async fn q7_the_loader_of_another_node_can_read_blocks_but_not_change_them() {
+    let fixture = Fixture::start(|_| ()).await;
+    let tls = join_as_block_node(&fixture.cluster, 77).await;
+    let client = RawClient::new(&fixture.server().address(), &tls.block_node_credentials());
+    let register = Command::RegisterNode {
+        instance: 77,
+        address: "node:7411".to_owned(),
+        weight: 100,
+        data: DataEndpoints::default(),
+    };
+    client
+        .propose(Default::default(), 0, &register)
+        .await
+        .unwrap();
+    let nodes = fixture.cluster.admin().nodes().await.unwrap().nodes;
+    let id = nodes.last().unwrap().id().get();
+    assert!(
+        heartbeat(&client, id - 1, 77)
+            .await
+            .unwrap()
+            .loader_token
+            .is_none()
+    );
+    let token = heartbeat(&client, id, 77)
+        .await
+        .unwrap()
+        .loader_token
+        .unwrap()
+        .token;
+
+    let mut admin = fixture.connect_as_admin().await;
+    let target = admin.prepare(fixture.a, fixture.b).await;
+    let mut connection = Connection::open(fixture.server(), Transport::Tls).await;
+    assert_eq!(connection.hello(&token).await.0, Status::Ok);
+    for probe in Probe::ALL {
+        let is_allowed = probe.needed_access() <= Some(Access::Read) || probe == Probe::Load;
+        let expected = if is_allowed {
+            probe.success(Transport::Tls)
+        } else {
+            DENIED
+        };
+        assert_eq!(
+            connection.run(probe, &target).await,
+            Some(expected),
+            "{probe:?}"
+        );
+    }
+    admin.assert_unchanged(&target, "a loader").await;
+}
+
 #[test]
 fn the_probes_cover_every_frame_operation() {
     for operation in FrameOperation::ALL {
@@ -719,7 +770,9 @@ async fn a10_clients_keep_using_the_cache_after_a_leader_change_and_a_node_resta
 async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
     let fixture = Fixture::start(|config| config.frames.connections = Some(1)).await;
     let _only = fixture.connect_as_admin().await;
-    let token = fixture.block_token(&fixture.user("reader", &[]).await).await;
+    let token = fixture
+        .block_token(&fixture.user("reader", &[]).await)
+        .await;
     let mut surplus = Connection::open(fixture.server(), Transport::Tls).await;
     let (status, reason) = surplus.hello(&token).await;
     assert_eq!(status, Status::Busy);
@@ -727,7 +780,10 @@ async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
     eventually(async || {
         let health = fixture.cluster.admin().health().await.unwrap();
         let codes: Vec<_> = health.reasons.iter().map(|reason| reason.code).collect();
-        codes.contains(&"connection_limit").then_some(()).ok_or(codes)
+        codes
+            .contains(&"connection_limit")
+            .then_some(())
+            .ok_or(codes)
     })
     .await;
 }

@@ -237,6 +237,15 @@ async fn access_to_data(m: &Matrix, file: &FileStatus) {
         signed.map(|_| true).map_err(rejected)
     })
     .await;
+    let rpc = "meta.v1.StoreAccessService/SignLoads";
+    m.row(rpc, "UUU D DDDA AA", async |c| {
+        let mut response: meta::SignLoadsResponse = c.send(objects.clone()).await?;
+        match response.orders.remove(0).rejected {
+            Some(rejection) => Err(rejected(rejection.try_into().unwrap())),
+            None => Ok(true),
+        }
+    })
+    .await;
     let rpc = "meta.v1.StoreAccessService/Refresh";
     m.row(rpc, "UUU D DDAA AA", async |c| {
         let request = meta::RefreshRequest::from(&RefreshRequest {

@@ -124,6 +124,7 @@ const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/TellUsed", Callers::Users, Leader),
 
     rpc("meta.v1.StoreAccessService/SignReads", Callers::Users, Leader),
+    rpc("meta.v1.StoreAccessService/SignLoads", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/Refresh", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/IssueCredential", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins, Leader),

@@ -1,5 +1,5 @@
-//! The store access gRPC service: presigned URLs and refreshes for readers, and credentials for
-//! writers (A11, A12).
+//! The store access gRPC service: presigned URLs and refreshes for readers, credentials for
+//! writers, and orders for loaders (A11, A12, Q7).
 //!
 //! The leader handles every request, after it has checked the caller's grant in the current state.
 //! A mount without a grant gets the same response whether or not it exists. Each URL, credential
@@ -9,11 +9,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use arustio_meta::state_machine::StateMachine as _;
+use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::convert::store_access::decode_objects;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::store_access_service_server::StoreAccessService;
+use arustio_proto::node::v1::LoadOrder;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
+use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::metrics::Metrics;
@@ -39,6 +42,7 @@ use crate::store_issuers::{MountIssuer, StoreIssuers, UnsealedMount};
 
 /// The actions in the audit log.
 const SIGN_READ: &str = "credential.presigned";
+const SIGN_LOAD: &str = "load.order";
 const REFRESH: &str = "refresh";
 const ISSUE_CREDENTIAL: &str = "credential.temporary";
 
@@ -47,6 +51,7 @@ const ISSUE_CREDENTIAL: &str = "credential.temporary";
 pub(crate) struct StoreAccessHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) issuers: Arc<StoreIssuers>,
+    pub(crate) token_issuer: Arc<TokenIssuer>,
     pub(crate) refresher: Arc<ReaderRefresher>,
     pub(crate) audit: Audit,
     pub(crate) metrics: Metrics,
@@ -75,6 +80,48 @@ impl StoreAccessService for StoreAccessHandler {
             Ok(wire::SignReadsResponse { results })
         };
         handle_request(&self.metrics, "sign_reads", work).await
+    }
+
+    async fn sign_loads(
+        &self,
+        request: Request<wire::SignReadsRequest>,
+    ) -> Result<Response<wire::SignLoadsResponse>, Status> {
+        let work = async {
+            // As for a block token, the expiry is computed before the grants are read.
+            let expires = self.token_issuer.expiry();
+            let (node, caller, permissions) = self.identify(&request).await?;
+            let mut mounts = HashMap::new();
+            let mut orders = Vec::new();
+            for (id, source) in decode_objects(request.into_inner()).map_err(failure)? {
+                let mount = mounts
+                    .entry(id)
+                    .or_insert_with(|| granted_mount(node, &permissions, id, Access::ReadFill));
+                let privilege = mount.as_ref().map_or(Privilege::None, |_| Privilege::Read);
+                let mut signed = wire::SignedLoadOrder::default();
+                let (target, outcome) = match self.load_order(node, mount.clone(), &source).await {
+                    Ok((path, order)) => {
+                        signed.order = self
+                            .token_issuer
+                            .sign_order(&order.to_wire(), expires)
+                            .into();
+                        signed.valid_millis = millis(self.token_issuer.lifetime);
+                        (path.to_string(), AuditOutcome::Ok)
+                    }
+                    Err(rejection) => {
+                        signed.rejected = Some((&rejection).into());
+                        (
+                            format!("{} in mount {id}", source.key),
+                            rejection.kind.into(),
+                        )
+                    }
+                };
+                self.audit
+                    .record_as(privilege, &caller, SIGN_LOAD, &target, outcome);
+                orders.push(signed);
+            }
+            Ok(wire::SignLoadsResponse { orders })
+        };
+        handle_request(&self.metrics, "sign_loads", work).await
     }
 
     async fn refresh(
@@ -206,6 +253,51 @@ impl StoreAccessHandler {
         self.audit
             .record_as(privilege, caller, SIGN_READ, &target, outcome);
         signed
+    }
+
+    /// Returns the path of the file that is stored in `source`, and the unsigned order to load it.
+    async fn load_order(
+        &self,
+        node: &MetadataNode,
+        mount: Result<UnsealedMount, Rejection>,
+        source: &Source,
+    ) -> Result<(FsPath, LoadOrder), Rejection> {
+        let mount = mount?;
+        let needs_url = mount.needs_presigned_reads(&node.recovery_stores)?;
+        let id = mount.entry.id;
+        let found = node.store.with_state(|state| {
+            let stat = |path| Query::Stat {
+                path,
+                guards: Vec::new(),
+                headers: false,
+            };
+            let path = state.file_stored_in(id, source)?;
+            path.map(|path| state.query(stat(path))).transpose()
+        });
+        let file = match found.map_err(|error| rejection(failure(error)))? {
+            Some(QueryResponse::Status(file))
+                if file.mount == Some(id) && file.source.as_ref() == Some(source) =>
+            {
+                file
+            }
+            _ => {
+                let message = "the file was replaced or deleted since it was listed; load it again";
+                return Err(Rejection::new(ErrorKind::Stale, message));
+            }
+        };
+        let mut order = LoadOrder {
+            mount: Some((&mount.entry).into()),
+            file: Some((&file).into()),
+            url: String::new(),
+        };
+        if needs_url {
+            // Only a read of a noncurrent version sends the version ID.
+            let mut source = source.clone();
+            source.version.version_id = None;
+            let issuer = self.issuers.issuer(mount)?;
+            order.url = issuer.presign(&source, SystemClock.now()).await?.url;
+        }
+        Ok((file.path, order))
     }
 
     async fn credential(

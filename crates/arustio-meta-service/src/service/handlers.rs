@@ -126,6 +126,7 @@ impl MetadataService {
                 stop: serving.stop_token(),
             },
             store_access: store_access::StoreAccessHandler {
+                token_issuer: Arc::clone(&issuer),
                 node: Arc::clone(deferred),
                 issuers: Arc::new(StoreIssuers::new(
                     allowed_stores.clone(),

@@ -261,6 +261,7 @@ impl Server {
                 error = self.failed() => return Err(error),
             }
         }
+        Box::pin(self.start_loader()).await?;
         self.start_registration().await?;
         if let Some(metadata) = &self.metadata
             && self.settings.cluster.init
@@ -273,6 +274,11 @@ impl Server {
         }
         if let Some(metadata) = &self.metadata {
             metadata.start_jobs(self.own_client()?, &self.jobs);
+            let repair_client = OwnClient {
+                address: self.own_address(),
+                credentials: self.node_credentials(self.own_credentials()?)?,
+            };
+            metadata.start_pin_repair(repair_client, &self.jobs);
         }
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())

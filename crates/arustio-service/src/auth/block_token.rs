@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::block_token::{
-    BlockClaims, BlockTokenKey, InvalidBlockToken, IssuerTime, public_key,
+    BlockClaims, BlockTokenKey, InvalidBlockToken, IssuerTime, public_key, sign_order, verify_order,
 };
 use arustio_proto::node::v1 as wire;
 use tokio::sync::{Notify, watch};
@@ -80,6 +80,11 @@ impl TokenIssuer {
         claims.sign(&self.keys.ring().current)
     }
 
+    /// Signs an encoded load order with the current key.
+    pub fn sign_order(&self, order: &[u8], expires: IssuerTime) -> Vec<u8> {
+        sign_order(order, expires, &self.keys.ring().current)
+    }
+
     /// Returns the public keys and the current time, for a heartbeat response.
     pub fn describe(&self) -> wire::BlockTokenIssuer {
         let ring = self.keys.ring();
@@ -117,12 +122,31 @@ impl TokenVerifier {
     /// Returns the claims of `token` and the instant at which it expires. If its issuer is unknown,
     /// as after a leader change, first waits for a heartbeat.
     pub async fn verify(&self, token: &[u8]) -> Result<(BlockClaims, Instant), InvalidBlockToken> {
+        self.with_issuers(|known| known.verify(token, Instant::now()))
+            .await
+    }
+
+    /// Returns the encoded load order in `signed`, under the same conditions as for a token.
+    pub async fn verify_order(&self, signed: &[u8]) -> Result<Vec<u8>, InvalidBlockToken> {
+        let verify = |known: &KnownIssuers| {
+            let (order, expires) = verify_order(signed, &known.keys)?;
+            known.check_expiry(expires, Instant::now())?;
+            Ok(order.to_vec())
+        };
+        self.with_issuers(verify).await
+    }
+
+    /// Calls `verify`, and again after a heartbeat if it does not know the issuer.
+    async fn with_issuers<T: PartialEq>(
+        &self,
+        verify: impl Fn(&KnownIssuers) -> Result<T, InvalidBlockToken>,
+    ) -> Result<T, InvalidBlockToken> {
         let started = Instant::now();
         let mut issuers = self.issuers.subscribe();
         loop {
             let (result, last_attempt) = {
                 let known = issuers.borrow_and_update();
-                (known.verify(token, Instant::now()), known.last_attempt)
+                (verify(&known), known.last_attempt)
             };
             if result != Err(InvalidBlockToken::UnknownIssuer) || last_attempt >= Some(started) {
                 return result;
@@ -170,12 +194,22 @@ impl KnownIssuers {
         now: Instant,
     ) -> Result<(BlockClaims, Instant), InvalidBlockToken> {
         let claims = BlockClaims::verify(token, &self.keys)?;
+        let expires = self.check_expiry(claims.expires, now)?;
+        Ok((claims, expires))
+    }
+
+    /// Converts `expires` to this node's clock. Fails unless it is after `now`.
+    fn check_expiry(
+        &self,
+        expires: IssuerTime,
+        now: Instant,
+    ) -> Result<Instant, InvalidBlockToken> {
         let mut clocks = self.clocks.iter();
-        let known = clocks.find(|(reading, _)| reading.clock == claims.expires.clock);
+        let known = clocks.find(|(reading, _)| reading.clock == expires.clock);
         let (reading, at) = known.ok_or(InvalidBlockToken::UnknownIssuer)?;
-        let left = Duration::from_millis(claims.expires.millis.saturating_sub(reading.millis));
+        let left = Duration::from_millis(expires.millis.saturating_sub(reading.millis));
         let expires = at.checked_add(left).filter(|expires| now < *expires);
-        Ok((claims, expires.ok_or(InvalidBlockToken::Expired)?))
+        expires.ok_or(InvalidBlockToken::Expired)
     }
 }
 

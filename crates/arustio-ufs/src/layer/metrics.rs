@@ -99,6 +99,13 @@ impl UfsMetrics {
         usage
     }
 
+    /// Counts reads that a loader has sent to the store on behalf of this process.
+    pub fn record_delegated_reads(&self, requests: u64, bytes: u64) {
+        let counters = self.counters(Operation::Read);
+        counters.requests.fetch_add(requests, Ordering::Relaxed);
+        counters.bytes_in.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     pub(crate) fn record_request(&self, operation: Operation) {
         let counters = self.counters(operation);
         counters.requests.fetch_add(1, Ordering::Relaxed);

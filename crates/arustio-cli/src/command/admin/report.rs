@@ -345,6 +345,7 @@ mod tests {
         let no_nodes = BlockNodes {
             nodes: Vec::new(),
             epoch: 1,
+            pin_problems: Vec::new(),
         };
         assert!(states(&no_nodes).starts_with("no nodes"));
         assert_eq!(cache(&no_nodes), "none");

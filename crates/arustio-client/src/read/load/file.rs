@@ -1,61 +1,74 @@
 //! Loads one file: finds its missing blocks, copies blocks between nodes, and verifies the result.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::cluster::{ClusterView, NodeInfo};
-use arustio_types::{BlockKey, ErrorKind};
-use futures::future::join_all;
+use arustio_types::meta::FileStatus;
+use arustio_types::{BlockKey, ErrorKind, EvictionHint, placement};
+use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
 
-use super::{COPY_CHUNK_BYTES, LoadJob};
-use crate::block::{BlockExtent, BlockPart, BlockRead, BlockWriteResult, NodeWrite};
-use crate::cache::BlockCache;
-use crate::cache::fill::checksum;
+use super::LoadJob;
+use crate::block::{BlockPart, BlockRead};
+use crate::cache::loaders::COPY_CHUNK_BYTES;
 use crate::error::{FsError, Result};
 use crate::read::fetch::Fetcher;
-use crate::read::open_content::Counters;
+use crate::read::open_content::{Counters, OpenContent};
 use crate::read::plan;
 
 /// The number of blocks whose cache state is queried together.
-const MAX_BLOCKS_PER_BATCH: usize = 1024;
-/// The number of store fetches (each for a run of adjacent blocks), copies between nodes or
-/// verifications that run concurrently for one file.
-const RUN_CONCURRENCY: usize = 8;
-/// The timeout for a load's data requests to a node. It is longer than the read timeout because no
-/// reader waits for them.
-pub(super) const LOAD_NODE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MAX_BLOCKS_PER_BATCH: usize = 1024;
+/// The number of blocks of one file that are verified concurrently.
+const VERIFY_CONCURRENCY: usize = 8;
+/// The timeout for reading a block back. It is longer than the read timeout because no reader waits.
+const VERIFY_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Loads one file as part of a load job.
 #[derive(Debug)]
-pub(super) struct Loader<'a> {
+pub(super) struct FileLoad<'a> {
     pub(super) job: &'a LoadJob,
     pub(super) fetcher: Fetcher,
+    /// The file's latest order, and when it was requested. The lock is held during that request.
+    pub(super) order: tokio::sync::Mutex<Option<(Instant, SignedLoadOrder)>>,
 }
 
 /// A block that is missing from at least one of the nodes that should hold it.
 #[derive(Debug, Clone)]
-pub(super) struct MissingBlock {
-    pub(super) key: BlockKey,
-    /// The content ranges that still have to be loaded, ascending and chunk-aligned.
-    pub(super) missing: Vec<Range<u64>>,
-    /// A node that has the complete block, and the nodes to copy it to. `None` if no node has it.
-    copy_plan: Option<(NodeInfo, Vec<NodeInfo>)>,
+struct MissingBlock<'a> {
+    key: BlockKey,
+    /// The nodes that should hold the block and do not, in order of preference.
+    lacking: Vec<&'a NodeInfo>,
+    /// A node that has the complete block.
+    source: Option<&'a NodeInfo>,
 }
 
-impl MissingBlock {
-    /// Creates a block whose `missing` content ranges must be fetched from the store.
-    #[cfg(test)]
-    pub(super) fn from_store(key: BlockKey, missing: Vec<Range<u64>>) -> Self {
-        Self {
-            key,
-            missing,
-            copy_plan: None,
+impl<'a> FileLoad<'a> {
+    pub(super) async fn new(
+        job: &'a LoadJob,
+        mut status: FileStatus,
+        counters: Arc<Counters>,
+    ) -> Result<Self> {
+        if job.options.replicas.is_some() {
+            status.replicas = u8::try_from(job.replicas).ok();
         }
+        let fetcher = Fetcher {
+            content: Arc::new(OpenContent::new(&job.read_path, status).await?),
+            read_path: Arc::clone(&job.read_path),
+            counters,
+            stream: None,
+        };
+        fetcher.check_mount().await?;
+        Ok(Self {
+            job,
+            fetcher,
+            order: Default::default(),
+        })
     }
-}
 
-impl Loader<'_> {
     /// Returns the keys of the file's blocks, in batches.
     fn block_batches(&self) -> impl Iterator<Item = Vec<BlockKey>> {
         let content = &self.fetcher.content;
@@ -73,7 +86,7 @@ impl Loader<'_> {
         start..start + self.length(key)
     }
 
-    fn length(&self, key: &BlockKey) -> u64 {
+    pub(super) fn length(&self, key: &BlockKey) -> u64 {
         key.len_in(self.fetcher.content.length())
     }
 
@@ -86,125 +99,172 @@ impl Loader<'_> {
     /// Loads every block of the file onto the nodes that should hold it.
     pub(super) async fn load(&self) -> Result<()> {
         for batch in self.block_batches() {
-            let missing_blocks = self.find_missing(&batch).await?;
-            let all: u64 = batch.iter().map(|key| self.length(key)).sum();
-            let missing: u64 = missing_blocks
-                .iter()
-                .map(|block| self.length(&block.key))
-                .sum();
-            self.report_cached(all - missing).await;
-            self.load_blocks(missing_blocks, true).await?;
+            self.load_blocks(&batch, true).await?;
         }
         Ok(())
     }
 
-    /// Loads `missing_blocks` by copying them from other nodes or fetching them from the store.
-    /// Emits progress events if `report_progress` is set.
-    async fn load_blocks(
-        &self,
-        missing_blocks: Vec<MissingBlock>,
-        report_progress: bool,
-    ) -> Result<()> {
-        let keys: Vec<BlockKey> = missing_blocks.iter().map(|block| block.key).collect();
+    /// Loads the missing ones of `keys` by copying them from other nodes or fetching them from the
+    /// store. Emits progress events if `report_progress` is set.
+    async fn load_blocks(&self, keys: &[BlockKey], report_progress: bool) -> Result<()> {
+        let view = self.job.read_path.cache.view().await?;
+        let missing_blocks = self.find_missing(&view, keys).await;
+        if report_progress {
+            let all: u64 = keys.iter().map(|key| self.length(key)).sum();
+            let missing = missing_blocks.iter().map(|block| self.length(&block.key));
+            let cached = all - missing.sum::<u64>();
+            self.report_cached(cached).await;
+        }
         let mut to_fetch = self.copy_all(missing_blocks, report_progress).await?;
-        to_fetch.sort_by_key(|block| block.key.index);
-        if !to_fetch.is_empty() {
-            let runs = futures::stream::iter(self.group_into_runs(to_fetch));
-            let fills = runs
-                .map(|run| self.fill_run(run, report_progress))
-                .buffer_unordered(RUN_CONCURRENCY);
-            fills.try_collect::<Vec<()>>().await?;
-            // Blocks that other clients fetched are on one node only, so replicate them.
-            if self.job.replicas > 1 {
-                let rest = self.find_missing(&keys).await?;
-                let rest = self.copy_all(rest, false).await?;
-                return self.check_fully_replicated(&rest);
-            }
+        if to_fetch.is_empty() {
+            return Ok(());
         }
-        Ok(())
-    }
-
-    fn check_fully_replicated(&self, rest: &[MissingBlock]) -> Result<()> {
-        if rest.is_empty() {
+        to_fetch.sort_by_key(|block| block.key.index);
+        let mut fetches = Vec::new();
+        for run in self.group_into_runs(to_fetch) {
+            fetches.push(self.fetch_run(run, report_progress));
+        }
+        let fetches = futures::stream::iter(fetches).buffer_unordered(self.job.concurrency);
+        fetches.try_collect::<()>().await?;
+        let replicas = self.fetcher.content.replicas;
+        if replicas == 1 {
+            return Ok(());
+        }
+        let rest = self.find_missing(&view, keys).await;
+        let rest = self.copy_all(rest, false).await?.len();
+        if rest == 0 {
             return Ok(());
         }
         let message = format!(
-            "{} of its blocks could not be replicated to all {} nodes; see: arustio fs location",
-            rest.len(),
-            self.job.replicas
+            "{rest} of its blocks could not be replicated to all {replicas} nodes; see: arustio fs \
+             location"
         );
         Err(FsError::new(ErrorKind::Unavailable, message))
     }
 
-    /// Returns those of `blocks` that are missing or incomplete on at least one node that should
-    /// hold them.
-    async fn find_missing(&self, blocks: &[BlockKey]) -> Result<Vec<MissingBlock>> {
-        let cache = &self.job.read_path.cache;
-        let view = cache.view().await?;
-        let single_block_extent = |key: &BlockKey| BlockExtent {
-            content: key.content,
-            size: key.size,
-            first: key.index,
-            blocks: 1,
-        };
-        let extents: Vec<_> = blocks.iter().map(single_block_extent).collect();
-        let counts = view
-            .nodes
-            .iter()
-            .map(|node| cache.retain_on(node, &extents));
-        let counts = join_all(counts).await;
-        let mut missing_blocks = Vec::new();
-        for (index, key) in blocks.iter().enumerate() {
-            let range = self.range(key);
-            let has_whole_block = |node: &NodeInfo| {
-                let nodes = view.nodes.iter().zip(&counts);
-                let mut counted = nodes.filter(|(counted, _)| counted.id == node.id);
-                let count = counted.find_map(|(_, counts)| counts.get(index).copied());
-                count.is_some_and(|bytes| bytes >= range.end - range.start)
-            };
-            let targets = cache.write_targets(&view, key, self.job.replicas);
-            let lacking = targets.iter().filter(|node| !has_whole_block(node));
-            let lacking: Vec<NodeInfo> = lacking.map(|node| (*node).clone()).collect();
-            if lacking.is_empty() && !targets.is_empty() {
-                continue;
-            }
-            let source = view
-                .nodes
-                .iter()
-                .find(|node| has_whole_block(node))
-                .cloned();
-            missing_blocks.push(MissingBlock {
-                key: *key,
-                missing: vec![range],
-                copy_plan: source.map(|source| (source, lacking)),
+    /// Has the loaders fetch a run of adjacent blocks, and fetches in this process what they do not.
+    async fn fetch_run(&self, run: Vec<MissingBlock<'_>>, report_progress: bool) -> Result<()> {
+        let mut jobs = Vec::new();
+        for blocks in run.chunk_by(|a, b| a.lacking.first() == b.lacking.first()) {
+            let owner = blocks.first().and_then(|block| block.lacking.first());
+            let keys: Vec<BlockKey> = blocks.iter().map(|block| block.key).collect();
+            jobs.push(async move {
+                let is_loaded = match owner {
+                    Some(owner) => self.fetch_by_loader(owner, &keys).await.is_ok(),
+                    None => false,
+                };
+                (keys, is_loaded)
             });
         }
-        Ok(missing_blocks)
+        let mut rest = Vec::new();
+        for (keys, is_loaded) in join_all(jobs).await {
+            if !is_loaded {
+                rest.extend(keys);
+            } else if report_progress {
+                let bytes = keys.iter().map(|key| self.length(key)).sum();
+                self.job.report_progress(bytes).await;
+            }
+        }
+        let is_next = |run: &[BlockKey], key: &BlockKey| {
+            run.last().is_some_and(|last| last.index + 1 == key.index)
+        };
+        let runs = plan::group(rest, is_next);
+        for run in runs {
+            Box::pin(self.fill_run(run, report_progress)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns those of `keys` that are missing or incomplete on a node that should hold them.
+    async fn find_missing<'v>(
+        &self,
+        view: &'v ClusterView,
+        keys: &[BlockKey],
+    ) -> Vec<MissingBlock<'v>> {
+        let cache = &self.job.read_path.cache;
+        let replicas = self.fetcher.content.replicas;
+        // A node that does not respond is replaced by the next one in the ranking.
+        let mut usable: Vec<&NodeInfo> = view.nodes.iter().collect();
+        let (targets, counts) = loop {
+            let mut targets = Vec::new();
+            for key in keys {
+                let ranked = placement::ranked(view, key).into_iter();
+                let ranked = ranked.filter(|node| usable.iter().any(|it| it.id == node.id));
+                targets.extend(ranked.take(replicas).map(|node| (node, *key)));
+            }
+            let counts = cache
+                .count_blocks(targets.clone(), Some(EvictionHint::Wanted))
+                .await;
+            match targets
+                .iter()
+                .find(|(node, key)| counts.on(node, *key).is_none())
+            {
+                Some((failed, _)) => usable.retain(|node| node.id != failed.id),
+                None => break (targets, counts),
+            }
+        };
+        let mut blocks = Vec::new();
+        let mut candidates = Vec::new();
+        let mut targets = targets.into_iter().peekable();
+        for &key in keys {
+            let mut block = MissingBlock {
+                key,
+                lacking: Vec::new(),
+                source: None,
+            };
+            while let Some((node, _)) = targets.next_if(|(_, next)| *next == key) {
+                if counts.on(node, key) >= Some(self.length(&key)) {
+                    block.source = Some(node);
+                } else {
+                    block.lacking.push(node);
+                }
+            }
+            if block.source.is_none() {
+                let others = placement::sources(view, &key, replicas).into_iter();
+                let others = others.filter(|node| !block.lacking.contains(node));
+                candidates.extend(others.map(|node| (node, key)));
+            }
+            if block.source.is_none() || !block.lacking.is_empty() {
+                blocks.push(block);
+            }
+        }
+        let counts = cache.count_blocks(candidates, None).await;
+        for block in blocks.iter_mut().filter(|block| block.source.is_none()) {
+            block.source = counts.holder(view, block.key, self.length(&block.key));
+        }
+        blocks
     }
 
     /// Copies the blocks that some node already has. Returns those that must be fetched from the
     /// store.
-    async fn copy_all(
+    async fn copy_all<'v>(
         &self,
-        missing_blocks: Vec<MissingBlock>,
+        blocks: Vec<MissingBlock<'v>>,
         report_progress: bool,
-    ) -> Result<Vec<MissingBlock>> {
-        let copies = futures::stream::iter(missing_blocks)
-            .map(|block| self.copy_one(block, report_progress));
-        let copies: Vec<Option<MissingBlock>> = copies
-            .buffer_unordered(RUN_CONCURRENCY)
-            .try_collect()
-            .await?;
-        Ok(copies.into_iter().flatten().collect())
+    ) -> Result<Vec<MissingBlock<'v>>> {
+        let mut copies = Vec::new();
+        for block in blocks {
+            copies.push(self.copy_one(block, report_progress));
+        }
+        let copies = futures::stream::iter(copies).buffer_unordered(self.job.concurrency);
+        let rest: Vec<Option<MissingBlock<'v>>> = copies.try_collect().await?;
+        Ok(rest.into_iter().flatten().collect())
     }
 
     /// Copies `block` between nodes. Returns it if it must be fetched from the store instead.
-    async fn copy_one(
+    async fn copy_one<'v>(
         &self,
-        block: MissingBlock,
+        block: MissingBlock<'v>,
         report_progress: bool,
-    ) -> Result<Option<MissingBlock>> {
-        if !self.copy(&block).await? {
+    ) -> Result<Option<MissingBlock<'v>>> {
+        let Some(source) = block.source.filter(|_| !block.lacking.is_empty()) else {
+            return Ok(Some(block));
+        };
+        let mut copies = Vec::new();
+        for target in &block.lacking {
+            copies.push(self.copy(target, source, block.key));
+        }
+        if try_join_all(copies).await?.contains(&false) {
             return Ok(Some(block));
         }
         if report_progress {
@@ -213,36 +273,20 @@ impl Loader<'_> {
         Ok(None)
     }
 
-    /// Copies `block` from a node that has it to the nodes that lack it. Returns `false` if no node
-    /// has it, reading it fails, or any write fails.
-    async fn copy(&self, block: &MissingBlock) -> Result<bool> {
-        let Some((source, lacking)) = &block.copy_plan else {
-            return Ok(false);
-        };
-        let range = self.range(&block.key);
-        for chunk in plan::segments(range, COPY_CHUNK_BYTES, COPY_CHUNK_BYTES) {
-            let _permit = self.job.reserve_buffer(chunk.end - chunk.start).await?;
-            let Some(parts) = self.read_back(source, block.key, &chunk).await else {
-                return Ok(false);
-            };
-            let pieces: Vec<_> = parts.into_iter().map(|part| part.bytes).collect();
-            let write = NodeWrite {
-                key: block.key,
-                mount: self.fetcher.content.mounted.id(),
-                block_length: self.length(&block.key),
-                offset: chunk.start - block.key.start(),
-                checksum: checksum(&pieces),
-                pieces,
-                wanted: true,
-            };
-            let writes = lacking
-                .iter()
-                .map(|node| self.write_to_node(node, write.clone()));
-            if join_all(writes).await.iter().any(Result::is_err) {
-                return Ok(false);
-            }
+    /// Copies a block with the loader of `target`, or else through this process. Returns whether
+    /// `target` now has it.
+    async fn copy(&self, target: &NodeInfo, source: &NodeInfo, key: BlockKey) -> Result<bool> {
+        if let Ok(is_complete) = self.job.copy_by_loader(target, source, key).await {
+            return Ok(is_complete);
         }
-        Ok(true)
+        let length = self.length(&key);
+        let _permit = self
+            .job
+            .reserve_buffer(length.min(COPY_CHUNK_BYTES))
+            .await?;
+        let cache = &self.job.read_path.cache;
+        let copy = cache.copy_range(target, source, key, 0..length, Some(EvictionHint::Wanted));
+        Ok(Box::pin(copy).await.unwrap_or(false))
     }
 
     /// Reads the content range `range` of one block from `node` and verifies its checksums. Returns
@@ -262,7 +306,7 @@ impl Loader<'_> {
             lane: None,
         };
         let cache = &self.job.read_path.cache;
-        let result = cache.read_checked(node, request, LOAD_NODE_TIMEOUT).await;
+        let result = cache.read_checked(node, request, VERIFY_NODE_TIMEOUT).await;
         let mut parts = self.fetcher.count_corruption(result).ok()?;
         parts.sort_by_key(|part| part.offset);
         let mut next_offset = wanted.start;
@@ -273,12 +317,6 @@ impl Loader<'_> {
             next_offset += part.bytes.len() as u64;
         }
         (next_offset == wanted.end).then_some(parts)
-    }
-
-    /// Writes data to the cache of `node` without first acquiring a fill lease (the right to fetch
-    /// that range for the node).
-    pub(super) async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> Result<()> {
-        write_to_node(&self.job.read_path.cache, node, write, None).await
     }
 
     /// Verifies the file's version against the store and its cached blocks against their checksums.
@@ -296,8 +334,7 @@ impl Loader<'_> {
 
     /// Reloads the `invalid` blocks, and fails if any is still missing or corrupt afterward.
     async fn repair(&self, invalid: &[BlockKey]) -> Result<()> {
-        let missing_blocks = self.find_missing(invalid).await?;
-        self.load_blocks(missing_blocks, false).await?;
+        self.load_blocks(invalid, false).await?;
         let still_invalid = self.find_invalid(invalid).await?;
         if still_invalid.is_empty() {
             return Ok(());
@@ -316,7 +353,7 @@ impl Loader<'_> {
         let view = self.job.read_path.cache.view().await?;
         let checks = futures::stream::iter(blocks.to_vec()).map(|key| self.check_block(&view, key));
         let checks: Vec<Option<BlockKey>> = checks
-            .buffer_unordered(RUN_CONCURRENCY)
+            .buffer_unordered(VERIFY_CONCURRENCY)
             .try_collect()
             .await?;
         Ok(checks.into_iter().flatten().collect())
@@ -324,7 +361,7 @@ impl Loader<'_> {
 
     async fn check_block(&self, view: &ClusterView, key: BlockKey) -> Result<Option<BlockKey>> {
         let cache = &self.job.read_path.cache;
-        let targets = cache.write_targets(view, &key, self.job.replicas);
+        let targets = cache.write_targets(view, &key, self.fetcher.content.replicas);
         for node in &targets {
             for chunk in plan::segments(self.range(&key), COPY_CHUNK_BYTES, COPY_CHUNK_BYTES) {
                 let _permit = self.job.reserve_buffer(chunk.end - chunk.start).await?;
@@ -338,7 +375,10 @@ impl Loader<'_> {
 
     /// Groups blocks into contiguous runs, each of which is fetched with one store request (see R6
     /// in `docs/semantics.md`).
-    fn group_into_runs(&self, missing_blocks: Vec<MissingBlock>) -> Vec<Vec<MissingBlock>> {
+    fn group_into_runs<'v>(
+        &self,
+        missing_blocks: Vec<MissingBlock<'v>>,
+    ) -> Vec<Vec<MissingBlock<'v>>> {
         let read = &self.job.read_path.config;
         let length = self.fetcher.content.length();
         let max_bytes = if length <= read.whole_object.get() {
@@ -351,33 +391,5 @@ impl Loader<'_> {
             let next = run.last().map_or(0, |last| last.key.index + 1);
             next == block.key.index && self.range(&block.key).end - start <= max_bytes
         })
-    }
-}
-
-/// Writes data to the cache of `node`. `lease` identifies the fill lease (the right to fetch that
-/// range for the node), if one is held. Fails unless the node acknowledges that it has the data.
-pub(super) async fn write_to_node(
-    cache: &BlockCache,
-    node: &NodeInfo,
-    write: NodeWrite,
-    lease: Option<u64>,
-) -> Result<()> {
-    match cache.write(node, write, lease, LOAD_NODE_TIMEOUT).await {
-        Ok(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => Ok(()),
-        Ok(BlockWriteResult::Rejected(reason)) => {
-            let message = format!(
-                "the block node at {} rejected a block: {reason}",
-                node.address
-            );
-            Err(FsError::new(ErrorKind::NoSpace, message))
-        }
-        Ok(BlockWriteResult::LeaseLost) => {
-            let message = format!(
-                "the fill lease at the block node at {} was lost",
-                node.address
-            );
-            Err(FsError::new(ErrorKind::Timeout, message))
-        }
-        Err(error) => Err(FsError::caused_by(error)),
     }
 }

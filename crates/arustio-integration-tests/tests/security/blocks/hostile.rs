@@ -52,10 +52,12 @@ pub(super) enum Probe {
     RemoveBlock,
     RemoveContent,
     RemoveMount,
+    Load,
+    LoadLocalCopy,
 }
 
 impl Probe {
-    pub(super) const ALL: [Self; 18] = [
+    pub(super) const ALL: [Self; 20] = [
         Self::Ping,
         Self::Release,
         Self::Cancel,
@@ -74,12 +76,16 @@ impl Probe {
         Self::RemoveBlock,
         Self::RemoveContent,
         Self::RemoveMount,
+        Self::Load,
+        Self::LoadLocalCopy,
     ];
 
     pub(super) fn needed_access(self) -> Option<Access> {
         match self {
             Self::Ping | Self::Release | Self::Cancel => None,
-            Self::Read | Self::Pass | Self::Stat | Self::ReadMany => Some(Access::Read),
+            Self::Read | Self::Pass | Self::Stat | Self::ReadMany | Self::LoadLocalCopy => {
+                Some(Access::Read)
+            }
             _ => Some(Access::ReadFill),
         }
     }
@@ -93,6 +99,7 @@ impl Probe {
             Self::Pass => FrameOperation::Pass,
             Self::Stat | Self::HintWanted | Self::HintUnwanted => FrameOperation::Stat,
             Self::ReadMany => FrameOperation::ReadMany,
+            Self::Load | Self::LoadLocalCopy => FrameOperation::Load,
             Self::Write | Self::WriteInFile => FrameOperation::Write,
             Self::Fill | Self::RenewLease | Self::EndLease => FrameOperation::Fill,
             Self::RemoveBlock | Self::RemoveContent | Self::RemoveMount => FrameOperation::Remove,
@@ -103,8 +110,10 @@ impl Probe {
     pub(super) fn success(self, transport: Transport) -> Status {
         match self {
             Self::Pass | Self::WriteInFile if transport != Transport::Unix => Status::Unsupported,
-            // The probe passes no descriptor.
-            Self::WriteInFile => Status::Failed(ErrorKind::InvalidArgument),
+            // The probes pass no descriptor and no valid job.
+            Self::WriteInFile | Self::Load | Self::LoadLocalCopy => {
+                Status::Failed(ErrorKind::InvalidArgument)
+            }
             Self::TakeLease => Status::YouFill,
             _ => Status::Ok,
         }
@@ -133,6 +142,8 @@ impl Probe {
             Self::Write => (target.missing, Flags::NONE, DATA.to_vec()),
             Self::WriteInFile => (target.missing, Flags::IN_FILE, Vec::new()),
             Self::Fill => (target.leased, Flags::NONE, DATA.to_vec()),
+            Self::Load => (target.missing, Flags::WANTED, vec![0xff]),
+            Self::LoadLocalCopy => (target.missing, Flags::UNWANTED, vec![0xff]),
             Self::RemoveContent => (target.cached, Flags::OF_CONTENT, Vec::new()),
             Self::RemoveMount => {
                 header.mount = target.cached.content.mount();

@@ -1,0 +1,170 @@
+//! Has the loaders of block nodes do the transfers of a load, so that no data passes through the
+//! caller (Q7).
+//!
+//! A failure that would recur, as for a store that servers cannot reach, suspends that kind of job,
+//! so that a load of a million files does not wait for it a million times.
+
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_proto::node::v1::{LoadRequest, LoadResult};
+use arustio_types::cluster::NodeInfo;
+use arustio_types::{BlockKey, ErrorKind, EvictionHint, MountId, NodeId, ObjectHeaders};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::LoadJob;
+use super::file::FileLoad;
+use crate::cache::loaders::check_job;
+use crate::error::{FsError, Result};
+use crate::read::open_content::Counters;
+
+/// The number of jobs that one load has in flight on each loader. It hides the time to first byte
+/// of small files.
+pub(super) const JOBS_PER_LOADER: usize = 16;
+/// The minimum time for which a failure suspends its route.
+const MIN_SUSPENSION: Duration = Duration::from_secs(10);
+/// The length of a suspension as a multiple of the time that the failed job took, which limits the
+/// share of a load that is spent on timeouts.
+const SUSPENSION_FACTOR: u32 = 20;
+
+/// The loader that runs a job, and where it gets the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Route {
+    FromStore(NodeId, MountId),
+    FromNode(NodeId, NodeId),
+}
+
+/// The state of the loaders that one load uses. The locks are never held together.
+#[derive(Debug, Default)]
+pub(super) struct Delegation {
+    permits: Mutex<HashMap<NodeId, Arc<Semaphore>>>,
+    /// The end and the cause of each suspension.
+    suspended: Mutex<HashMap<Route, (Instant, FsError)>>,
+}
+
+impl Delegation {
+    /// Runs `job` when its loader has capacity, unless `route` is suspended.
+    async fn run<T>(&self, route: Route, job: impl Future<Output = Result<T>>) -> Result<T> {
+        let (Route::FromStore(node, _) | Route::FromNode(node, _)) = route;
+        let new_permits = || Arc::new(Semaphore::new(JOBS_PER_LOADER));
+        let permits = Arc::clone(self.permits.lock().entry(node).or_insert_with(new_permits));
+        // The semaphore is never closed.
+        let _permit = permits.acquire().await;
+        let started = Instant::now();
+        if let Some((until, error)) = self.suspended.lock().get(&route)
+            && *until > started
+        {
+            return Err(error.clone());
+        }
+        job.await.inspect_err(|error| {
+            tracing::debug!(?route, %error, "a loader did not complete its job");
+            if !is_file_changed(error) {
+                let duration = MIN_SUSPENSION.max(started.elapsed() * SUSPENSION_FACTOR);
+                let suspension = (Instant::now() + duration, error.clone());
+                self.suspended.lock().insert(route, suspension);
+            }
+        })
+    }
+}
+
+/// Returns whether a job failed with `error` because its file has changed since it was listed.
+pub(super) fn is_file_changed(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::Stale | ErrorKind::Conflict)
+}
+
+impl LoadJob {
+    /// Has the loader of `target` copy a block from `source`. Returns whether it now has all of it.
+    pub(super) async fn copy_by_loader(
+        &self,
+        target: &NodeInfo,
+        source: &NodeInfo,
+        key: BlockKey,
+    ) -> Result<bool> {
+        let cache = &self.read_path.cache;
+        let hint = Some(EvictionHint::Wanted);
+        let copy = cache.copy_block(target, source.id, key, 0..key.size.bytes(), hint);
+        self.delegation
+            .run(Route::FromNode(target.id, source.id), Box::pin(copy))
+            .await
+    }
+}
+
+impl FileLoad<'_> {
+    /// Has the loader of `owner` fetch the adjacent blocks `keys` from the store.
+    pub(super) async fn fetch_by_loader(&self, owner: &NodeInfo, keys: &[BlockKey]) -> Result<()> {
+        let Some(first) = keys.first() else {
+            return Ok(());
+        };
+        let bytes: u64 = keys.iter().map(|key| self.length(key)).sum();
+        let fetch = async {
+            if let Some(limiter) = &self.job.limiter {
+                // Without an order, the caller fetches these bytes and must not wait for them twice.
+                self.signed_order().await?;
+                limiter.acquire(bytes).await;
+            }
+            let request = LoadRequest {
+                order: self.signed_order().await?,
+                blocks: keys.len() as u64,
+                bandwidth: self.job.options.bandwidth.map_or(0, NonZeroU64::get),
+                ..LoadRequest::default()
+            };
+            let cache = &self.job.read_path.cache;
+            let result = cache.run_loader_job(owner, *first, None, request).await?;
+            self.record_store_reads(&result).await;
+            check_job(owner, &result)?;
+            let cached_bytes = bytes.saturating_sub(result.store_bytes);
+            Counters::add(&self.fetcher.counters.cache_bytes, cached_bytes);
+            Ok(())
+        };
+        let route = Route::FromStore(owner.id, first.content.mount());
+        self.job.delegation.run(route, Box::pin(fetch)).await
+    }
+
+    /// Returns the file's order, which is renewed after half of its lifetime.
+    async fn signed_order(&self) -> Result<Bytes> {
+        let mut cached = self.order.lock().await;
+        if let Some((requested_at, signed)) = &*cached
+            && requested_at.elapsed() < Duration::from_millis(signed.valid_millis / 2)
+        {
+            return Ok(signed.order.clone());
+        }
+        let requested_at = Instant::now();
+        let content = &self.fetcher.content;
+        let metadata = &self.job.read_path.metadata;
+        let signed = metadata
+            .sign_load(content.mounted.id(), content.object().source)
+            .await?;
+        let order = signed.order.clone();
+        *cached = Some((requested_at, signed));
+        Ok(order)
+    }
+
+    /// Counts a loader's store requests as this client's, and retains what they showed (S8, U2).
+    async fn record_store_reads(&self, result: &LoadResult) {
+        let counters = &self.fetcher.counters;
+        let content = &self.fetcher.content;
+        Counters::add(&counters.ufs_bytes, result.store_bytes);
+        Counters::add(&counters.ufs_requests, result.store_requests);
+        let metrics = &content.mounted.usage.ufs;
+        metrics.record_delegated_reads(result.store_requests, result.store_bytes);
+        if result.store_bytes == 0 || content.status.is_link() {
+            return;
+        }
+        if !result.is_regular_file {
+            Box::pin(self.fetcher.record_symlink()).await;
+        } else if let Ok(headers) = result
+            .headers
+            .clone()
+            .map(ObjectHeaders::try_from)
+            .transpose()
+        {
+            let ufs_sync = &self.job.read_path.ufs_sync;
+            ufs_sync.observe_regular_file(&content.mounted, &content.status, headers.map(Arc::new));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds the blocks that their owners lack, and has the loaders restore them (Q4).
+//!
+//! Unlike a load, a repair never transfers data itself, and never substitutes another node for an
+//! owner that does not respond.
+
+use std::sync::Arc;
+
+use arustio_types::cluster::{ClusterView, NodeInfo};
+use arustio_types::meta::FileStatus;
+use arustio_types::{BlockKey, placement};
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+
+use super::LoadJob;
+use super::delegate::is_file_changed;
+use super::file::FileLoad;
+use crate::error::{FsError, Result};
+use crate::fs::LoadOptions;
+use crate::read::ReadPath;
+
+/// The number of blocks whose cache state is queried together.
+const MAX_BLOCKS_PER_QUERY: usize = 4096;
+/// The number of transfers in flight for each node. It leaves most of a link to the readers.
+const TRANSFERS_PER_NODE: usize = 4;
+
+/// One repair of the cache, for a fixed cluster view.
+#[derive(Debug)]
+pub struct CacheRepair {
+    job: LoadJob,
+    view: ClusterView,
+}
+
+/// The blocks that [`CacheRepair::find_lost`] has found.
+#[derive(Debug)]
+pub struct LostBlocks(Vec<(Arc<FileStatus>, BlockKey)>);
+
+impl LostBlocks {
+    /// Returns the total size of the blocks in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.0.iter().map(|(file, key)| key.len_in(file.size)).sum()
+    }
+}
+
+impl CacheRepair {
+    pub(crate) async fn new(read_path: &Arc<ReadPath>, view: ClusterView) -> Result<Self> {
+        let (events, _) = mpsc::channel(1);
+        let job = LoadJob::new(read_path, LoadOptions::new().replicas(1), events).await?;
+        Ok(Self { job, view })
+    }
+
+    /// Returns the blocks of `files` that their primary owners report as incomplete.
+    pub fn find_lost(&self, files: Vec<FileStatus>) -> BoxFuture<'_, LostBlocks> {
+        Box::pin(async move {
+            let mut blocks = files.into_iter().flat_map(blocks_of).peekable();
+            let mut lost = Vec::new();
+            while blocks.peek().is_some() {
+                let mut batch = Vec::new();
+                for (file, key) in blocks.by_ref().take(MAX_BLOCKS_PER_QUERY) {
+                    batch
+                        .extend(placement::owner(&self.view, &key).map(|owner| (file, key, owner)));
+                }
+                let query = batch.iter().map(|(_, key, owner)| (*owner, *key)).collect();
+                let counts = self.job.read_path.cache.count_blocks(query, None).await;
+                for (file, key, owner) in batch {
+                    if counts
+                        .on(owner, key)
+                        .is_some_and(|bytes| bytes < key.len_in(file.size))
+                    {
+                        lost.push((file, key));
+                    }
+                }
+            }
+            LostBlocks(lost)
+        })
+    }
+
+    /// Restores each block from any node that has it, or else from the store. Returns the restored
+    /// bytes, and the first error.
+    pub fn restore(&self, lost: LostBlocks) -> BoxFuture<'_, (u64, Option<FsError>)> {
+        Box::pin(async move {
+            let mut restored_bytes = 0;
+            let mut first_error = None;
+            for batch in lost.0.chunks(MAX_BLOCKS_PER_QUERY) {
+                let mut query = Vec::new();
+                for node in &self.view.nodes {
+                    query.extend(batch.iter().map(|(_, key)| (node, *key)));
+                }
+                let counts = self.job.read_path.cache.count_blocks(query, None).await;
+                let mut jobs = Vec::new();
+                for (file, key) in batch {
+                    let source = counts.holder(&self.view, *key, key.len_in(file.size));
+                    jobs.push(self.restore_block(file, *key, source));
+                }
+                let concurrency = TRANSFERS_PER_NODE * self.view.nodes.len();
+                let mut jobs = futures::stream::iter(jobs).buffer_unordered(concurrency);
+                while let Some(result) = jobs.next().await {
+                    match result {
+                        Ok(bytes) => restored_bytes += bytes,
+                        Err(error) => first_error = first_error.or(Some(error)),
+                    }
+                }
+            }
+            (restored_bytes, first_error)
+        })
+    }
+
+    /// Restores one block on its owner, and returns its length in bytes.
+    async fn restore_block(
+        &self,
+        file: &FileStatus,
+        key: BlockKey,
+        source: Option<&NodeInfo>,
+    ) -> Result<u64> {
+        let Some(owner) = placement::owner(&self.view, &key) else {
+            return Ok(0);
+        };
+        let is_copied = match source {
+            Some(source) => self
+                .job
+                .copy_by_loader(owner, source, key)
+                .await
+                .unwrap_or(false),
+            None => false,
+        };
+        if !is_copied {
+            Box::pin(self.fetch_block(file, key, owner)).await?;
+        }
+        Ok(key.len_in(file.size))
+    }
+
+    async fn fetch_block(&self, file: &FileStatus, key: BlockKey, owner: &NodeInfo) -> Result<()> {
+        let loader = FileLoad::new(&self.job, file.clone(), Arc::default()).await?;
+        let fetched = loader.fetch_by_loader(owner, &[key]).await;
+        if fetched.as_ref().is_err_and(is_file_changed) {
+            // The next repair then loads the file's current version.
+            self.job.read_path.ufs_sync.refresh(file, true).await?;
+        }
+        fetched
+    }
+}
+
+fn blocks_of(file: FileStatus) -> impl Iterator<Item = (Arc<FileStatus>, BlockKey)> {
+    let file = Arc::new(file);
+    let size = file.block_size;
+    (0..file.size.div_ceil(size.bytes())).map_while(move |index| {
+        let content = file.content_id()?;
+        Some((
+            Arc::clone(&file),
+            BlockKey {
+                content,
+                size,
+                index,
+            },
+        ))
+    })
+}
