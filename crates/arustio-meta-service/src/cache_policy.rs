@@ -5,9 +5,10 @@
 //!
 //! Lock order: `state`, then `quotas`, then the state machine.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
+use arustio_proto::admin::v1::IncompletePin;
 use arustio_proto::node::v1::{CachePolicy, PinProgress, TierUsage};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::pin::{Pin, PinStatus};
@@ -19,6 +20,8 @@ use tokio::sync::Notify;
 /// The share of the cache that pins may take. Nodes protect up to 90%, which leaves a margin for
 /// uneven placement and for the blocks of a failed node.
 const MAX_PINNED_PERCENT: u128 = 75;
+/// The share of its capacity that a node protects.
+const MAX_PROTECTED_PERCENT: u128 = 90;
 /// The number of content IDs per heartbeat response: 1 MiB, well within the gRPC message limit.
 const MAX_IDS_PER_PAGE: usize = 1 << 16;
 
@@ -57,6 +60,10 @@ struct State {
     /// The version of the quotas that each node enforces. A node has no entry from when it is sent
     /// other quotas until it acknowledges them.
     node_quota_versions: HashMap<NodeId, u64>,
+    /// The weights of the nodes for which the pins were last repaired.
+    repaired_weights: BTreeMap<u64, u32>,
+    /// The findings of the repair job, by the log index of the pin.
+    incomplete_pins: HashMap<LogIndex, IncompletePin>,
 }
 
 impl PolicyPublisher {
@@ -76,6 +83,12 @@ impl PolicyPublisher {
             (pin.changed_at, known.copied().unwrap_or(state.generation))
         };
         state.pin_generations = policy.pins.iter().map(first_generation).collect();
+        let State {
+            incomplete_pins,
+            pin_generations,
+            ..
+        } = &mut *state;
+        incomplete_pins.retain(|pin, _| pin_generations.contains_key(pin));
         (state.version, state.policy) = (version, policy);
     }
 
@@ -138,12 +151,18 @@ impl PolicyPublisher {
             let share = u128::from(quota.get()) * u128::from(node.weight) / total_weight;
             (mount.get(), share as u64)
         };
-        let weights = owners(view).filter(|_| !quotas.is_empty());
+        let mut weights = BTreeMap::new();
+        let mut repaired_weights = BTreeMap::new();
+        if !quotas.is_empty() || !contents.is_empty() {
+            weights = weights_of(view);
+            if weights != state.repaired_weights {
+                repaired_weights.clone_from(&state.repaired_weights);
+            }
+        }
         Some(CachePolicy {
             node: node.id.get(),
-            weights: weights
-                .map(|owner| (owner.id.get(), owner.weight))
-                .collect(),
+            weights,
+            repaired_weights,
             quota_version,
             quotas: quotas.iter().map(share).collect(),
             version: state.version,
@@ -151,6 +170,41 @@ impl PolicyPublisher {
             offset,
             page: ids.flat_map(|id| id.get().to_be_bytes()).collect(),
         })
+    }
+
+    /// Returns the pins, oldest first, and the contents that they protect.
+    pub(crate) fn pins(&self) -> (Vec<Pin>, PinnedContents) {
+        let state = self.state.lock();
+        let mut pins: Vec<Pin> = state
+            .policy
+            .pins
+            .iter()
+            .map(|(pin, _)| pin.clone())
+            .collect();
+        pins.sort_by_key(|pin| pin.changed_at);
+        (pins, state.policy.contents.clone())
+    }
+
+    /// Records that the pins have been repaired for `view`, so that nodes release their old copies.
+    pub(crate) fn set_repaired(&self, view: &ClusterView) {
+        self.state.lock().repaired_weights = weights_of(view);
+    }
+
+    /// Records why `pin` is incomplete, or with `None` that it is complete.
+    pub(crate) fn set_incomplete(&self, pin: &Pin, finding: Option<IncompletePin>) {
+        let findings = &mut self.state.lock().incomplete_pins;
+        match finding {
+            Some(finding) => findings.insert(pin.changed_at, finding),
+            None => findings.remove(&pin.changed_at),
+        };
+    }
+
+    /// Returns the current pins that the repair job has found to be incomplete.
+    pub(crate) fn incomplete_pins(&self) -> Vec<IncompletePin> {
+        let state = self.state.lock();
+        let pins = state.policy.pins.iter();
+        pins.filter_map(|(pin, _)| state.incomplete_pins.get(&pin.changed_at).cloned())
+            .collect()
     }
 
     /// Returns whether `node` has acknowledged the current quotas in `term`.
@@ -196,6 +250,19 @@ pub(crate) fn pin_capacity<'a>(
     }
     let cache = limits.into_iter().min().unwrap_or(0);
     Some(u64::try_from(cache * MAX_PINNED_PERCENT / 100).unwrap_or(u64::MAX))
+}
+
+/// Returns the bytes that nodes with this result of [`pin_capacity`] can protect.
+pub(crate) fn protected_capacity(pin_capacity: u64) -> u64 {
+    let bytes = u128::from(pin_capacity) * MAX_PROTECTED_PERCENT / MAX_PINNED_PERCENT;
+    u64::try_from(bytes).unwrap_or(u64::MAX)
+}
+
+/// Returns the weight of each node that receives new blocks, by node ID.
+pub(crate) fn weights_of(view: &ClusterView) -> BTreeMap<u64, u32> {
+    owners(view)
+        .map(|node| (node.id.get(), node.weight))
+        .collect()
 }
 
 /// Returns the nodes that receive new blocks.

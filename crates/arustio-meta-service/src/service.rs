@@ -29,7 +29,7 @@ use crate::deferred::Deferred;
 use crate::engines::Engine;
 use crate::error::{fatal_error, store_error};
 use crate::handshake::PeerHandshake;
-use crate::jobs::{garbage_collection, pin_resolver, recovery};
+use crate::jobs::{garbage_collection, pin_repair, pin_resolver, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
 use crate::rpc::admin;
@@ -221,6 +221,22 @@ impl MetadataService {
         jobs.spawn("recovery", job);
         let job = garbage_collection::collect(node(), interval, jobs.stop_token());
         jobs.spawn("garbage", job);
+    }
+
+    /// Starts the job that repairs pins, which runs until `jobs` is closed. All block nodes must
+    /// accept the credentials of `own_client`.
+    pub fn start_pin_repair(&self, own_client: OwnClient, jobs: &Tasks) {
+        let OwnClient {
+            address,
+            credentials,
+        } = own_client;
+        let job = pin_repair::run(
+            Arc::clone(&self.node),
+            address,
+            credentials,
+            jobs.stop_token(),
+        );
+        jobs.spawn("pin repair", Box::pin(job));
     }
 
     /// Saves the usage totals and transfers leadership. Call this before the handlers stop.

@@ -16,6 +16,8 @@ pub struct PinnedContents {
     ids: Arc<Vec<ContentId>>,
     /// The set includes only the blocks of which this node is the primary owner.
     placement: Arc<NodePlacement>,
+    /// If set, the set also includes the blocks of which this node was the primary owner here.
+    previous: Option<Arc<NodePlacement>>,
 }
 
 /// The inputs from which a node determines the blocks of which it is the primary owner.
@@ -56,6 +58,7 @@ impl PinnedContents {
         Self {
             ids: Arc::new(contents),
             placement: Arc::default(),
+            previous: None,
         }
     }
 
@@ -64,13 +67,23 @@ impl PinnedContents {
         Self {
             ids: Arc::clone(&self.ids),
             placement: Arc::clone(placement),
+            previous: None,
         }
+    }
+
+    /// Adds the blocks that the node owned in `previous`, which may not have moved yet.
+    #[must_use]
+    pub fn and_previous_copies(mut self, previous: NodePlacement) -> Self {
+        let was_owner = previous.weights.contains_key(&previous.node);
+        self.previous = was_owner.then(|| Arc::new(previous));
+        self
     }
 
     /// Returns whether the set includes the block `key`.
     pub fn contains(&self, key: BlockKey) -> bool {
         let id = Self::id_of(key.content, key.size);
-        self.ids.binary_search(&id).is_ok() && self.placement.is_primary_owner(key)
+        let mut placements = std::iter::once(&self.placement).chain(&self.previous);
+        self.ids.binary_search(&id).is_ok() && placements.any(|it| it.is_primary_owner(key))
     }
 
     /// Returns whether `selector` can select a block of the set, whether or not it is cached.

@@ -1,0 +1,373 @@
+//! Tests of the loaders of block nodes: loads, orders, pin repair and drains (Q4, Q7, Q8).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_admin::Admin;
+use arustio_client::internal::block::{BlockClient as _, FramedBlocks};
+use arustio_client::internal::entropy::Entropy;
+use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
+use arustio_client::{
+    Builder, ByteSize, CacheControl as _, Client, ErrorKind, FileSystem as _, ListOptions,
+    LoadEvent, LoadOptions, MountControl as _, MountRequest, PinOptions,
+};
+use arustio_proto::node::v1::LoadRequest;
+use arustio_server::{Role, ServerConfig};
+use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_testkit::test_cluster::{
+    HANG_TIMEOUT, SECRET, TestCluster, TestServer, eventually, p, with_timeout,
+};
+use arustio_types::cluster::NodeChange;
+use arustio_types::{BlockKey, NodeId};
+use arustio_ufs::registry::Environment;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use tokio::time::sleep;
+
+use crate::client::clients::FileSystemExt as _;
+use crate::client::nodes::wait_for_node_state;
+
+const FILES: u64 = 64;
+const FILE_BYTES: u64 = 100_000;
+const TOTAL_BYTES: u64 = FILES * FILE_BYTES;
+
+/// A metadata server, separate block nodes, and [`FILES`] uncached files under `/data/set`.
+struct Fixture {
+    cluster: TestCluster,
+    admin: Admin,
+    nodes: Vec<(NodeId, TestServer)>,
+    configure: fn(&mut ServerConfig),
+}
+
+/// Configures a cluster in which no node expires, and pins are checked only after a change of nodes.
+fn without_timers(config: &mut ServerConfig) {
+    config.metadata.nodes.heartbeat = Duration::from_millis(50);
+    config.metadata.nodes.expiry = Duration::from_secs(600);
+}
+
+impl Fixture {
+    async fn start(nodes: usize, configure: fn(&mut ServerConfig)) -> Self {
+        let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
+            without_timers(config);
+            configure(config);
+            config.server.role = vec![Role::Metadata];
+        })
+        .await;
+        for number in 0..FILES {
+            cluster.put(&format!("set/{number}"), vec![number as u8; FILE_BYTES as usize]);
+        }
+        fs.sync_all("/data").await;
+        let mut fixture = Self { admin: cluster.admin(), cluster, nodes: Vec::new(), configure };
+        for _ in 0..nodes {
+            fixture.add_node().await;
+        }
+        fixture.take_store_bytes();
+        fixture
+    }
+
+    async fn add_node(&mut self) {
+        let mut node = self.cluster.block_node(|config| {
+            without_timers(config);
+            (self.configure)(config);
+        });
+        node.start().await;
+        let id = wait_for_node_state(&self.admin, &node.address(), "serves").await.id();
+        self.nodes.push((id, node));
+    }
+
+    async fn pin(&self) {
+        let fs = self.cluster.client().await;
+        fs.pin(&p("/data/set"), PinOptions::new()).await.unwrap();
+        load(&fs, "/data/set").await;
+        assert_eq!(self.take_store_bytes(), TOTAL_BYTES);
+    }
+
+    async fn change(&self, node: usize, change: NodeChange) {
+        self.admin.change_node(self.nodes[node].0, change).await.unwrap();
+    }
+
+    async fn remove(&mut self, node: usize) {
+        self.nodes[node].1.stop().await;
+        self.change(node, NodeChange::Remove).await;
+    }
+
+    async fn wait_for_drain(&self, node: usize) -> arustio_client::Result<()> {
+        with_timeout(self.admin.wait_for_drain(self.nodes[node].0, |_| ())).await.map(drop)
+    }
+
+    fn take_store_bytes(&self) -> u64 {
+        self.cluster.s3.stats().snapshot_and_reset().of(S3Operation::GetObject).bytes_out
+    }
+
+    async fn cached_bytes(&self) -> u64 {
+        let fs = self.cluster.client().await;
+        let files: Vec<_> = fs.list(&p("/data/set"), ListOptions::new()).try_collect().await.unwrap();
+        fs.cached_bytes(&files).await.unwrap().into_iter().flatten().sum()
+    }
+
+    async fn wait_until_cached(&self) {
+        eventually(async || match self.cached_bytes().await {
+            TOTAL_BYTES => Ok(()),
+            bytes => Err(format!("{bytes} bytes are cached")),
+        })
+        .await;
+    }
+
+    /// Reads all files, and asserts that the store has sent nothing since the last count.
+    async fn assert_served_from_cache(&self) {
+        let fs = self.cluster.client().await;
+        for number in 0..FILES {
+            let data = fs.read(format!("/data/set/{number}")).await.unwrap();
+            assert!(data == vec![number as u8; FILE_BYTES as usize]);
+        }
+        assert_eq!(self.take_store_bytes(), 0);
+    }
+
+    /// Waits until a health reason's code and message start with `prefix` and contain `cause`.
+    async fn wait_for_reason(&self, prefix: &str, cause: &str) {
+        eventually(async || {
+            let reasons = self.admin.health().await.unwrap().reasons;
+            let mut lines = reasons.iter().map(|it| format!("{}: {}", it.code, it.message));
+            let is_reported = lines.any(|line| line.starts_with(prefix) && line.contains(cause));
+            is_reported.then_some(()).ok_or(format!("{reasons:?}"))
+        })
+        .await;
+    }
+}
+
+async fn load(fs: &Client, path: &str) {
+    load_with(fs, path, LoadOptions::new()).await;
+}
+
+async fn load_with(fs: &Client, path: &str, options: LoadOptions) {
+    let mut events = fs.load(vec![p(path)], options);
+    while let Some(event) = with_timeout(events.try_next()).await.unwrap() {
+        if let LoadEvent::File(file) = event {
+            assert!(file.error.is_none(), "{file:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
+    let fixture = Fixture::start(3, |_| ()).await;
+    let cluster = &fixture.cluster;
+    let large = vec![7; (13 << 20) + 5];
+    cluster.put("large", large.clone());
+    cluster.client().await.sync_all("/data").await;
+    let unreachable = (cluster.s3.endpoint().to_string(), "http://127.0.0.1:1".to_owned());
+    let fs = cluster.client_with(|config| config.ufs.endpoint_map = [unreachable].into()).await;
+    load_with(&fs, "/data", LoadOptions::new().replicas(2)).await;
+    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES + large.len() as u64);
+    assert!(fs.read("/data/large").await.unwrap() == large);
+    fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_its_loss() {
+    let mut fixture = Fixture::start(2, |_| ()).await;
+    let cluster = &fixture.cluster;
+    let variables = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", SECRET)];
+    let environment = Environment::from_vars(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let builder = Builder::isolated().config(cluster.client_config()).environment(environment);
+    let fs = builder.connect().await.unwrap();
+    fs.unmount(&p("/data"), false).await.unwrap();
+    let mount = MountRequest::new(p("/data"), "s3://test-bucket").option("endpoint", cluster.s3.endpoint());
+    fs.mount(mount).await.unwrap();
+    fs.pin(&p("/data/set"), PinOptions::new()).await.unwrap();
+    fixture.take_store_bytes();
+    load(&fs, "/data/set").await;
+    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES);
+
+    fixture.remove(1).await;
+    fixture.wait_for_reason("pin_incomplete: the pin of /data/set", "credentials").await;
+    assert_eq!(fixture.take_store_bytes(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
+    const LIFETIME: Duration = Duration::from_secs(2);
+    let fixture = Fixture::start(1, |config| config.metadata.nodes.token_lifetime = LIFETIME).await;
+    let config = fixture.cluster.client_config();
+    let metadata = RemoteMetadata::new(&config, Default::default(), Arc::new(Entropy::from_os())).unwrap();
+    let fs = fixture.cluster.client().await;
+    let file = fs.metadata("/data/set/0").await.unwrap();
+    let key = BlockKey { content: file.content_id().unwrap(), size: file.block_size, index: 0 };
+    let view = metadata.cluster_view().await.unwrap();
+    let blocks = FramedBlocks::new(ClusterIdentity::default());
+    let sign = async || {
+        let signed = metadata.sign_load(file.mount.unwrap(), file.source.clone().unwrap());
+        signed.await.unwrap().order
+    };
+    let run = async |key, order: Bytes| {
+        let request = LoadRequest { id: rand::random(), order, blocks: 1, ..LoadRequest::default() };
+        loop {
+            match blocks.load(&view.nodes[0], key, None, &request, HANG_TIMEOUT).await {
+                Ok(None) => {}
+                Ok(Some(result)) => return result.error.map_or(Ok(()), |error| Err(error.message)),
+                Err(error) => return Err(error.to_string()),
+            }
+        }
+    };
+
+    let order = sign().await;
+    assert!(!String::from_utf8_lossy(&order).contains(SECRET));
+    let mut forged = order.to_vec();
+    forged[order.len() / 2] ^= 1;
+    let block_token = metadata.block_token().await.unwrap().secret;
+    sleep(LIFETIME + Duration::from_millis(10)).await;
+    for (order, reason) in [
+        (forged.into(), "invalid signature"),
+        (order.slice(..40), "malformed"),
+        (block_token, "malformed"),
+        (order, "expired"),
+    ] {
+        let error = run(key, order).await.unwrap_err();
+        assert!(error.contains(reason), "{reason}: {error}");
+    }
+    let content = fs.metadata("/data/set/1").await.unwrap().content_id().unwrap();
+    for other in [BlockKey { content, ..key }, BlockKey { index: u64::from(u16::MAX), ..key }] {
+        // On a slow machine, an order can expire before it arrives.
+        eventually(async || {
+            let error = run(other, sign().await).await.unwrap_err();
+            error.contains("does not cover").then_some(()).ok_or(error)
+        })
+        .await;
+    }
+    assert_eq!(fixture.take_store_bytes(), 0);
+    for _ in 0..2 {
+        eventually(async || run(key, sign().await).await).await;
+    }
+    assert_eq!(fixture.take_store_bytes(), FILE_BYTES);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies() {
+    let mut fixture = Fixture::start(2, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
+    fixture.pin().await;
+    fixture.add_node().await;
+    fixture.add_node().await;
+    eventually(async || {
+        let mut protected = Vec::new();
+        for (_, node) in &fixture.nodes {
+            let name = "arustio_block_protected_bytes{tier=\"memory\"}";
+            protected.push(node.metric_or_zero(name).await as u64);
+        }
+        let is_one_copy = (TOTAL_BYTES..TOTAL_BYTES * 21 / 20).contains(&protected.iter().sum());
+        let has_moved = protected[2] + protected[3] > TOTAL_BYTES / 5;
+        (is_one_copy && has_moved).then_some(()).ok_or(format!("{protected:?}"))
+    })
+    .await;
+    fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
+    let mut fixture = Fixture::start(3, |_| ()).await;
+    fixture.pin().await;
+    fixture.nodes[2].1.stop().await;
+    let lost_bytes = TOTAL_BYTES - fixture.cached_bytes().await;
+    assert!(lost_bytes > 0);
+    fixture.remove(2).await;
+    fixture.wait_until_cached().await;
+    assert_eq!(fixture.take_store_bytes(), lost_bytes);
+    fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_lost() {
+    let mut fixture = Fixture::start(2, |config| config.metadata.nodes.expiry = Duration::from_secs(1)).await;
+    let fs = fixture.cluster.client().await;
+    eventually(async || fs.pin(&p("/data/set"), PinOptions::new()).await).await;
+    // Only the periodic check finds these blocks missing.
+    fixture.wait_until_cached().await;
+    fixture.nodes[1].1.stop().await;
+    fixture.wait_until_cached().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_restarting_every_node_causes_no_repair_traffic() {
+    let mut fixture = Fixture::start(3, |_| ()).await;
+    fixture.pin().await;
+    for (_, node) in &mut fixture.nodes {
+        node.stop().await;
+        // This is long enough for the leader to start a repair, if it were going to.
+        sleep(Duration::from_millis(1200)).await;
+        node.start().await;
+        wait_for_node_state(&fixture.admin, &node.address(), "serves").await;
+    }
+    fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits_again() {
+    let mut fixture = Fixture::start(2, |config| {
+        config.block.memory.capacity = Some(ByteSize::mib(6));
+        config.block.disk.capacity = Some(ByteSize(0));
+    })
+    .await;
+    fixture.pin().await;
+    fixture.remove(1).await;
+    fixture.wait_for_reason("pin_exceeds_cache: the pin of /data/set", "it needs").await;
+    assert_eq!(fixture.take_store_bytes(), 0);
+    fixture.add_node().await;
+    fixture.wait_until_cached().await;
+    eventually(async || {
+        let problems = fixture.admin.nodes().await.unwrap().pin_problems;
+        problems.is_empty().then_some(()).ok_or(format!("{problems:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q8_a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
+    let mut fixture = Fixture::start(1, |_| ()).await;
+    fixture.cluster.put("large", vec![7; 20 << 20]);
+    let read_range = async |cluster: &TestCluster| {
+        let fs = cluster.client().await;
+        fs.sync_all("/data").await;
+        let file = fs.open_with(&p("/data/large"), Default::default()).await.unwrap();
+        assert_eq!(file.read_at(5 << 20, 100).await.unwrap(), vec![7; 100]);
+        fs.close().await.unwrap();
+    };
+    read_range(&fixture.cluster).await;
+    load(&fixture.cluster.client().await, "/data/set").await;
+    assert!(fixture.take_store_bytes() < TOTAL_BYTES + (1 << 20));
+    assert_eq!(fixture.wait_for_drain(0).await.unwrap_err().kind(), ErrorKind::Conflict);
+
+    fixture.change(0, NodeChange::Draining(true)).await;
+    let error = fixture.wait_for_drain(0).await.unwrap_err();
+    assert!(error.message().contains("no other node"), "{error}");
+    fixture.wait_for_reason("drain_failing", "no other block node").await;
+    fixture.add_node().await;
+    fixture.add_node().await;
+    fixture.wait_for_drain(0).await.unwrap();
+    fixture.remove(0).await;
+    read_range(&fixture.cluster).await;
+    fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q8_a_drain_fails_while_its_node_is_down_and_continues_after_restarts() {
+    let mut fixture = Fixture::start(2, |_| ()).await;
+    load(&fixture.cluster.client().await, "/data/set").await;
+    fixture.take_store_bytes();
+    fixture.nodes[1].1.stop().await;
+    fixture.change(0, NodeChange::Draining(true)).await;
+    fixture.wait_for_reason("drain_failing", "cannot move its data").await;
+    fixture.nodes[0].1.stop().await;
+    let error = fixture.wait_for_drain(0).await.unwrap_err();
+    assert!(error.message().contains("is down"), "{error}");
+
+    fixture.nodes[0].1.start().await;
+    wait_for_node_state(&fixture.admin, &fixture.nodes[0].1.address(), "draining").await;
+    for _ in 0..3 {
+        let (_, flapping) = &mut fixture.nodes[1];
+        flapping.stop().await;
+        flapping.start().await;
+        wait_for_node_state(&fixture.admin, &flapping.address(), "serves").await;
+    }
+    fixture.wait_for_drain(0).await.unwrap();
+    fixture.remove(0).await;
+    fixture.assert_served_from_cache().await;
+}
