@@ -218,9 +218,11 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
         Just(SyncInterval::Never),
     ];
     let settings = (of(block_size()), of(duration()), of(duration()));
-    (of(write_type()), of(interval), settings, of(any::<u64>())).prop_map(
-        |(write_type, sync_interval, (block_size, names_ttl, append_delay), quota)| PathConf {
-            cache_quota: quota.map(arustio_types::ByteSize),
+    let cache = (of(any::<u64>()), of(1..=8u8));
+    (of(write_type()), of(interval), settings, cache).prop_map(
+        |(write_type, sync_interval, (block_size, names_ttl, append_delay), cache)| PathConf {
+            cache_quota: cache.0.map(arustio_types::ByteSize),
+            cache_replicas: cache.1,
             write_type,
             sync_interval,
             block_size,
@@ -261,7 +263,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             target(),
         ),
         (persistence, of(mount_id()), any::<bool>(), any::<bool>()),
-        (index(), of(timestamp()), of(freshness())),
+        (index(), of(timestamp()), of(freshness()), of(1..=8u8)),
         (of(file_id()), of(timestamp()), any::<bool>()),
     )
         .prop_map(|(first, second, third, fourth, fifth)| {
@@ -285,6 +287,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             status.changed_at = fourth.0;
             status.checked_at = fourth.1;
             status.freshness = fourth.2;
+            status.replicas = fourth.3;
             status
         })
         .boxed()

@@ -7,6 +7,9 @@
 use crate::block::BlockKey;
 use crate::cluster::{ClusterView, NodeInfo};
 
+/// The maximum number of replicas of a block. Each takes as much cache space as the first.
+pub const MAX_REPLICAS: u8 = 8;
+
 /// Returns the nodes that may cache the block `key`, in order of preference. With `n` replicas, the
 /// first `n` nodes own the block. Draining nodes and nodes with weight 0 are excluded.
 pub fn ranked<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
@@ -15,18 +18,26 @@ pub fn ranked<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
     nodes
 }
 
-/// Returns the nodes that are being drained and would otherwise hold one of the `replicas` copies
-/// of the block `key`, in order of preference. These nodes might still have the block cached.
-pub fn draining_owners<'a>(
-    view: &'a ClusterView,
-    key: &BlockKey,
-    replicas: usize,
-) -> Vec<&'a NodeInfo> {
-    if !view.nodes.iter().any(|node| node.draining) {
-        return Vec::new();
-    }
-    let first = scored(view, key).into_iter().take(replicas);
-    first.filter(|node| node.draining).collect()
+/// Returns the nodes on which readers search for the block `key`, in rank order: its `replicas`
+/// owners, and the nodes that may have owned it before.
+///
+/// This needs no history. Node IDs increase, so a node was the owner before the cluster grew only
+/// if it is older than every node that outranks it. Of `n` nodes, about ln `n` are. The second node
+/// is always included, because it owned the block while the first was down or had a lower weight.
+/// A draining node outranks no other.
+pub fn sources<'a>(view: &'a ClusterView, key: &BlockKey, replicas: usize) -> Vec<&'a NodeInfo> {
+    let mut nodes = scored(view, key);
+    let mut rank = 0;
+    let mut oldest_id = u64::MAX;
+    nodes.retain(|node| {
+        let is_source = rank < replicas.max(2) || node.id.get() < oldest_id;
+        if !node.draining {
+            rank += 1;
+            oldest_id = oldest_id.min(node.id.get());
+        }
+        is_source
+    });
+    nodes
 }
 
 fn scored<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
@@ -123,6 +134,20 @@ mod tests {
     }
 
     #[test]
+    fn a_few_sources_include_the_owner_at_every_earlier_size() {
+        let views = [1, 2, 3, 10, 50, 99, 100].map(|nodes| view(&vec![1; nodes]));
+        let mut total = 0;
+        for i in 0..500 {
+            let sources = sources(&views[6], &key(i), 1);
+            total += sources.len();
+            for earlier in &views {
+                assert!(sources.contains(&owner(earlier, &key(i)).unwrap()));
+            }
+        }
+        assert!(total < 500 * 6, "{total}");
+    }
+
+    #[test]
     fn draining_node_owns_nothing_but_is_listed_for_its_former_blocks() {
         let before = view(&[1, 1, 1]);
         let mut after = before.clone();
@@ -131,13 +156,9 @@ mod tests {
         for i in 0..2_000 {
             let owned = owner(&before, &key(i)).unwrap().id;
             let owns = owner(&after, &key(i)).unwrap().id;
-            let former: Vec<_> = draining_owners(&after, &key(i), 1)
-                .iter()
-                .map(|n| n.id)
-                .collect();
             assert_ne!(owns, two);
             assert!(owned == two || owned == owns);
-            assert_eq!(former, if owned == two { vec![two] } else { Vec::new() });
+            assert!(sources(&after, &key(i), 1).iter().any(|n| n.id == owned));
         }
     }
 }

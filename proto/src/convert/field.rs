@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use arustio_types::path::check_target;
+use arustio_types::placement::MAX_REPLICAS;
 use arustio_types::{
     BlockSize, ContentId, ErrorKind, FsPath, ObjectVersion, Timestamp, UfsKey, WriteId, content,
 };
@@ -165,6 +166,17 @@ pub(super) fn optional_block_size(
     field: &'static str,
 ) -> Result<Option<BlockSize>> {
     log2.map(|log2| block_size(log2, field)).transpose()
+}
+
+pub(super) fn replicas(count: Option<u32>, field: &'static str) -> Result<Option<u8>> {
+    let check = |count: u32| {
+        let value = i64::from(count);
+        u8::try_from(count)
+            .ok()
+            .filter(|count| (1..=MAX_REPLICAS).contains(count))
+            .ok_or(ConvertError::Value { field, value })
+    };
+    count.map(check).transpose()
 }
 
 /// Decodes an enum by finding the value in `all` that `code_of` maps to `code`.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::ConvertError;
 use super::field::{
     MAX_TEXT_LEN, check_length, enum_from_code, message, millis, optional, optional_block_size,
-    optional_text, path, required, text,
+    optional_text, path, replicas, required, text,
 };
 use crate::meta::v1 as wire;
 
@@ -185,6 +185,7 @@ impl From<&PathConf> for wire::PathConf {
             names_ttl: conf.names_ttl.and_then(millis),
             append_delay: conf.append_delay.and_then(millis),
             cache_quota: conf.cache_quota.map(ByteSize::get),
+            cache_replicas: conf.cache_replicas.map(u32::from),
         }
     }
 }
@@ -199,6 +200,7 @@ impl TryFrom<wire::PathConf> for PathConf {
             names_ttl: conf.names_ttl.map(Into::into),
             append_delay: conf.append_delay.map(Into::into),
             cache_quota: conf.cache_quota.map(ByteSize),
+            cache_replicas: replicas(conf.cache_replicas, "conf.cache_replicas")?,
         })
     }
 }

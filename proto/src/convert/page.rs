@@ -15,7 +15,7 @@ use prost::Message as _;
 use super::ConvertError;
 use super::field::{
     MAX_TEXT_LEN, bits, check_length, enum_from_code, key, limit, message, optional_block_size,
-    optional_text, required, wire_limit,
+    optional_text, replicas, required, wire_limit,
 };
 use super::status::{PERSISTENCES, persistence_code};
 use crate::meta::v1 as wire;
@@ -219,6 +219,7 @@ fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous:
         26,
         non_default(entry.changed.millis().wrapping_sub(modified)),
     );
+    to.unsigned(27, entry.replicas.map(u64::from));
 }
 
 fn decode_entry<'a>(
@@ -273,6 +274,7 @@ fn decode_entry<'a>(
         },
         block_size: optional_block_size(from.block_size_log2, "entry.block_size")?
             .unwrap_or(shared.block_size()),
+        replicas: replicas(from.replicas, "entry.replicas")?,
         source: (!from.no_source).then_some(EntrySource {
             key,
             identity: &from.identity,

@@ -13,7 +13,8 @@ use arustio_types::{
 use super::ConvertError;
 use super::field::{
     MAX_TEXT_LEN, bits, block_size, check_length, enum_from_code, error_kind, key, message,
-    optional, optional_path, path, target, text, timestamp, version, whole_micros, whole_millis,
+    optional, optional_path, path, replicas, target, text, timestamp, version, whole_micros,
+    whole_millis,
 };
 use super::headers::decode_headers;
 use crate::meta::v1 as wire;
@@ -86,6 +87,7 @@ impl From<&FileStatus> for wire::FileStatus {
             group: status.group.clone(),
             content: status.content_id().and_then(|content| bits(content.get())),
             block_size_log2: status.block_size.log2().into(),
+            replicas: status.replicas.map(u32::from),
             source: status.source.as_ref().map(Into::into),
             persistence: persistence_code(status.persistence),
             mount: status.mount.map(MountId::get),
@@ -121,6 +123,7 @@ impl TryFrom<wire::FileStatus> for FileStatus {
             None => Content::None,
         };
         converted.block_size = block_size(status.block_size_log2, "status.block_size")?;
+        converted.replicas = replicas(status.replicas, "status.replicas")?;
         converted.source = optional(status.source)?;
         converted.persistence = enum_from_code(
             status.persistence,

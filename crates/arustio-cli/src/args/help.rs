@@ -104,7 +104,7 @@ pub const IGNORED_OPTIONS: [&str; 15] = [
 ];
 
 /// The settings of `fs set-conf`, as pairs of key and description.
-pub const PATH_SETTINGS: [(&str, &str); 6] = [
+pub const PATH_SETTINGS: [(&str, &str); 7] = [
     (
         "append.delay",
         "How long a FUSE mount may buffer appended data after `close` has returned, such \
@@ -119,6 +119,11 @@ pub const PATH_SETTINGS: [(&str, &str); 6] = [
         "cache.quota",
         "How much of the cache a mount may use, such as 100GiB. Only an administrator can set \
       it, and only on a mount point.",
+    ),
+    (
+        "cache.replicas",
+        "How many block nodes cache each block, from 1 to 8. Readers spread over them. It \
+      overrides the `read.replicas` of clients.",
     ),
     (
         "names.ttl",

@@ -129,10 +129,14 @@ pub(crate) async fn get(
         names_ttl: Some(view.effective.names_ttl.unwrap_or_default()),
         append_delay: Some(view.effective.append_delay.unwrap_or_default()),
         cache_quota: view.effective.cache_quota,
+        cache_replicas: view.effective.cache_replicas,
     };
     let mut entries = defaults.entries();
-    if wanted == Some("cache.quota") && defaults.cache_quota.is_none() {
-        entries.push(("cache.quota", "none".to_owned()));
+    // `cache.quota` and `cache.replicas` have no default.
+    if let Some(wanted) = wanted
+        && entries.iter().all(|(key, _)| *key != wanted)
+    {
+        entries.push((wanted, "none".to_owned()));
     }
     for (key, value) in entries {
         if wanted.is_some_and(|wanted| wanted != key) {

@@ -79,7 +79,8 @@ fn path_defaults() -> BTreeMap<&'static str, String> {
         names_ttl: Some(Duration::ZERO),
         append_delay: Some(Duration::ZERO),
         cache_quota: None,
+        cache_replicas: None,
     };
-    let no_quota = ("cache.quota", "none".to_owned());
-    defaults.entries().into_iter().chain([no_quota]).collect()
+    let others = ["cache.quota", "cache.replicas"].map(|key| (key, "none".to_owned()));
+    defaults.entries().into_iter().chain(others).collect()
 }

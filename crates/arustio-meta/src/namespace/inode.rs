@@ -195,6 +195,7 @@ pub(crate) fn status(
     status.id = resolved.file_id();
     status.changed = resolved.inode.attributes().changed;
     status.block_size = conf.effective_block_size();
+    status.replicas = conf.cache_replicas;
     status.mount = mount_ctx.map(MountContext::id);
     status.mount_point = resolved.is_mount_point();
     status.changed_at = resolved.changed_at;

@@ -247,6 +247,7 @@ impl<'v> ListedDir<'v> {
             group: &stored.group,
             content,
             block_size: block_size.unwrap_or(self.status.block_size),
+            replicas: self.status.replicas,
             source: identity.map(|identity| EntrySource {
                 key: stored.key.as_deref(),
                 identity,

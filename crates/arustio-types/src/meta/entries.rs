@@ -130,6 +130,8 @@ pub struct Entry<'a> {
     pub content: Content,
     /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
+    /// The number of block nodes that cache each block, if `cache.replicas` is set for the path.
+    pub replicas: Option<u8>,
     /// The object that holds the file's data or the directory's marker, if there is one.
     pub source: Option<EntrySource<'a>>,
     /// Whether the file's data has been written to the store.
@@ -171,6 +173,7 @@ impl<'a> Entry<'a> {
             group: &status.group,
             content: status.content,
             block_size: status.block_size,
+            replicas: status.replicas,
             source,
             persistence: status.persistence,
             mount: status.mount,
@@ -215,6 +218,7 @@ struct Row {
     kind: FileKind,
     persistence: Persistence,
     block_size: BlockSize,
+    replicas: Option<u8>,
     mount_point: bool,
     loaded: bool,
 }
@@ -292,6 +296,7 @@ impl Entries {
             kind: entry.kind,
             persistence: entry.persistence,
             block_size: entry.block_size,
+            replicas: entry.replicas,
             mount_point: entry.mount_point,
             loaded: entry.loaded,
         });
@@ -423,6 +428,7 @@ impl Row {
             mode: self.mode,
             content: self.content,
             block_size: self.block_size,
+            replicas: self.replicas,
             persistence: self.persistence,
             mount: self.mount,
             mount_point: self.mount_point,
@@ -476,6 +482,7 @@ impl StatusBuilder {
             group: entry.group.to_owned(),
             content: entry.content,
             block_size: entry.block_size,
+            replicas: entry.replicas,
             source: entry.source.map(|source| self.source(entry, source)),
             persistence: entry.persistence,
             mount: entry.mount,

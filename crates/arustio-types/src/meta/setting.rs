@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::block::BlockSize;
 use crate::meta::mount::WriteType;
 use crate::path::FsPath;
+use crate::placement::MAX_REPLICAS;
 use crate::unit::{ByteSize, InvalidUnit, format_duration, parse_duration};
 
 /// How long cached metadata is trusted before it is checked against the store again (guarantee R3). This is
@@ -61,6 +62,9 @@ pub struct PathConf {
     /// `cache.quota`: how much of the cache a mount may use (guarantee Q5). It is set on the mount
     /// point, and the paths under it do not report it.
     pub cache_quota: Option<ByteSize>,
+    /// `cache.replicas`: how many block nodes cache each block. It overrides the `read.replicas`
+    /// setting of clients.
+    pub cache_replicas: Option<u8>,
 }
 
 /// The path on which an effective setting was set.
@@ -74,10 +78,11 @@ pub struct Origin {
 
 impl PathConf {
     /// The canonical keys of all settings, in alphabetical order.
-    pub const KEYS: [&'static str; 6] = [
+    pub const KEYS: [&'static str; 7] = [
         "append.delay",
         "block.size",
         "cache.quota",
+        "cache.replicas",
         "names.ttl",
         "sync.interval",
         "write.type",
@@ -93,6 +98,7 @@ impl PathConf {
             "append.delay" | "appenddelay" | "append_delay" => Some("append.delay"),
             "names.ttl" | "namesttl" | "names_ttl" => Some("names.ttl"),
             "cache.quota" | "cachequota" | "cache_quota" => Some("cache.quota"),
+            "cache.replicas" | "cachereplicas" | "cache_replicas" => Some("cache.replicas"),
             _ => None,
         }
     }
@@ -125,6 +131,11 @@ impl PathConf {
                 let parsed = value.parse();
                 self.cache_quota = Some(parsed.map_err(|_| reject("a size such as 100GiB"))?);
             }
+            Some("cache.replicas") => {
+                let parsed = value.parse().ok();
+                let parsed = parsed.filter(|count| (1..=MAX_REPLICAS).contains(count));
+                self.cache_replicas = Some(parsed.ok_or_else(|| reject("a number from 1 to 8"))?);
+            }
             Some("append.delay") => {
                 let parsed = parse_duration(value);
                 self.append_delay =
@@ -148,6 +159,7 @@ impl PathConf {
             Some("append.delay") => self.append_delay = None,
             Some("names.ttl") => self.names_ttl = None,
             Some("cache.quota") => self.cache_quota = None,
+            Some("cache.replicas") => self.cache_replicas = None,
             _ => return Err(SettingError::Key(key.to_owned())),
         }
         Ok(())
@@ -164,6 +176,9 @@ impl PathConf {
         }
         if let Some(quota) = self.cache_quota {
             entries.push(("cache.quota", quota.to_string()));
+        }
+        if let Some(replicas) = self.cache_replicas {
+            entries.push(("cache.replicas", replicas.to_string()));
         }
         if let Some(ttl) = self.names_ttl {
             entries.push(("names.ttl", SyncInterval::Every(ttl).to_string()));
@@ -191,6 +206,7 @@ impl PathConf {
             names_ttl: self.names_ttl.or(parent.names_ttl),
             append_delay: self.append_delay.or(parent.append_delay),
             cache_quota: self.cache_quota.or(parent.cache_quota),
+            cache_replicas: self.cache_replicas.or(parent.cache_replicas),
         }
     }
 
@@ -225,7 +241,7 @@ pub enum SettingError {
     /// No setting has this key.
     #[error(
         "unknown setting {0:?}; valid settings are append.delay, block.size, cache.quota, \
-         names.ttl, sync.interval and write.type"
+         cache.replicas, names.ttl, sync.interval and write.type"
     )]
     Key(String),
     /// The value is not valid for the setting.
@@ -262,6 +278,9 @@ mod tests {
         }
         assert_eq!(again, conf);
         assert!(conf.set("block.size", "3MiB").is_err());
+        for replicas in ["0", "9", "-1", "all"] {
+            assert!(conf.set("cache.replicas", replicas).is_err());
+        }
         assert!(conf.set("blok.size", "1MiB").is_err());
     }
 }

@@ -122,6 +122,8 @@ pub struct FileStatus {
     pub content: Content,
     /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
+    /// The number of block nodes that cache each block, if `cache.replicas` is set for the path.
+    pub replicas: Option<u8>,
     /// The object that holds a persisted file's data or a directory's marker, if there is one.
     pub source: Option<Source>,
     /// Whether the file's data has been written to the store.
@@ -210,6 +212,7 @@ impl FileStatus {
             group: String::new(),
             content: Content::None,
             block_size: BlockSize::DEFAULT,
+            replicas: None,
             source: None,
             persistence: Persistence::Persisted,
             mount: None,
@@ -270,7 +273,12 @@ impl FileStatus {
         let about = (&self.path, self.inode, self.kind, &self.target);
         let change = (self.size, self.modified, self.changed_at, self.checked_at);
         let permissions = (self.mode, &self.owner, &self.group);
-        let bytes = (self.block_size, &self.source, self.persistence);
+        let bytes = (
+            self.block_size,
+            self.replicas,
+            &self.source,
+            self.persistence,
+        );
         let mount_state = (self.mount, self.mount_point, self.loaded);
         let identity = (self.id, self.changed, self.maybe_link);
         (about, identity, change, permissions, bytes, mount_state)

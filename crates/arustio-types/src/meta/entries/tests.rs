@@ -20,6 +20,7 @@ fn status(path: &str, kind: FileKind, key: &str) -> FileStatus {
         group: String::new(),
         content: Content::None,
         block_size: BlockSize::DEFAULT,
+        replicas: None,
         source: Some(Source {
             key: UfsKey::new(key),
             version: ObjectVersion::new("etag"),
