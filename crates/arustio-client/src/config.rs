@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_transport::credentials::{CredentialSettings, Credentials};
+use arustio_types::placement::MAX_REPLICAS;
 use arustio_types::redact::redact_url;
 use arustio_types::{ByteSize, Classify as _};
 use arustio_ufs::uri::{Scheme, UfsUri};
@@ -222,7 +223,8 @@ mod optional_duration {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LocalConfig {
-    /// Whether to request file descriptors from a block node on this host. Default: `true`.
+    /// Whether to request file descriptors from a block node on this host, and to have that node
+    /// keep a copy of what the client reads from other hosts. Default: `true`.
     pub enabled: bool,
     /// The maximum number of block file descriptors to keep open. At most 4096. Default: 256.
     ///
@@ -293,7 +295,7 @@ pub struct ReadConfig {
     pub cache: bool,
     /// The number of block nodes that cache each block, from 1 to 8. With more than one, cached
     /// data survives the loss of a node but takes proportionally more space. All clients should use
-    /// the same value. Default: 1.
+    /// the same value. The `cache.replicas` of a path overrides it. Default: 1.
     pub replicas: usize,
     /// Whether to use hedged reads: if a block node responds more slowly than usual, also request
     /// the data from another replica. At most 2% of requests are duplicated. Default: `true`.
@@ -528,9 +530,6 @@ impl Default for SyncConfig {
 /// The upper bound for `local.descriptors`, which has to fit within the process's open file limit.
 const MAX_DESCRIPTORS: usize = 4096;
 
-/// The upper bound for `read.replicas`. Each replica takes as much cache space as the first.
-const MAX_REPLICAS: usize = 8;
-
 impl ClientConfig {
     /// Checks that every setting is in range and consistent with the others.
     ///
@@ -556,7 +555,7 @@ impl ClientConfig {
         if self.read.parallel == 0 || self.write.parallel == 0 || self.sync.parallel == 0 {
             return reject("read.parallel, write.parallel and sync.parallel must be at least 1");
         }
-        if !(1..=MAX_REPLICAS).contains(&self.read.replicas) {
+        if !(1..=usize::from(MAX_REPLICAS)).contains(&self.read.replicas) {
             return reject("read.replicas must be from 1 to 8");
         }
         if self.local.descriptors > MAX_DESCRIPTORS {

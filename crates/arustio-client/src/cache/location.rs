@@ -37,10 +37,10 @@ impl BlockCache {
         };
         let mut location = FileLocation {
             nodes: join_all(view.nodes.iter().map(share)).await,
+            replicas: self.replicas_of(&status),
             status,
             view,
             content,
-            replicas: self.config.replicas,
         };
         location.count_owned_blocks();
         Ok(location)

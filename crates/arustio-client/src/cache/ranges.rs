@@ -68,16 +68,11 @@ impl BlockCache {
                 size: whole.size,
                 index,
             };
-            let mut sources = placement::ranked(&view, &key);
-            sources.truncate(self.config.replicas);
-            for owner in &sources {
+            let replicas = self.replicas_of(file);
+            let sources = placement::sources(&view, &key, replicas);
+            for owner in sources.iter().filter(|node| !node.draining).take(replicas) {
                 *owned.entry(owner.id).or_default() += 1;
             }
-            sources.extend(placement::draining_owners(
-                &view,
-                &key,
-                self.config.replicas,
-            ));
             let count = |node: &&NodeInfo| Some((node.id, *cached.get(&(node.id, index))?));
             let mut copies: Vec<(NodeId, u64)> = sources.iter().filter_map(count).collect();
             copies.sort_unstable();

@@ -99,34 +99,16 @@ impl NodeSelector {
         usable.take(replicas).collect()
     }
 
-    /// Returns the nodes to fall back to after a cache miss on `first`: the other replicas in rank
-    /// order, then draining nodes that used to own the block. Call
-    /// [`admit_request`](Self::admit_request) before contacting one.
-    pub(crate) fn fallback_nodes<'a>(
-        &self,
-        view: &'a ClusterView,
-        key: &BlockKey,
-        first: Option<NodeId>,
-        replicas: usize,
-    ) -> Vec<&'a NodeInfo> {
-        let replica_nodes = match replicas {
-            // This runs on every cache miss, so skip the ranking if there are no other replicas.
-            0 | 1 if first.is_some() => Vec::new(),
-            _ => placement::ranked(view, key),
-        };
-        let replica_nodes = replica_nodes.into_iter().take(replicas);
-        let replica_nodes = replica_nodes.filter(|node| Some(node.id) != first);
-        replica_nodes
-            .chain(placement::draining_owners(view, key, replicas))
-            .collect()
+    /// Returns whether a request to `node` has failed since its last response.
+    pub(crate) fn has_failed(&self, node: NodeId) -> bool {
+        self.nodes.lock().get(&node).is_some_and(|it| it.has_failed)
     }
 
     /// Returns whether a request may be sent to `node` at time `now`. After a failure, this returns
     /// `false` until the node's backoff expires. It then allows a single request, which tests
     /// whether the node has recovered.
     pub(crate) fn admit_request(&self, node: NodeId, now: Instant) -> bool {
-        let has_failed = self.nodes.lock().get(&node).is_some_and(|it| it.has_failed);
-        !has_failed || self.admit_preferred(node, now)
+        !self.has_failed(node) || self.admit_preferred(node, now)
     }
 
     /// Works like [`admit_request`](Self::admit_request), but also avoids a node that loses to

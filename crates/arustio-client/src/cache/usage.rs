@@ -1,10 +1,13 @@
 //! Counts how many bytes of each file the block nodes have cached.
+//!
+//! A block counts once, and only on the nodes on which readers search for it.
 
 use std::collections::HashMap;
 
+use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, placement};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 
 use super::BlockCache;
 use crate::block::BlockExtent;
@@ -14,7 +17,8 @@ const MAX_BLOCKS_PER_REQUEST: u64 = 100_000;
 
 impl BlockCache {
     /// Returns the number of cached bytes of each file, capped at its size. An entry is `None` for
-    /// a directory, for a file that is too large to count, or if any node does not respond.
+    /// a directory, for a file that is too large to count, or if a node that may have a part of it
+    /// does not respond.
     pub(crate) async fn cached_bytes(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
         let mut counted = Vec::with_capacity(files.len());
         let mut rest = files;
@@ -71,30 +75,82 @@ impl BlockCache {
         let Ok(view) = self.view().await else {
             return unknown();
         };
-        let timeout = self.config.node_timeout;
-        let requests = view
-            .nodes
-            .iter()
-            .map(|node| self.nodes.cached_bytes(node, &extents, None, timeout));
-        let mut totals = vec![0u64; extents.len()];
-        for response in join_all(requests).await {
-            let Ok(present) = response else {
-                return unknown();
-            };
-            for (total, present) in totals.iter_mut().zip(present) {
-                *total = total.saturating_add(present);
+        let mut queries = Vec::new();
+        let mut sources = Vec::new();
+        for file in files {
+            for key in keys(file) {
+                let nodes = placement::sources(&view, &key, self.replicas_of(file));
+                queries.extend(nodes.iter().map(|node| (*node, key)));
+                sources.push(nodes);
             }
         }
-        let mut totals = totals.into_iter();
-        files
-            .iter()
-            .map(|file| {
-                extent(file)?;
-                // Two nodes may hold the same block while a node joins, so cap the total.
-                totals.next().map(|total| total.min(file.size))
-            })
-            .collect()
+        let counts = self.count_blocks(queries, None).await;
+        let mut sources = sources.into_iter();
+        let total = |file: &FileStatus| {
+            let mut total = extent(file).map(|_| 0);
+            for (key, nodes) in keys(file).zip(&mut sources) {
+                let largest = nodes
+                    .into_iter()
+                    .try_fold(0, |max, node| Some(counts.on(node, key)?.max(max)));
+                total = total
+                    .zip(largest)
+                    .map(|(total, bytes)| total + bytes.min(key.len_in(file.size)));
+            }
+            total
+        };
+        files.iter().map(total).collect()
     }
+
+    /// Returns the node that has the most of each block in `keys`, after a cache miss on its owner.
+    /// The blocks belong to one file. The result is empty if this client does not use the cache.
+    pub(crate) fn find_holders<'a>(
+        &'a self,
+        keys: &'a [BlockKey],
+        replicas: usize,
+    ) -> BoxFuture<'a, Vec<Option<NodeInfo>>> {
+        Box::pin(async move {
+            let Some(first) = keys.first().filter(|_| self.config.cache) else {
+                return Vec::new();
+            };
+            if !self.may_read(first.content.mount()).await {
+                return Vec::new();
+            }
+            let Ok(view) = self.view().await else {
+                return Vec::new();
+            };
+            let mut queries = Vec::new();
+            for key in keys {
+                let mut nodes = placement::sources(&view, key, replicas);
+                // With several replicas, the miss may have been on any of them.
+                if replicas == 1
+                    && let Some(owner) = nodes.iter().position(|node| !node.draining)
+                {
+                    nodes.remove(owner);
+                }
+                queries.extend(nodes.into_iter().map(|node| (node, *key)));
+            }
+            let counts = self.count_blocks(queries, None).await;
+            let holder = |key: &BlockKey| {
+                let holders = view
+                    .nodes
+                    .iter()
+                    .filter(|node| counts.on(node, *key) > Some(0));
+                holders.max_by_key(|node| counts.on(node, *key)).cloned()
+            };
+            keys.iter().map(holder).collect()
+        })
+    }
+}
+
+/// Returns the keys of the blocks of `file`, or none if it cannot be counted.
+fn keys(file: &FileStatus) -> impl Iterator<Item = BlockKey> {
+    extent(file).into_iter().flat_map(|whole| {
+        (0..whole.blocks).map(move |index| BlockKey {
+            content: whole.content,
+            size: whole.size,
+            index,
+        })
+    })
 }
 
 /// Returns how many files from the start of `files` fit in one request to a block node. The result

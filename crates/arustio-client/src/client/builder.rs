@@ -345,7 +345,12 @@ impl Builder {
                 let framed = FramedBlocks::new(identity)
                     .with_epoch_tracker(epoch)
                     .with_tokens(credentials, tokens);
-                default_block_client(&config, framed, self.system_id, buffers.pool.clone())
+                default_block_client(
+                    &config,
+                    framed,
+                    self.system_id.clone(),
+                    buffers.pool.clone(),
+                )
             }
         };
         let registry = match self.registry {
@@ -366,7 +371,7 @@ impl Builder {
             late_request: config.late_request,
         });
         let usage = Arc::new(UsageCounters::default());
-        let cache = Arc::new(BlockCache::new(
+        let cache = BlockCache::new(
             blocks,
             cache_access,
             Arc::clone(&metadata),
@@ -374,7 +379,9 @@ impl Builder {
             tasks.clone(),
             &config.read,
             &buffers,
-        ));
+        );
+        let host = self.system_id.filter(|_| config.local.enabled);
+        let cache = Arc::new(cache.on_host(host, entropy.bits() as usize));
         let reporter = Arc::new(UsageReporter::new(
             self.kind,
             Arc::clone(&usage),

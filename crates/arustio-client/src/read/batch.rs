@@ -143,7 +143,9 @@ impl ReadPath {
         };
         let mut batches: HashMap<NodeId, NodeBatch<'_>> = HashMap::new();
         for (position, block) in blocks {
-            if let Some(node) = self.cache.choose_node(&view, &block.key) {
+            let status = statuses[position].as_ref();
+            let replicas = status.map_or(1, |status| self.cache.replicas_of(status));
+            if let Some(node) = self.cache.choose_replica(&view, &block.key, replicas) {
                 let batch = batches.entry(node.id).or_insert_with(|| NodeBatch {
                     node,
                     blocks: Vec::new(),

@@ -1,13 +1,13 @@
 //! The sources that reads fall back to when a block's owner is slow or reports a cache miss.
 //!
 //! If the owner is slow, a hedged read goes to another replica ([`Hedges`]). On a
-//! cache miss, the other replicas and then any draining former owners are tried in order. Data
-//! found there is copied to the current owners, so reads gradually move blocks off a draining node.
+//! cache miss, the other replicas are tried in order. Data found there is copied to the owners, so
+//! reads gradually create missing replicas.
 //!
 //! [`Hedges`]: crate::cache::hedge::Hedges
 
-use arustio_types::NodeId;
 use arustio_types::cluster::ClusterView;
+use arustio_types::{NodeId, placement};
 
 use super::fetch::Fetcher;
 use super::open_content::Counters;
@@ -24,9 +24,7 @@ impl Fetcher {
         request: &BlockRead,
     ) -> Option<Vec<BlockPart>> {
         Counters::add(&self.counters.hedges, 1);
-        let parts = self
-            .read_other_replicas(view, Some(slow_node), request)
-            .await;
+        let parts = self.read_other_replicas(view, slow_node, request).await;
         (!parts.is_empty()).then_some(parts)
     }
 
@@ -34,7 +32,7 @@ impl Fetcher {
     pub(super) async fn read_from_fallback_nodes(
         &self,
         view: &ClusterView,
-        owner: Option<NodeId>,
+        owner: NodeId,
         request: &BlockRead,
     ) -> Vec<BlockPart> {
         let parts = self.read_other_replicas(view, owner, request).await;
@@ -47,12 +45,19 @@ impl Fetcher {
     async fn read_other_replicas(
         &self,
         view: &ClusterView,
-        owner: Option<NodeId>,
+        owner: NodeId,
         request: &BlockRead,
     ) -> Vec<BlockPart> {
         let cache = &self.read_path.cache;
-        for node in cache.fallback_nodes(view, &request.key, owner) {
-            if !cache.admit_request(node.id) {
+        let replicas = self.content.replicas;
+        if replicas == 1 {
+            return Vec::new();
+        }
+        for node in placement::ranked(view, &request.key)
+            .into_iter()
+            .take(replicas)
+        {
+            if node.id == owner || !cache.admit_request(node.id) {
                 continue;
             }
             let result = cache.read(node, request.clone()).await;

@@ -212,7 +212,7 @@ impl Fetcher {
             self.read_path
                 .consecutive_misses
                 .fetch_add(1, Ordering::Relaxed);
-            return Box::pin(self.read_from_fallback_nodes(&view, Some(node.id), &request)).await;
+            return Box::pin(self.read_from_fallback_nodes(&view, node.id, &request)).await;
         }
         self.record_cached_bytes(result.bytes);
         result.parts

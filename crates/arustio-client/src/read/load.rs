@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::meta::FileStatus;
+use arustio_types::placement::MAX_REPLICAS;
 use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -53,8 +54,6 @@ const MAX_CONCURRENCY: usize = 1024;
 const STORE_REQUEST_CONCURRENCY: usize = 16;
 /// The number of events that are buffered until the caller consumes them.
 const EVENT_CHANNEL_CAPACITY: usize = 64;
-/// The maximum number of replicas, the same limit as for `read.replicas`.
-const MAX_REPLICAS: usize = 8;
 
 /// Starts loading all files at and under `paths` into the cache, and returns a stream of progress
 /// events. Dropping the stream cancels the load.
@@ -161,7 +160,7 @@ impl LoadJob {
             );
         }
         let requested_replicas = options.replicas.unwrap_or(read.replicas);
-        if !(1..=MAX_REPLICAS).contains(&requested_replicas) {
+        if !(1..=usize::from(MAX_REPLICAS)).contains(&requested_replicas) {
             return reject("replicas must be from 1 to 8");
         }
         let nodes = count_writable_nodes(read_path).await?;

@@ -119,6 +119,8 @@ impl Tee {
             checksum: checksum(&segment.buffers),
             pieces: segment.buffers,
             wanted: false,
+            copy: false,
+            replicas: self.filler.default_replicas(),
         };
         let ack = self.filler.try_fill(write);
         self.acks.entry(segment.index).or_default().push(ack);

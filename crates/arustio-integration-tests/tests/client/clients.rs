@@ -48,13 +48,16 @@ pub(crate) fn multipart_content() -> String {
 /// Returns a builder for a client that uses the block nodes in `view` instead of those that the
 /// metadata service reports.
 pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Builder {
+    with_view(Builder::isolated(), view, config)
+}
+
+/// Makes the client of `builder` use `view` instead of the cluster's list of block nodes.
+pub(crate) fn with_view(builder: Builder, view: ClusterView, config: ClientConfig) -> Builder {
     let metadata = InterceptedMetadata {
         view: Some(Arc::new(view)),
         ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(|_| ()))
     };
-    Builder::isolated()
-        .config(config)
-        .metadata(Arc::new(metadata))
+    builder.config(config).metadata(Arc::new(metadata))
 }
 
 /// Returns a client and a collector for its status messages, which report what the client is

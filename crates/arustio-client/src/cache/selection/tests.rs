@@ -127,43 +127,6 @@ fn replicas_are_the_first_nodes_that_are_not_avoided() {
         ids(&selector.write_targets(&view, &key, 2, now)),
         ranked[1..]
     );
-    let first = Some(ranked[0]);
-    assert!(selector.fallback_nodes(&view, &key, first, 1).is_empty());
-    assert_eq!(
-        ids(&selector.fallback_nodes(&view, &key, first, 2)),
-        ranked[1..2]
-    );
-    assert_eq!(
-        ids(&selector.fallback_nodes(&view, &key, None, 1)),
-        ranked[..1]
-    );
-}
-
-#[test]
-fn draining_node_is_a_fallback_for_the_blocks_it_owned() {
-    let mut view = view();
-    let selector = NodeSelector::default();
-    let now = Instant::now();
-    let key = key();
-    let drained = placement::owner(&view, &key).unwrap().id;
-    for node in &mut view.nodes {
-        node.draining = node.id == drained;
-    }
-    let owner = selector.choose(&view, &key, now).unwrap().id;
-    assert_ne!(owner, drained);
-    assert_eq!(
-        ids(&selector.fallback_nodes(&view, &key, Some(owner), 1)),
-        [drained]
-    );
-    // When all nodes are draining, the former owner is still a fallback for reads.
-    for node in &mut view.nodes {
-        node.draining = true;
-    }
-    assert!(selector.choose(&view, &key, now).is_none());
-    assert_eq!(
-        ids(&selector.fallback_nodes(&view, &key, None, 1)),
-        [drained]
-    );
 }
 
 #[test]
