@@ -339,7 +339,7 @@ impl Publisher {
         let newest = self.namespace.stat(entry, is_gone(error)).await?;
         let last_read = staging.record().last_read;
         if let Some((read, newest)) = last_read.zip(newest.as_ref())
-            && self.namespace.is_stale(read, newest).await?
+            && self.namespace.is_stale(read, newest)
         {
             return Err(changed_since_read());
         }

@@ -3,12 +3,12 @@
 //! The inode table cannot do that: it replaces an inode as soon as any client has found a newer
 //! version, and the kernel can evict one at any time.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{FileId, FsPath, Timestamp};
+use arustio_types::{FileId, Timestamp};
 use parking_lot::Mutex;
 
 use crate::locks::NameKey;
@@ -18,8 +18,6 @@ const RECENT_READ: Duration = Duration::from_secs(60);
 /// The number of files in each of the two generations of the log. Each takes up to 17 MiB. `mv` reads
 /// a whole tree before it deletes any file.
 const GENERATION_FILES: usize = 450_000;
-/// The number of directory renames that the log remembers.
-const MAX_DIRECTORY_RENAMES: usize = 64;
 
 /// The number of rejections that fail one system call, because the kernel retries it once.
 const REJECTIONS_PER_CALL: u8 = 2;
@@ -40,9 +38,6 @@ pub(crate) struct LastRead {
     at: Timestamp,
     /// The number of requests that were rejected because of this read, by [`Destruction`].
     rejections: [u8; 3],
-    /// Whether the read has missed a direct write, and the file was renamed afterward. The status of
-    /// a renamed file does not show who wrote it.
-    pub(crate) is_known_stale: bool,
 }
 
 impl LastRead {
@@ -57,8 +52,6 @@ impl LastRead {
 #[derive(Debug, Default)]
 pub(crate) struct ReadLog {
     generations: Mutex<Generations>,
-    /// The old and new paths of renamed directories, the latest first.
-    directory_renames: Mutex<VecDeque<(FsPath, FsPath)>>,
     hasher: RandomState,
 }
 
@@ -87,7 +80,6 @@ impl ReadLog {
             id,
             at: now,
             rejections: [0; 3],
-            is_known_stale: false,
         };
         self.insert(entry, read);
     }
@@ -98,28 +90,8 @@ impl ReadLog {
         self.remove(to);
         if let Some(mut read) = stale {
             read.rejections = [0; 3];
-            read.is_known_stale = true;
             self.insert(to, read);
         }
-    }
-
-    /// Records that this mount has renamed a directory.
-    pub(crate) fn record_directory_rename(&self, old: &FsPath, new: &FsPath) {
-        let mut renames = self.directory_renames.lock();
-        renames.push_front((old.clone(), new.clone()));
-        renames.truncate(MAX_DIRECTORY_RENAMES);
-    }
-
-    /// Returns `path`, and the paths that it had before this mount renamed its ancestors.
-    pub(crate) fn path_history(&self, path: &FsPath) -> Vec<FsPath> {
-        let mut paths = vec![path.clone()];
-        let renames = self.directory_renames.lock();
-        for (old, new) in &*renames {
-            let relative = paths.last().and_then(|path| path.relative_to(new));
-            let earlier = relative.and_then(|relative| old.join_relative(relative).ok());
-            paths.extend(earlier);
-        }
-        paths
     }
 
     fn insert(&self, entry: &NameKey, read: LastRead) {
@@ -176,8 +148,8 @@ impl ReadLog {
 
 #[cfg(test)]
 mod tests {
-    use arustio_types::InodeId;
     use arustio_types::meta::FileKind;
+    use arustio_types::{FsPath, InodeId};
 
     use super::*;
 

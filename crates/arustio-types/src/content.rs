@@ -25,7 +25,8 @@ bits_id!(
     /// A 128-bit ID that permanently identifies one immutable sequence of bytes.
     ///
     /// The top 32 bits are the ID of the mount that holds the bytes. Every cache key therefore
-    /// includes its mount, and a block node can check access from the key alone.
+    /// includes its mount, and a block node can check access from the key alone. The next bit
+    /// records whether the bytes were written through Arustio.
     ContentId
 );
 bits_id!(
@@ -37,10 +38,22 @@ bits_id!(
 
 /// The number of low bits of a content id that distinguish the contents of one mount.
 const CONTENT_BITS: u32 = 96;
+/// The bit of a content id that is set if a writer has chosen the ID, and clear if it was derived.
+const WRITTEN_BIT: u128 = 1 << (CONTENT_BITS - 1);
 
 impl ContentId {
     /// The highest mount ID that fits in a content id. The metadata service assigns no higher one.
     pub const MAX_MOUNT: MountId = MountId::new(u32::MAX as u64);
+
+    /// Returns the ID for bytes that are written through Arustio, from `random` bits.
+    pub const fn for_write(random: u128) -> Self {
+        Self(random | WRITTEN_BIT)
+    }
+
+    /// Returns whether this ID was [derived](Self::derived) from an object that a sync has found.
+    pub const fn is_derived(self) -> bool {
+        self.0 & WRITTEN_BIT == 0
+    }
 
     /// Returns the mount that this content belongs to.
     pub const fn mount(self) -> MountId {
@@ -77,10 +90,10 @@ impl ContentId {
         hash.update((identity.as_str().len() as u64).to_be_bytes());
         hash.update(identity.as_str().as_bytes());
         hash.update(length.to_be_bytes());
-        Self::from_hash(hash).in_mount(mount)
+        Self(Self::from_hash(hash).0 & !WRITTEN_BIT).in_mount(mount)
     }
 
-    /// Returns the content id for an attempt to complete a multipart upload. It consists of 64 bits
+    /// Returns the content id for an attempt to complete a multipart upload. It consists of 63 bits
     /// of a SHA-256 hash of the upload's ID and the selected `parts` (numbers and ETags), and the
     /// low 32 bits of `self`. If those are random, each attempt gets another ID.
     #[must_use]
@@ -95,7 +108,8 @@ impl ContentId {
             hash.update(etag.as_bytes());
         }
         let attempt_bits = u128::from(u32::MAX);
-        Self(Self::from_hash(hash).0 & !attempt_bits | self.0 & attempt_bits).in_mount(self.mount())
+        Self::for_write(Self::from_hash(hash).0 & !attempt_bits | self.0 & attempt_bits)
+            .in_mount(self.mount())
     }
 
     fn from_hash(hash: Sha256) -> Self {
@@ -267,6 +281,16 @@ mod tests {
         assert_ne!(base, derive("a/b", "etag", 4));
         // Golden value: cached blocks on disk are looked up by this ID, so it must never change.
         assert_eq!(base.to_string(), "000000012e48c8eb4e682fde8307cf30");
+    }
+
+    #[test]
+    fn m19_a_content_id_shows_whether_it_was_derived() {
+        for n in 0..64 {
+            assert!(derive("a", "etag", n).is_derived());
+            let written = ContentId::for_write(n.into()).in_mount(MountId::new(1));
+            assert!(!written.is_derived());
+            assert!(!written.with_parts(WriteId::new(n.into()), &[]).is_derived());
+        }
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Implements [`FuseSupport`] for [`Client`].
 
-use arustio_types::meta::FileStatus;
-use arustio_types::{ContentId, FsPath, MountId, UfsKey};
+use arustio_types::{FsPath, MountId};
 use async_trait::async_trait;
 
 use super::Client;
@@ -22,25 +21,6 @@ impl FuseSupport for Client {
         moved
             .await
             .map_err(|error| error.at(directory).during("finish the renames into"))
-    }
-
-    async fn is_written_directly(&self, file: &FileStatus) -> Result<bool> {
-        let mounts = self.mounts().await?;
-        let mount = mounts.iter().find(|mount| Some(mount.id) == file.mount);
-        let Some((mount, source)) = mount.zip(file.source.as_ref()) else {
-            return Ok(false);
-        };
-        let identity = self.call(|it| async move { it.metadata.identity().await });
-        // A writer chooses a random content id. A sync derives it from the object that it has found.
-        let derived = ContentId::derived(
-            identity.await?.incarnation,
-            mount.id,
-            mount.generation,
-            &UfsKey::new(file.path.relative_to(&mount.spec.path).unwrap_or_default()),
-            &source.version.identity,
-            file.size,
-        );
-        Ok(file.content_id() == Some(derived))
     }
 
     async fn can_be_pruned(&self, mount: MountId, has_marker: bool) -> Result<bool> {

@@ -2,13 +2,12 @@
 
 use std::fmt;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::{FsPath, MountId};
 use async_trait::async_trait;
 
 use crate::error::Result;
 
-/// The operations that only the FUSE mount and the S3 endpoint use.
+/// The operations that only the FUSE mount uses.
 ///
 /// # Contract
 ///
@@ -29,13 +28,6 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// `Timeout` if a move has made no progress for twice `pending_wait`. The move stays pending.
     /// Returns `Stale` or `PermissionDenied` (once) if its mount or this client's grant was removed.
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()>;
-
-    /// Returns whether the version `file` was written directly in the store, and not through
-    /// Arustio.
-    ///
-    /// # Errors
-    /// Returns `Unavailable` if the metadata service does not respond.
-    async fn is_written_directly(&self, file: &FileStatus) -> Result<bool>;
 
     /// Returns whether a directory in `mount` can disappear although only the files in it are
     /// deleted (U2, U10). Returns `false` if this client cannot see the mount.

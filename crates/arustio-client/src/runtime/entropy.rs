@@ -36,7 +36,7 @@ impl Entropy {
     /// Returns a new random content id, which identifies the bytes of one version of a file in the
     /// cache.
     pub(crate) fn content_id(&self) -> ContentId {
-        ContentId::new(self.bits())
+        ContentId::for_write(self.bits())
     }
 
     /// Returns a random duration between 50% and 100% of `wait`.

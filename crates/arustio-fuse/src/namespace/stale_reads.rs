@@ -46,8 +46,7 @@ impl Namespace {
                 Err(error) if error.kind() == ErrorKind::NotFound => return request(guards).await,
                 current => current?,
             };
-            self.reject_if_stale(entry, operation, read, &current)
-                .await?;
+            self.reject_if_stale(entry, operation, read, &current)?;
             if current.id == id || retry.is_expired() {
                 return Err(error);
             }
@@ -63,8 +62,7 @@ impl Namespace {
             return Ok(None);
         };
         if let Some(current) = self.stat(entry, true).await? {
-            self.reject_if_stale(entry, operation, read, &current)
-                .await?;
+            self.reject_if_stale(entry, operation, read, &current)?;
         }
         Ok(Some(read))
     }
@@ -74,7 +72,7 @@ impl Namespace {
     pub(crate) async fn stale_read(&self, entry: &Entry) -> Result<Option<LastRead>, FsError> {
         if let Some(read) = self.reads.get(&entry.key())
             && let Some(current) = self.stat(entry, true).await?
-            && self.is_stale(read, &current).await?
+            && self.is_stale(read, &current)
         {
             return Ok(Some(read));
         }
@@ -82,38 +80,18 @@ impl Namespace {
     }
 
     /// Returns whether `current` was written directly in the store, and `read` has missed it.
-    pub(crate) async fn is_stale(
-        &self,
-        read: LastRead,
-        current: &FileStatus,
-    ) -> Result<bool, FsError> {
-        if !read.has_missed(current, self.clock.now()) {
-            return Ok(false);
-        }
-        if read.is_known_stale {
-            return Ok(true);
-        }
-        // A direct write can be recognized only under the path at which a sync has found it.
-        let mut file = Box::new(current.clone());
-        for path in self.reads.path_history(&current.path) {
-            file.path = path;
-            let file: &FileStatus = &file;
-            let is_written_directly = || self.support.is_written_directly(file);
-            if self.retry().run(is_written_directly).await? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    pub(crate) fn is_stale(&self, read: LastRead, current: &FileStatus) -> bool {
+        read.has_missed(current, self.clock.now()) && current.is_written_directly()
     }
 
-    async fn reject_if_stale(
+    fn reject_if_stale(
         &self,
         entry: &Entry,
         operation: Destruction,
         read: LastRead,
         current: &FileStatus,
     ) -> Result<(), FsError> {
-        if !self.is_stale(read, current).await? {
+        if !self.is_stale(read, current) {
             return Ok(());
         }
         self.reads.record_rejection(&entry.key(), operation);

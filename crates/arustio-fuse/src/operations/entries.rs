@@ -462,9 +462,6 @@ impl Entries {
             } else {
                 request(guards).await?;
             }
-            if directory.is_some() {
-                self.namespace.reads.record_directory_rename(&old, &new);
-            }
             Ok(new)
         };
         let send = || self.namespace.at_all([from, to], IfPruned::Create, rename);

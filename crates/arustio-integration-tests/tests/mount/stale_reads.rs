@@ -196,13 +196,14 @@ fn m19_an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_a_stale_read_outlasts_a_rename_of_its_directory() {
+fn m19_a_stale_read_outlasts_any_number_of_directory_renames() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
         mount.shell("mkdir d; echo old > d/f; cat d/f");
         cluster.put("d/f", "corrected");
         mount.shell("mv d backup; sync .");
+        mount.shell("mkdir e0; for i in $(seq 70); do mv e$((i - 1)) e$i; done");
         assert_errno(fs::remove_file(mount.path("backup/f")), Errno::STALE);
         assert_eq!(cluster.text("backup/f"), "corrected");
         fs::remove_file(mount.path("backup/f")).unwrap();

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use arustio_client::internal::FuseSupport as _;
 use arustio_client::{
     Client, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath, Guard, Result, StatOptions,
 };
@@ -172,8 +171,7 @@ async fn delete_file(context: &Context, path: &FsPath) -> Result<Deletion> {
         let is_current = options.refresh;
         match client.stat(path, options).await {
             Ok(file) if !file.is_dir() => {
-                if cached_reads.has_missed(user, &file) && client.is_written_directly(&file).await?
-                {
+                if cached_reads.has_missed(user, &file) && file.is_written_directly() {
                     cached_reads.remove(user, path);
                     return Ok(Deletion::ReadWasStale);
                 }

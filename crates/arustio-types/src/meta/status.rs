@@ -250,6 +250,12 @@ impl FileStatus {
         ))
     }
 
+    /// Returns whether this version of a file was written directly in the store, and not through
+    /// Arustio. A rename does not change that.
+    pub fn is_written_directly(&self) -> bool {
+        self.content_id().is_some_and(ContentId::is_derived)
+    }
+
     /// Returns the entity tag of a file or of a directory's marker, without quotes, or `None` if
     /// the entry has no object.
     ///

@@ -76,6 +76,10 @@ impl Oracle {
             if self.was_replaced(&path) {
                 self.replaced.insert(path.replacen(from, to, 1));
             }
+            // The file may come from the bucket writer, and take a name that a client has read.
+            if from != to {
+                self.record_direct_write(&path.replacen(from, to, 1));
+            }
             if let Some(file) = self.files.remove(&path) {
                 self.write(&path.replacen(from, to, 1), file.current);
             }
