@@ -198,13 +198,19 @@ pub fn mount_spec() -> impl Strategy<Value = MountSpec> {
 }
 
 fn mount_entry() -> impl Strategy<Value = MountEntry> {
-    (mount_id(), any::<u32>(), inode(), mount_spec()).prop_map(|(id, generation, root, spec)| {
-        MountEntry {
-            id,
-            generation,
-            root,
-            spec,
-        }
+    let fields = (
+        mount_id(),
+        any::<u32>(),
+        inode(),
+        any::<u64>(),
+        mount_spec(),
+    );
+    fields.prop_map(|(id, generation, root, undone, spec)| MountEntry {
+        id,
+        generation,
+        root,
+        last_undone_move: EffectId::new(undone),
+        spec,
     })
 }
 

@@ -431,12 +431,13 @@ impl MountTable {
         Ok(mounted)
     }
 
-    /// Checks with the metadata service that `mount` exists and that this client may write to it. Fails
-    /// with `Stale` or `PermissionDenied` otherwise.
-    pub(crate) async fn confirm_write_access(&self, mount: MountId) -> Result<()> {
+    /// Checks with the metadata service that `mount` exists and that this client may write to it, and
+    /// returns its current state. Fails with `Stale` or `PermissionDenied` otherwise.
+    pub(crate) async fn confirm_write_access(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
         let cached = self.cached_entry(mount).map(|(_, mounted)| mounted);
-        self.fetch_mount(mount, cached).await?;
-        self.mounted_for_write(mount).await.map(drop)
+        let current = self.fetch_mount(mount, cached).await?;
+        self.mounted_for_write(mount).await?;
+        Ok(current)
     }
 
     /// Returns whether `error`, from a sync that this client ran as a writer, means that its grant on

@@ -668,6 +668,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
         id: MountId::new(2),
         generation: 1,
         root: InodeId::new(12),
+        last_undone_move: EffectId::new(0),
         spec: spec(),
     };
     vec![

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
-use arustio_types::{ByteSize, InodeId, MountId};
+use arustio_types::{ByteSize, EffectId, InodeId, MountId};
 use bytes::Bytes;
 
 use super::ConvertError;
@@ -53,6 +53,7 @@ impl From<&MountEntry> for wire::MountEntry {
             id: entry.id.get(),
             generation: entry.generation,
             root: entry.root.get(),
+            last_undone_move: entry.last_undone_move.get(),
             spec: Some((&entry.spec).into()),
         }
     }
@@ -65,6 +66,7 @@ impl TryFrom<wire::MountEntry> for MountEntry {
             id: MountId::new(entry.id),
             generation: entry.generation,
             root: InodeId::new(entry.root),
+            last_undone_move: EffectId::new(entry.last_undone_move),
             spec: message(entry.spec, "mount.spec")?,
         })
     }

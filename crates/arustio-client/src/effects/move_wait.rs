@@ -66,7 +66,8 @@ impl EffectRunner {
     /// Waits until the store reflects the renames into or below `directory` that this client has
     /// acknowledged so far. Retries those that have failed.
     ///
-    /// Fails if the store rejects one, if one has lost a file, or with `Timeout` if one has stalled.
+    /// Fails if the store rejects one, if one has lost a file or was undone, or with `Timeout` if one
+    /// has stalled.
     pub(crate) async fn wait_for_moves(self: &Arc<Self>, directory: &FsPath) -> Result<()> {
         let awaited = self.moves.affecting(directory);
         let stall_timeout = self.stall_timeout();
@@ -143,7 +144,7 @@ impl EffectRunner {
         // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.
         for mount in self.moves.mounts() {
             match self.mounts.confirm_write_access(mount).await {
-                Ok(()) => {}
+                Ok(mounted) => self.moves.set_undone(mount, mounted.entry.last_undone_move),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Stale | ErrorKind::PermissionDenied) =>
                 {

@@ -22,6 +22,8 @@ struct Move {
     tree: Option<(EffectId, TreeRename)>,
     /// Reports of lost files up to this ID are older than the move, or were already noticed.
     last_report: EffectId,
+    /// The highest ID of an effect in the mount that an operator has undone.
+    last_undone: EffectId,
     /// Why the move may not have reached the store, until a waiting caller is notified.
     failure: Option<FsError>,
 }
@@ -40,6 +42,7 @@ impl Moves {
             effects: effects.iter().map(|effect| effect.id).collect(),
             tree,
             last_report: first.id,
+            last_undone: EffectId::new(0),
             failure: None,
         };
         self.0.lock().insert(first.id, added);
@@ -104,6 +107,13 @@ impl Moves {
         }
     }
 
+    /// Records that any effect in `mount` up to `last_undone` may have been undone.
+    pub(super) fn set_undone(&self, mount: MountId, last_undone: EffectId) {
+        for it in self.0.lock().values_mut().filter(|it| it.mount == mount) {
+            it.last_undone = it.last_undone.max(last_undone);
+        }
+    }
+
     /// Applies a listing of all `pending` effects. `known` has the effects that had been added
     /// before the listing started, which are the only ones that it can prove to be finished.
     pub(super) fn update(&self, known: &BTreeSet<EffectId>, pending: &[Effect]) {
@@ -120,6 +130,12 @@ impl Moves {
                 };
                 let batch = pending.iter().filter(is_batch);
                 it.effects.extend(batch.map(|effect| effect.id));
+            }
+            let mut maybe_undone = it.effects.range(..=it.last_undone);
+            if maybe_undone.any(|id| finished.contains(id)) {
+                let message = "an operator has undone this rename, or a later one in its mount; \
+                               check which name the files have";
+                it.failure = Some(FsError::on(ErrorKind::Conflict, &it.to, message));
             }
             it.tree.take_if(|(id, _)| finished.contains(id));
             it.effects.retain(|id| !finished.contains(id));
@@ -179,6 +195,19 @@ mod tests {
         moves.add(&path("b"), &[copy(1, "a", "b")]);
         moves.update(&known, &[]);
         assert_eq!(moves.count(), 1);
+    }
+
+    #[test]
+    fn m18_an_undo_fails_its_directory_but_no_later_move() {
+        let moves = Moves::default();
+        let directory = tree(1, "a/", "b/", 0);
+        let mount = directory.mount;
+        moves.add(&path("b"), &[directory]);
+        moves.add(&path("d"), &[copy(3, "c", "d")]);
+        // The directory's batch was added and undone between two listings.
+        moves.set_undone(mount, EffectId::new(2));
+        assert_eq!(remaining(&moves, &[]).unwrap_err().path(), Some("/data/b"));
+        assert_eq!(remaining(&moves, &[]).unwrap(), [0; 0]);
     }
 
     #[test]

@@ -24,8 +24,8 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// store, whichever client executes them. It waits as long as they make progress.
     ///
     /// # Errors
-    /// Returns the store's error if it rejects a move, `Conflict` (once) if a file was lost, and
-    /// `Timeout` if a move has made no progress for twice `pending_wait`. The move stays pending.
+    /// Returns the store's error if it rejects a move, `Conflict` (once) if a file was lost or a move
+    /// may have been undone, and `Timeout` if a move has made no progress for twice `pending_wait`.
     /// Returns `Stale` or `PermissionDenied` (once) if its mount or this client's grant was removed.
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()>;
 

@@ -169,6 +169,24 @@ fn m18_fsync_fails_once_if_a_file_was_lost_during_its_move() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m18_fsync_fails_once_if_an_operator_has_undone_the_move() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "weights");
+        let mount = cluster.mount("mount");
+        cluster.s3.faults().add(fail_copies(FaultAction::Deny));
+        mount.shell("mv tmp model");
+        cluster.cli(&["fs", "pending", "--undo", "/data/model"]);
+        assert_errno(sync(&mount.dir), Errno::STALE);
+
+        cluster.s3.faults().clear();
+        mount.shell("mv tmp model; sync .");
+        assert_eq!(cluster.text("model"), "weights");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m18_unmounting_and_sigterm_wait_for_all_moves() {
     isolated(|| {
         let cluster = Cluster::start();

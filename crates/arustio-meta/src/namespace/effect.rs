@@ -7,6 +7,7 @@
 
 use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
+use arustio_types::meta::mount::MountEntry;
 use arustio_types::{
     EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, SessionId, Source, UfsKey,
 };
@@ -16,6 +17,7 @@ use super::restore::Restorer;
 use super::txn::{Context, Step, Txn};
 use super::{dentry, move_conflicts, pending_ops, tree, undo_record};
 use crate::engine::record::{FileRecord, InodeRecord, Marker, SavedEntry};
+use crate::engine::{Family, key};
 
 /// The maximum length, in characters, of the error message that is stored with a failed store
 /// operation.
@@ -220,6 +222,12 @@ pub(crate) fn undo(
     }
     let parts = rename_parts(&effect)?;
     move_conflicts::reject_queued_destination(txn, &mount_ctx, &parts.from)?;
+    // With the original mode, the caller of the rename is still waiting, and gets the error.
+    if mode == RestoreMode::Private {
+        let mut mount = MountEntry::clone(&mount_ctx.entry);
+        mount.last_undone_move = mount.last_undone_move.max(id);
+        txn.put(Family::Mounts, key::mount(mount.id), &mount);
+    }
     let source = Source {
         key: parts.from.clone(),
         version: parts.version.clone(),

@@ -5,7 +5,7 @@ use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::{ContentId, ErrorKind, FsPath, InodeId, MountId};
+use arustio_types::{ContentId, EffectId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
@@ -51,6 +51,7 @@ pub(crate) fn mount(txn: &mut Txn<'_>, ctx: &Context, spec: &MountSpec) -> Step<
         id,
         generation: 1,
         root: resolved.id,
+        last_undone_move: EffectId::new(0),
         spec: without_credential(spec),
     };
     txn.put(Family::Mounts, key::mount(id), &entry);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use crate::id::{InodeId, MountId};
+use crate::id::{EffectId, InodeId, MountId};
 use crate::meta::credential::Credential;
 use crate::path::FsPath;
 
@@ -170,6 +170,9 @@ pub struct MountEntry {
     pub generation: u32,
     /// The inode of the mount point.
     pub root: InodeId,
+    /// The highest ID of a rename effect in this mount that an operator has undone, or 0. A client
+    /// cannot otherwise distinguish an undone move from a finished one (guarantee M18).
+    pub last_undone_move: EffectId,
     /// The mount's definition, with the credential either encrypted or omitted.
     pub spec: MountSpec,
 }

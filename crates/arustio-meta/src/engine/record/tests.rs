@@ -177,6 +177,7 @@ fn mount() -> MountEntry {
         id: MountId::new(4),
         generation: 2,
         root: InodeId::new(6),
+        last_undone_move: EffectId::new(0),
         spec: MountSpec {
             path: FsPath::new("/data").unwrap(),
             uri: "s3://bucket/prefix".to_owned(),
