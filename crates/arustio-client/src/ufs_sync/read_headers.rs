@@ -32,8 +32,9 @@ const RECENT_ENTRY_BYTES: usize = 80;
 const MAX_QUEUED_FILES: usize = 8192;
 /// The number of files that are recorded concurrently. Their headers have at most 1 MiB of text.
 const MAX_BATCH_FILES: usize = 128;
-/// The minimum time between two flushes in the background.
-const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between two flushes in the background. Each flush syncs the Raft log, and delays
+/// the lookups that arrive during it.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The headers from a response, or `None` if the store's responses to a `GET` do not show them.
 type ResponseHeaders = Option<Arc<ObjectHeaders>>;
