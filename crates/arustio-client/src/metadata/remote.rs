@@ -87,7 +87,7 @@ pub struct RemoteMetadata {
     /// A reference to this client for background tasks.
     this: Weak<Self>,
     router: Arc<LeaderRouter>,
-    /// Batches stat queries, each with its deadline.
+    /// Batches stat queries and short listings, each with its deadline.
     stats: RequestBatcher<(Query, Instant), QueryResponse>,
     /// Batches the session's commands.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
@@ -407,7 +407,7 @@ impl MetadataClient for RemoteMetadata {
     }
 
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
-        if matches!(query, Query::Stat { .. }) && consistency == Consistency::Linearizable {
+        if query.is_batchable() && consistency == Consistency::Linearizable {
             let deadline = Instant::now() + self.request_timeout;
             return self.stats.submit((query, deadline)).await;
         }

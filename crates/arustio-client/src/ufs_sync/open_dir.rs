@@ -238,6 +238,12 @@ impl OpenDir {
             known.seek(sync, &self.target, &self.start).await?;
         }
         let to = slice.range.to.as_deref();
+        // A store page can span hundreds of small directories, and only short listings are batched.
+        let limit = if slice.range == KeyRange::all() {
+            MAX_PAGE.min(slice.entries.len() + 1)
+        } else {
+            MAX_PAGE
+        };
         while !known.exhausted
             && to.is_none_or(|to| known.after.as_deref().is_none_or(|at| at < to))
         {
@@ -245,7 +251,7 @@ impl OpenDir {
             let consistency = Consistency::Linearizable;
             let page = sync
                 .metadata
-                .page(&self.target.path, after, MAX_PAGE, consistency)
+                .page(&self.target.path, after, limit, consistency)
                 .await?;
             known.exhausted = page.next.is_none();
             known.after = page.next;

@@ -476,15 +476,14 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
     parsed.map(drop).map_err(failed)
 }
 
-/// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
-/// responses are small.
+/// Decodes the additional queries of a batch. Rejects one whose response can be large.
 fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
     more.into_iter()
         .map(|query| match decode_required(Some(query), "a query")? {
-            stat @ Query::Stat { .. } => Ok(stat),
+            query if Query::is_batchable(&query) => Ok(query),
             _ => Err(Failure::new(
                 ErrorKind::InvalidArgument,
-                "only stat queries can be batched",
+                "only stat queries and short listings can be batched",
             )),
         })
         .collect()

@@ -25,6 +25,9 @@ pub const MAX_PAGE: usize = 1_000;
 /// The maximum number of entries per page of a directory listing. It is large enough to amortize
 /// the per-page overhead, and small enough to build a page in a few milliseconds.
 pub const MAX_LIST_ENTRIES: usize = 4_096;
+/// The maximum number of entries in a listing that is batched with other queries. A full batch then
+/// has fewer entries than one page.
+const MAX_BATCHED_LIST_ENTRIES: usize = 32;
 
 /// The consistency level of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -118,6 +121,17 @@ pub enum Query {
     /// Requests the cluster's ID, its incarnation (which changes when it is restored from a
     /// backup), and the responding server's applied log index.
     Identity,
+}
+
+impl Query {
+    /// Returns whether the response is small enough for this query to share an RPC with others.
+    pub fn is_batchable(&self) -> bool {
+        match self {
+            Self::Stat { .. } => true,
+            Self::List { limit, .. } => *limit <= MAX_BATCHED_LIST_ENTRIES,
+            _ => false,
+        }
+    }
 }
 
 /// The response to a [`Query`]. Where it matters, a response includes the log index that it
