@@ -153,6 +153,7 @@ struct EntryCheck {
     max_age: Duration,
     headers: HeaderCheck,
     /// Whether an object at the entry's key suffices, without a `LIST` for a directory that hides it.
+    /// For a known directory, an object under it suffices.
     accepts_object: bool,
     /// Whether to wait for another client's sync, instead of relying on it.
     waits: bool,
@@ -574,7 +575,7 @@ impl UfsSync {
             let mut merged = false;
             loop {
                 let recorded = self.recorded_headers(known, check.headers);
-                let probe = self.probe(mounted, &path, check.accepts_object);
+                let probe = self.probe(mounted, &path, known, check.accepts_object);
                 let (found, recorded) = tokio::join!(probe, recorded);
                 let found = found?;
                 let recorded = recorded?;

@@ -5,8 +5,8 @@
 //! key concurrently, and those two responses determine the merge. If the object is marked as a
 //! symbolic link, its body is read too, because it holds the target.
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
+use arustio_types::meta::{Consistency, FileStatus};
 use arustio_types::path::{MAX_TARGET, check_target};
 use arustio_types::{FsPath, ObjectHeaders, ObjectVersion};
 use arustio_ufs::{ObjectEntry, UfsError, UfsListOptions, UfsReadOptions, UnderFileSystem};
@@ -18,6 +18,9 @@ use super::UfsSync;
 use super::order::{file_entry, matches_entry, single_key_range};
 use crate::error::Result;
 use crate::mounts::OpenedMount;
+
+/// The number of directory levels that are searched for a file that proves a directory to exist.
+const MAX_SEARCHED_LEVELS: usize = 16;
 
 /// What a store has at a path.
 #[derive(Debug, Clone, PartialEq)]
@@ -43,13 +46,21 @@ impl ProbeResult {
 
 impl UfsSync {
     /// Checks whether the store has a file, a directory or nothing at `path`.
-    /// With `accepts_object`, it sends the `LIST` only if the `HEAD` finds no object.
+    /// With `accepts_object`, it sends the `LIST` only if a `HEAD` finds no object at `path`, or
+    /// under it if `known` is a directory.
     pub(super) async fn probe(
         &self,
         mounted: &OpenedMount,
         path: &FsPath,
-        accepts_object: bool,
+        known: Option<&FileStatus>,
+        mut accepts_object: bool,
     ) -> Result<ProbeResult> {
+        if accepts_object && known.is_some_and(FileStatus::is_dir) {
+            if Box::pin(self.has_known_file(mounted, path)).await? {
+                return Ok(ProbeResult::Directory(None));
+            }
+            accepts_object = false;
+        }
         let ufs = &mounted.ufs;
         let file = mounted.file_key(path)?;
         let prefix = mounted.directory_key(path)?;
@@ -77,6 +88,32 @@ impl UfsSync {
         };
         let target = link_target(&**ufs, &object).await.map_err(to_fs_error)?;
         Ok(ProbeResult::File(object, target))
+    }
+
+    /// Returns whether the store still has the first file that the namespace has under `dir`. That
+    /// proves that the directory exists, for 8% of the price of a `LIST`.
+    async fn has_known_file(&self, mounted: &OpenedMount, dir: &FsPath) -> Result<bool> {
+        let mut path = dir.clone();
+        for _ in 0..MAX_SEARCHED_LEVELS {
+            let page = self
+                .metadata
+                .page(&path, None, 1, Consistency::Linearizable)
+                .await;
+            let first = page.ok().and_then(|page| page.entries.statuses().next());
+            let Some(first) = first.filter(|first| !first.mount_point) else {
+                break;
+            };
+            if !first.is_dir() {
+                return match mounted.ufs.head(&mounted.file_key(&first.path)?).await {
+                    Err(error) if error.is_transient() => {
+                        Err(self.mounts.ufs_failed(mounted, dir, error))
+                    }
+                    found => Ok(matches!(found, Ok(Some(_)))),
+                };
+            }
+            path = first.path;
+        }
+        Ok(false)
     }
 }
 

@@ -54,7 +54,7 @@ impl UfsSync {
         {
             return Ok(false);
         }
-        check.accepts_object = !status.is_dir();
+        check.accepts_object = true;
         let sync = || self.sync_known(status, check).boxed();
         Ok(self
             .unless_outage(mount, &status.path, sync)
@@ -99,7 +99,7 @@ impl UfsSync {
             && let Ok(permit) = Arc::clone(&self.background_syncs).try_acquire_owned()
         {
             let check = EntryCheck {
-                accepts_object: !status.is_dir(),
+                accepts_object: true,
                 waits: false,
                 ..EntryCheck::new(max_age / 2, HeaderCheck::IfRecorded)
             };

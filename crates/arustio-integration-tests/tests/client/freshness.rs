@@ -151,6 +151,23 @@ async fn r3_unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
 }
 
 #[tokio::test]
+async fn r3_a_known_directory_costs_one_head_and_disappears_with_its_last_key() {
+    let (mut cluster, fs) = cluster_with(&data_set(5, 2)).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    take_lists(&cluster);
+    stat(&fs, "/data/set").await.unwrap();
+    stat(&fs, "/data/set/0000").await.unwrap();
+    assert_eq!((heads(&cluster), take_lists(&cluster)), (2, 0));
+
+    for key in ["set/0001/0002", "set/0002/0004"] {
+        cluster.s3.backdoor().delete(BUCKET, key);
+    }
+    assert!(stat(&fs, "/data/set/0001").await.unwrap().is_dir());
+    assert_fails(stat(&fs, "/data/set/0002").await, ErrorKind::NotFound);
+}
+
+#[tokio::test]
 async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
     // These sort before and after `/`, and are prefixes of each other.
     const DIRS: [&str; 5] = ["a", "a-b", "a.c", "a0", "b"];

@@ -4,7 +4,7 @@
 //!
 //! 1. A range that is in demand is listed again.
 //! 2. The range or gap around the key is listed if a walk is about to read it, or if many single
-//!    checks were needed nearby. This does not apply to a known file in a full range.
+//!    checks were needed nearby. This does not apply to a known entry in a full range.
 //! 3. The entry's directory is listed if many of its entries were probed.
 //! 4. Only the requested entry or directory is synced.
 
@@ -64,6 +64,10 @@ impl Inner {
             (_, SyncUnit::Range) => PROBES_BEFORE_LISTING,
         };
         Some(match self.locks.entry(&dir).probes.add(now) {
+            // A known directory costs only a `HEAD`, and every lookup waits for a listing of its parent.
+            Some(_) if (lookup.kind, *unit) == (LookupKind::Directory, SyncUnit::Range) => {
+                SyncPlan::Directory { max_pages: 1 }
+            }
             Some(probes) => SyncPlan::Directory {
                 max_pages: probes / probes_per_page,
             },
@@ -132,7 +136,8 @@ impl MountState {
                 .is_in_demand(&key, self.working_set.window_start(now));
         let root = walk_root(lookup).or_else(|| self.misses.busy_ancestor(&lookup.path, now));
         if !is_in_demand {
-            if root.is_none() || is_full && lookup.kind == LookupKind::File {
+            let is_known = matches!(lookup.kind, LookupKind::File | LookupKind::Directory);
+            if root.is_none() || is_full && is_known {
                 return None;
             }
             // A listing pays for its scan, which replaces a request of the same price.

@@ -237,6 +237,22 @@ fn r3_ten_files_in_a_huge_bucket_are_renewed_ahead_and_never_cause_a_listing() {
 }
 
 #[test]
+fn r3_a_directory_does_not_renew_a_range_that_is_not_in_demand() {
+    const FILES: usize = 1_280_000;
+    let mut job = Job::new(FILES, 2);
+    job.run(10, 10, FILES);
+    job.read(7);
+    let mut request = job.request(7, MINUTE);
+    let lookup = request.lookup.as_mut().unwrap();
+    lookup.path = lookup.path.parent().unwrap();
+    lookup.kind = LookupKind::Directory;
+    match job.table.acquire(MOUNT, &request, INDEX, at(75_000)) {
+        SyncLockResult::Acquired { plan, .. } => assert_eq!(plan, SyncPlan::Target),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
 fn scattered_reads_in_a_huge_bucket_stop_scanning_for_each_file() {
     const FILES: usize = 900_000_000;
     let mut job = Job::new(FILES, 1_000);
