@@ -1,8 +1,9 @@
 //! Detects that a store does not respond, so that reads can use expired metadata (R10).
 //!
 //! A sync that is merely slow must not count as an outage. When one takes long, a single `HEAD`
-//! therefore tests the store. Each client decides for itself, so that one host's network cannot make
-//! the others serve expired metadata.
+//! therefore tests the store, and later a `LIST` too, because listings can fail by themselves. Each
+//! client decides for itself, so that one host's network cannot make the others serve expired
+//! metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,9 +13,10 @@ use std::time::Duration;
 use arustio_types::{FsPath, MountId, UfsKey};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::UfsSync;
+use super::probe::probe_prefix;
 use crate::error::Result;
 use crate::mounts::{MountTable, OpenedMount};
 
@@ -35,26 +37,49 @@ pub(super) struct StoreChecks(Mutex<HashMap<MountId, Arc<StoreCheck>>>);
 
 #[derive(Debug, Default)]
 struct StoreCheck {
-    /// When the last test ended, and whether the store responded. Held during a test, so that
-    /// concurrent reads share it.
-    last_result: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    head: Test,
+    list: Test,
     last_read: Mutex<Option<Instant>>,
 }
 
-impl StoreCheck {
-    async fn responds(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
-        let mut last_result = self.last_result.lock().await;
+/// When the last test request of one kind ended, and whether the store responded. It is locked
+/// during a test, so that concurrent reads share it.
+#[derive(Debug, Default)]
+struct Test(tokio::sync::Mutex<Option<(Instant, bool)>>);
+
+impl Test {
+    async fn passes<T>(
+        &self,
+        mounted: &OpenedMount,
+        request: impl Future<Output = arustio_ufs::Result<T>>,
+    ) -> bool {
+        let mut last_result = self.0.lock().await;
         if let Some((_, responds)) = last_result.filter(|(at, _)| at.elapsed() < CHECK_INTERVAL) {
             return responds;
         }
         let transferred = mounted.usage.transferred_bytes();
-        let responds = match timeout(CHECK_TIMEOUT, mounted.ufs.head(key)).await {
+        let responds = match timeout(CHECK_TIMEOUT, request).await {
             Ok(result) => !result.is_err_and(|error| error.is_transient()),
             // The request may have been queued behind this client's own transfers.
             Err(_) => mounted.usage.transferred_bytes() != transferred,
         };
         *last_result = Some((Instant::now(), responds));
         responds
+    }
+}
+
+impl StoreCheck {
+    async fn responds_to_head(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
+        self.head.passes(mounted, mounted.ufs.head(key)).await
+    }
+
+    async fn responds(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
+        let prefix = format!("{key}/");
+        self.responds_to_head(mounted, key).await
+            && self
+                .list
+                .passes(mounted, probe_prefix(&*mounted.ufs, &prefix))
+                .await
     }
 
     fn is_in_use(&self) -> bool {
@@ -97,7 +122,10 @@ impl UfsSync {
         };
         let silence = async {
             sleep(CHECK_INTERVAL).await;
-            while check.responds(&mounted, &key).await || Instant::now() < deadline {
+            // If the store hangs, this result is ready at the deadline.
+            check.responds_to_head(&mounted, &key).await;
+            sleep_until(deadline).await;
+            while check.responds(&mounted, &key).await {
                 sleep(RETRY_DELAY).await;
             }
         };

@@ -401,6 +401,18 @@ async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
 }
 
 #[tokio::test]
+async fn r10_listings_that_hang_are_an_outage_although_head_works() {
+    let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
+    fs.sync_all("/data").await;
+    restart(&mut cluster).await;
+    cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2));
+    assert_eq!(
+        with_timeout(fs.names("/data/set/0000")).await,
+        ["0000", "0001"]
+    );
+}
+
+#[tokio::test]
 async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_change() {
     let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
     let file = "/data/set/0000/0000";
