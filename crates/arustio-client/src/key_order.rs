@@ -187,6 +187,8 @@ pub struct KeyWalk<'a> {
     query: KeyQuery<'a>,
     /// The open directories, outermost first.
     dirs: Vec<OpenDir>,
+    /// The number of directories that were read to their end.
+    finished_dirs: usize,
     /// When the listing's first page was requested.
     started: Instant,
     /// The last key or common prefix that was returned, or the start of the walk.
@@ -208,6 +210,7 @@ impl<'a> KeyWalk<'a> {
             client,
             query,
             dirs: Vec::new(),
+            finished_dirs: 0,
             started: now.checked_sub(query.elapsed).unwrap_or(now),
             position: query.after.to_owned(),
             roots: Vec::new(),
@@ -272,6 +275,7 @@ impl<'a> KeyWalk<'a> {
             };
             let Some(mut entry) = entry else {
                 self.dirs.pop();
+                self.finished_dirs += 1;
                 continue;
             };
             if !entry.status.is_dir() || self.query.common_prefix(&entry.key).is_some() {
@@ -369,14 +373,17 @@ impl<'a> KeyWalk<'a> {
 
     /// Starts opening the next subdirectories of the innermost directory, so that a tree of small
     /// directories does not cost one round trip to the store for each.
+    ///
+    /// It opens no more than the walk has finished, because the caller may need only a few keys.
     fn prefetch(&mut self) {
+        let max_running = self.finished_dirs.min(MAX_PREFETCHES);
         let upcoming = self.dirs.iter().flat_map(|dir| &dir.upcoming);
         let mut running = upcoming.filter(|entry| entry.prefetch.is_some()).count();
         let Some(mut dir) = self.dirs.pop() else {
             return;
         };
         for entry in &mut dir.upcoming {
-            if running < MAX_PREFETCHES && entry.prefetch.is_none() {
+            if running < max_running && entry.prefetch.is_none() {
                 // An error is reported when the walk reaches the entry.
                 entry.prefetch = self.spawn_open(entry).unwrap_or_default();
                 running += usize::from(entry.prefetch.is_some());

@@ -307,15 +307,27 @@ async fn s5_a_listing_of_partitions_costs_its_pages_for_writers_and_readers() {
         .map(|n| format!("table/day={}/hour={:02}/part", n / 24, n % 24))
         .collect();
     let (mut cluster, fs) = cluster_with(&keys).await;
-    for client in [fs, reader(&cluster).await] {
+    // The first client also needs a `LIST` to find the directory.
+    for (client, lists) in [(fs, 2), (reader(&cluster).await, 1)] {
         assert_eq!(count_keys(&client, "table/").await, keys.len());
-        assert_eq!(
-            take_lists(&cluster),
-            2,
-            "the directory's lookup and one page"
-        );
+        assert_eq!(take_lists(&cluster), lists);
         restart(&mut cluster).await;
     }
+}
+
+#[tokio::test]
+async fn s5_a_short_page_lists_no_further_directories() {
+    let (cluster, fs) = cluster_with(&data_set(10_000, 1_000)).await;
+    let query = KeyQuery {
+        prefix: "set/",
+        ..KeyQuery::default()
+    };
+    let mut walk = KeyWalk::start(&fs, &p("/data"), query).await.unwrap();
+    for _ in 0..900 {
+        walk.next().await.unwrap().unwrap();
+    }
+    let lists = take_lists(&cluster);
+    assert!(lists <= 5, "{lists}");
 }
 
 #[tokio::test]
