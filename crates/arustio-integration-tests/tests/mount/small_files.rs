@@ -54,6 +54,23 @@ fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m16_the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        put_labels(&cluster, "set");
+        put_link(&cluster, "set/120.txt", "..");
+        list_bucket(&cluster);
+        assert!(
+            cluster
+                .mount("mount")
+                .shell("ls -l set")
+                .contains("120.txt -> ..")
+        );
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_a_link_that_the_sample_missed_is_followed() {
     isolated(|| {
         let cluster = Cluster::start();

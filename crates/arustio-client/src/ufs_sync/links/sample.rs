@@ -20,6 +20,8 @@ use crate::ufs_sync::UfsSync;
 /// A directory with up to this many files of a link's size has all of them checked.
 const MAX_FULLY_CHECKED_FILES: usize = 64;
 const SAMPLE_FILES: usize = 16;
+/// The number of unusually small files that are checked too, because most links have short targets.
+const SMALLEST_FILES: usize = 4;
 /// The number of entries from which the sample is taken.
 const SAMPLE_PAGE_ENTRIES: usize = 1000;
 /// How long the result of a sample is used, since the directory may change.
@@ -114,7 +116,8 @@ impl UfsSync {
             let runs = files.chunks(files.len().div_ceil(run));
             let sample: Vec<_> = runs.flat_map(|it| it.iter().rev().take(run)).collect();
             let mut checks = Vec::new();
-            for file in sample.iter().filter(|file| file.maybe_link) {
+            let candidates = sample.iter().copied().chain(smallest(&files));
+            for file in candidates.filter(|file| file.maybe_link) {
                 checks.push(self.resolve_headers(&file.path));
             }
             try_join_all(checks).await?;
@@ -137,6 +140,16 @@ impl UfsSync {
         let fits = |file: &FileStatus| (1..=MAX_TARGET as u64).contains(&file.size);
         Ok(entries.filter(fits).collect())
     }
+}
+
+/// Returns the smallest of the `files` that are below the median size.
+fn smallest(files: &[FileStatus]) -> Vec<&FileStatus> {
+    let mut by_size: Vec<_> = files.iter().collect();
+    by_size.sort_by_key(|file| file.size);
+    let median = by_size.get(files.len() / 2).map_or(0, |file| file.size);
+    by_size.truncate(SMALLEST_FILES);
+    by_size.retain(|file| file.size < median);
+    by_size
 }
 
 /// Returns the extension of `path` with its dot but without digits, so that `part.1` and `part.2`
