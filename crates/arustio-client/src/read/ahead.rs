@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::Span;
 
-use super::fetch::{Fetcher, Piece, StreamState};
+use super::fetch::{Fetcher, Piece};
 use super::on_demand::concat;
 use super::plan;
 use crate::error::Result;
@@ -57,7 +57,7 @@ struct State {
 struct Stream {
     window: Window,
     /// Created with the first segment, because most detected streams are a single random read.
-    requests: Option<StreamState>,
+    lane: Option<u32>,
 }
 
 /// A part of a positional read, and the segment that covers it.
@@ -80,7 +80,7 @@ impl ReadAhead {
         let this = Self::detecting(fetcher.for_new_stream());
         this.state.lock().streams.push(Stream {
             window: Window::declared(range, Instant::now()),
-            requests: this.fetcher.stream.clone(),
+            lane: this.fetcher.lane,
         });
         this
     }
@@ -160,7 +160,7 @@ impl ReadAhead {
             Some(index) => state.streams.remove(index),
             None => Stream {
                 window: Window::detected(range.start..self.fetcher.content.length(), now),
-                requests: None,
+                lane: None,
             },
         };
         let has_skipped = found.is_none() || range.start > stream.window.position;
@@ -189,7 +189,7 @@ impl ReadAhead {
         let read_path = &self.fetcher.read_path;
         let config = &read_path.config;
         let memory = read_path.cache.read_memory();
-        let Some(Stream { window, requests }) = state.streams.last_mut() else {
+        let Some(Stream { window, lane }) = state.streams.last_mut() else {
             return true;
         };
         window.extend(config, state.has_long_runs);
@@ -227,15 +227,12 @@ impl ReadAhead {
             if !std::mem::replace(&mut state.is_registered, true) {
                 memory.register(Arc::<Self>::downgrade(self));
             }
-            if requests.is_none() {
-                *requests = self.fetcher.for_new_stream().stream;
-            }
             let fetcher = Fetcher {
-                stream: requests.clone(),
+                lane: Some(*lane.get_or_insert_with(|| read_path.cache.next_lane())),
                 ..self.fetcher.clone()
             };
             // Speculative requests outlive the operation that started them.
-            let parent = match self.fetcher.stream {
+            let parent = match self.fetcher.lane {
                 Some(_) => Span::current(),
                 None => Span::none(),
             };

@@ -67,22 +67,9 @@ pub(crate) struct Fetcher {
     pub(super) read_path: Arc<ReadPath>,
     pub(super) content: Arc<OpenContent>,
     pub(super) counters: Arc<Counters>,
-    /// The state of the stream that this fetcher serves, or `None` for a random read.
-    pub(super) stream: Option<StreamState>,
-}
-
-/// State shared by all range fetches of one stream.
-#[derive(Debug, Clone)]
-pub(crate) struct StreamState {
-    /// The lane: a tag that all requests of this stream carry, so that block nodes serve them in
-    /// the order in which they are consumed.
-    pub(crate) lane: u32,
-}
-
-impl StreamState {
-    pub(crate) fn new(lane: u32) -> Self {
-        Self { lane }
-    }
+    /// The tag that all requests of a stream carry, so that block nodes serve them in the order in
+    /// which they are consumed. `None` for a random read.
+    pub(super) lane: Option<u32>,
 }
 
 impl Fetcher {
@@ -178,7 +165,7 @@ impl Fetcher {
             key,
             range,
             epoch: view.epoch,
-            lane: self.stream.as_ref().map(|stream_state| stream_state.lane),
+            lane: self.lane,
         };
         let replicas = self.content.replicas;
         if self.is_likely_cold() && replicas == 1 {

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tracing::Instrument as _;
 
-use super::fetch::{Fetcher, Piece, StreamState};
+use super::fetch::{Fetcher, Piece};
 use super::plan;
 use crate::error::Result;
 use crate::telemetry::timing;
@@ -19,7 +19,7 @@ impl Fetcher {
     /// Returns a fetcher whose requests form a new sequential stream.
     pub(super) fn for_new_stream(&self) -> Self {
         Self {
-            stream: Some(StreamState::new(self.read_path.cache.next_lane())),
+            lane: Some(self.read_path.cache.next_lane()),
             ..self.clone()
         }
     }

@@ -177,7 +177,7 @@ impl Handle {
             read_path: Arc::clone(&self.read_path),
             content: Arc::clone(&self.pinned.lock().content),
             counters: Arc::clone(&self.counters),
-            stream: None,
+            lane: None,
         }
     }
 

@@ -59,7 +59,7 @@ impl<'a> FileLoad<'a> {
             content: Arc::new(OpenContent::new(&job.read_path, status).await?),
             read_path: Arc::clone(&job.read_path),
             counters,
-            stream: None,
+            lane: None,
         };
         fetcher.check_mount().await?;
         Ok(Self {
