@@ -157,7 +157,8 @@ impl Admin {
     ///
     /// # Errors
     /// Returns `Conflict` if the node is not draining. Returns `Unavailable` if it is down, if no
-    /// other node accepts blocks, or if it has failed to move any block for two minutes.
+    /// other node accepts blocks, or if it has failed to move any block for two minutes. Returns
+    /// `NoSpace` if the other nodes cannot hold all pins.
     pub async fn wait_for_drain(
         &self,
         id: NodeId,
@@ -170,7 +171,7 @@ impl Admin {
             if let Some(drain) = drain_status(&nodes, id)? {
                 on_progress(drain);
                 if drain.remaining_bytes == 0 {
-                    return Ok(nodes);
+                    return check_pins_fit(&nodes, id).map(|()| nodes);
                 }
                 if std::mem::replace(&mut remaining_bytes, drain.remaining_bytes)
                     != drain.remaining_bytes
@@ -243,6 +244,19 @@ fn drain_status(nodes: &BlockNodes, id: NodeId) -> Result<Option<&DrainStatus>> 
         ),
     };
     Err(FsError::new(kind, format!("block node {id} {problem}")))
+}
+
+/// Fails if the drained node `id` may still have the only copy of pinned data.
+fn check_pins_fit(nodes: &BlockNodes, id: NodeId) -> Result<()> {
+    let Some(pin) = nodes.pin_problems.iter().find(|pin| pin.exceeds_capacity) else {
+        return Ok(());
+    };
+    let message = format!(
+        "the pin of {} does not fit without block node {id}: {}; add a node, remove a pin, or undo \
+         the drain",
+        pin.path, pin.reason
+    );
+    Err(FsError::new(ErrorKind::NoSpace, message))
 }
 
 fn operation_name(change: NodeChange) -> &'static str {

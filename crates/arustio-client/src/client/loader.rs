@@ -30,7 +30,7 @@ use crate::error::{FsError, Result};
 use crate::read::load::ordered::fetch_ordered;
 use crate::read::load::repair::CacheRepair;
 
-/// The maximum number of concurrent store requests, and of concurrent copies. Each buffers a few MiB.
+/// The maximum number of concurrent jobs of each kind. Each buffers a few MiB.
 const MAX_TRANSFERS: usize = 16;
 /// The number of locks over which the copied blocks are distributed.
 const COPY_LOCKS: usize = 1024;
@@ -42,6 +42,8 @@ pub struct NodeLoader {
     client: Client,
     metadata: Arc<OrderedMetadata>,
     fetch_permits: Semaphore,
+    /// For fetches with a bandwidth limit, which hold a permit for as long as their caller chooses.
+    throttled_permits: Semaphore,
     copy_permits: Semaphore,
     /// Serializes the copies of each block, so that its bytes cross the network once. A lock is
     /// acquired before a permit.
@@ -75,6 +77,7 @@ impl NodeLoader {
             client: builder.connect().await?,
             metadata,
             fetch_permits: Semaphore::new(MAX_TRANSFERS),
+            throttled_permits: Semaphore::new(MAX_TRANSFERS),
             copy_permits: Semaphore::new(MAX_TRANSFERS),
             copy_locks: (0..COPY_LOCKS).map(|_| Mutex::default()).collect(),
         }))
@@ -130,8 +133,12 @@ impl NodeLoader {
             let message = "cannot decode the load order; run the same release on all servers";
             return Err(FsError::new(ErrorKind::Unsupported, message));
         };
+        let permits = match job.request.bandwidth {
+            0 => &self.fetch_permits,
+            _ => &self.throttled_permits,
+        };
         // The semaphore is never closed.
-        let _permit = self.fetch_permits.acquire().await;
+        let _permit = permits.acquire().await;
         let services = &self.client.services;
         if self.metadata.add_order(&mount, &file, order.url) {
             services.namespace.mounts.invalidate(mount.id);

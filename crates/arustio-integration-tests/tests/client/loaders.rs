@@ -1,5 +1,6 @@
 //! Tests of the loaders of block nodes: loads, orders, pin repair and drains (Q4, Q7, Q8).
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,10 +55,18 @@ impl Fixture {
         })
         .await;
         for number in 0..FILES {
-            cluster.put(&format!("set/{number}"), vec![number as u8; FILE_BYTES as usize]);
+            cluster.put(
+                &format!("set/{number}"),
+                vec![number as u8; FILE_BYTES as usize],
+            );
         }
         fs.sync_all("/data").await;
-        let mut fixture = Self { admin: cluster.admin(), cluster, nodes: Vec::new(), configure };
+        let mut fixture = Self {
+            admin: cluster.admin(),
+            cluster,
+            nodes: Vec::new(),
+            configure,
+        };
         for _ in 0..nodes {
             fixture.add_node().await;
         }
@@ -71,7 +80,9 @@ impl Fixture {
             (self.configure)(config);
         });
         node.start().await;
-        let id = wait_for_node_state(&self.admin, &node.address(), "serves").await.id();
+        let id = wait_for_node_state(&self.admin, &node.address(), "serves")
+            .await
+            .id();
         self.nodes.push((id, node));
     }
 
@@ -83,7 +94,10 @@ impl Fixture {
     }
 
     async fn change(&self, node: usize, change: NodeChange) {
-        self.admin.change_node(self.nodes[node].0, change).await.unwrap();
+        self.admin
+            .change_node(self.nodes[node].0, change)
+            .await
+            .unwrap();
     }
 
     async fn remove(&mut self, node: usize) {
@@ -92,17 +106,33 @@ impl Fixture {
     }
 
     async fn wait_for_drain(&self, node: usize) -> arustio_client::Result<()> {
-        with_timeout(self.admin.wait_for_drain(self.nodes[node].0, |_| ())).await.map(drop)
+        with_timeout(self.admin.wait_for_drain(self.nodes[node].0, |_| ()))
+            .await
+            .map(drop)
     }
 
     fn take_store_bytes(&self) -> u64 {
-        self.cluster.s3.stats().snapshot_and_reset().of(S3Operation::GetObject).bytes_out
+        self.cluster
+            .s3
+            .stats()
+            .snapshot_and_reset()
+            .of(S3Operation::GetObject)
+            .bytes_out
     }
 
     async fn cached_bytes(&self) -> u64 {
         let fs = self.cluster.client().await;
-        let files: Vec<_> = fs.list(&p("/data/set"), ListOptions::new()).try_collect().await.unwrap();
-        fs.cached_bytes(&files).await.unwrap().into_iter().flatten().sum()
+        let files: Vec<_> = fs
+            .list(&p("/data/set"), ListOptions::new())
+            .try_collect()
+            .await
+            .unwrap();
+        fs.cached_bytes(&files)
+            .await
+            .unwrap()
+            .into_iter()
+            .flatten()
+            .sum()
     }
 
     async fn wait_until_cached(&self) {
@@ -127,7 +157,9 @@ impl Fixture {
     async fn wait_for_reason(&self, prefix: &str, cause: &str) {
         eventually(async || {
             let reasons = self.admin.health().await.unwrap().reasons;
-            let mut lines = reasons.iter().map(|it| format!("{}: {}", it.code, it.message));
+            let mut lines = reasons
+                .iter()
+                .map(|it| format!("{}: {}", it.code, it.message));
             let is_reported = lines.any(|line| line.starts_with(prefix) && line.contains(cause));
             is_reported.then_some(()).ok_or(format!("{reasons:?}"))
         })
@@ -155,8 +187,13 @@ async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
     let large = vec![7; (13 << 20) + 5];
     cluster.put("large", large.clone());
     cluster.client().await.sync_all("/data").await;
-    let unreachable = (cluster.s3.endpoint().to_string(), "http://127.0.0.1:1".to_owned());
-    let fs = cluster.client_with(|config| config.ufs.endpoint_map = [unreachable].into()).await;
+    let unreachable = (
+        cluster.s3.endpoint().to_string(),
+        "http://127.0.0.1:1".to_owned(),
+    );
+    let fs = cluster
+        .client_with(|config| config.ufs.endpoint_map = [unreachable].into())
+        .await;
     load_with(&fs, "/data", LoadOptions::new().replicas(2)).await;
     assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES + large.len() as u64);
     assert!(fs.read("/data/large").await.unwrap() == large);
@@ -167,12 +204,19 @@ async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
 async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_its_loss() {
     let mut fixture = Fixture::start(2, |_| ()).await;
     let cluster = &fixture.cluster;
-    let variables = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", SECRET)];
-    let environment = Environment::from_vars(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
-    let builder = Builder::isolated().config(cluster.client_config()).environment(environment);
+    let variables = [
+        ("AWS_ACCESS_KEY_ID", "test"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ];
+    let environment =
+        Environment::from_vars(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let builder = Builder::isolated()
+        .config(cluster.client_config())
+        .environment(environment);
     let fs = builder.connect().await.unwrap();
     fs.unmount(&p("/data"), false).await.unwrap();
-    let mount = MountRequest::new(p("/data"), "s3://test-bucket").option("endpoint", cluster.s3.endpoint());
+    let mount =
+        MountRequest::new(p("/data"), "s3://test-bucket").option("endpoint", cluster.s3.endpoint());
     fs.mount(mount).await.unwrap();
     fs.pin(&p("/data/set"), PinOptions::new()).await.unwrap();
     fixture.take_store_bytes();
@@ -180,7 +224,9 @@ async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_repor
     assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES);
 
     fixture.remove(1).await;
-    fixture.wait_for_reason("pin_incomplete: the pin of /data/set", "credentials").await;
+    fixture
+        .wait_for_reason("pin_incomplete: the pin of /data/set", "credentials")
+        .await;
     assert_eq!(fixture.take_store_bytes(), 0);
 }
 
@@ -189,10 +235,15 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
     const LIFETIME: Duration = Duration::from_secs(2);
     let fixture = Fixture::start(1, |config| config.metadata.nodes.token_lifetime = LIFETIME).await;
     let config = fixture.cluster.client_config();
-    let metadata = RemoteMetadata::new(&config, Default::default(), Arc::new(Entropy::from_os())).unwrap();
+    let metadata =
+        RemoteMetadata::new(&config, Default::default(), Arc::new(Entropy::from_os())).unwrap();
     let fs = fixture.cluster.client().await;
     let file = fs.metadata("/data/set/0").await.unwrap();
-    let key = BlockKey { content: file.content_id().unwrap(), size: file.block_size, index: 0 };
+    let key = BlockKey {
+        content: file.content_id().unwrap(),
+        size: file.block_size,
+        index: 0,
+    };
     let view = metadata.cluster_view().await.unwrap();
     let blocks = FramedBlocks::new(ClusterIdentity::default());
     let sign = async || {
@@ -200,9 +251,17 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
         signed.await.unwrap().order
     };
     let run = async |key, order: Bytes| {
-        let request = LoadRequest { id: rand::random(), order, blocks: 1, ..LoadRequest::default() };
+        let request = LoadRequest {
+            id: rand::random(),
+            order,
+            blocks: 1,
+            ..LoadRequest::default()
+        };
         loop {
-            match blocks.load(&view.nodes[0], key, None, &request, HANG_TIMEOUT).await {
+            match blocks
+                .load(&view.nodes[0], key, None, &request, HANG_TIMEOUT)
+                .await
+            {
                 Ok(None) => {}
                 Ok(Some(result)) => return result.error.map_or(Ok(()), |error| Err(error.message)),
                 Err(error) => return Err(error.to_string()),
@@ -225,8 +284,19 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
         let error = run(key, order).await.unwrap_err();
         assert!(error.contains(reason), "{reason}: {error}");
     }
-    let content = fs.metadata("/data/set/1").await.unwrap().content_id().unwrap();
-    for other in [BlockKey { content, ..key }, BlockKey { index: u64::from(u16::MAX), ..key }] {
+    let content = fs
+        .metadata("/data/set/1")
+        .await
+        .unwrap()
+        .content_id()
+        .unwrap();
+    for other in [
+        BlockKey { content, ..key },
+        BlockKey {
+            index: u64::from(u16::MAX),
+            ..key
+        },
+    ] {
         // On a slow machine, an order can expire before it arrives.
         eventually(async || {
             let error = run(other, sign().await).await.unwrap_err();
@@ -243,7 +313,8 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies() {
-    let mut fixture = Fixture::start(2, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
+    let mut fixture =
+        Fixture::start(2, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
     fixture.pin().await;
     fixture.add_node().await;
     fixture.add_node().await;
@@ -255,7 +326,9 @@ async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copi
         }
         let is_one_copy = (TOTAL_BYTES..TOTAL_BYTES * 21 / 20).contains(&protected.iter().sum());
         let has_moved = protected[2] + protected[3] > TOTAL_BYTES / 5;
-        (is_one_copy && has_moved).then_some(()).ok_or(format!("{protected:?}"))
+        (is_one_copy && has_moved)
+            .then_some(())
+            .ok_or(format!("{protected:?}"))
     })
     .await;
     fixture.assert_served_from_cache().await;
@@ -276,7 +349,10 @@ async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_lost() {
-    let mut fixture = Fixture::start(2, |config| config.metadata.nodes.expiry = Duration::from_secs(1)).await;
+    let mut fixture = Fixture::start(2, |config| {
+        config.metadata.nodes.expiry = Duration::from_secs(1)
+    })
+    .await;
     let fs = fixture.cluster.client().await;
     eventually(async || fs.pin(&p("/data/set"), PinOptions::new()).await).await;
     // Only the periodic check finds these blocks missing.
@@ -308,13 +384,18 @@ async fn q4_a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits
     .await;
     fixture.pin().await;
     fixture.remove(1).await;
-    fixture.wait_for_reason("pin_exceeds_cache: the pin of /data/set", "it needs").await;
+    fixture
+        .wait_for_reason("pin_exceeds_cache: the pin of /data/set", "it needs")
+        .await;
     assert_eq!(fixture.take_store_bytes(), 0);
     fixture.add_node().await;
     fixture.wait_until_cached().await;
     eventually(async || {
         let problems = fixture.admin.nodes().await.unwrap().pin_problems;
-        problems.is_empty().then_some(()).ok_or(format!("{problems:?}"))
+        problems
+            .is_empty()
+            .then_some(())
+            .ok_or(format!("{problems:?}"))
     })
     .await;
 }
@@ -326,19 +407,27 @@ async fn q8_a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
     let read_range = async |cluster: &TestCluster| {
         let fs = cluster.client().await;
         fs.sync_all("/data").await;
-        let file = fs.open_with(&p("/data/large"), Default::default()).await.unwrap();
+        let file = fs
+            .open_with(&p("/data/large"), Default::default())
+            .await
+            .unwrap();
         assert_eq!(file.read_at(5 << 20, 100).await.unwrap(), vec![7; 100]);
         fs.close().await.unwrap();
     };
     read_range(&fixture.cluster).await;
     load(&fixture.cluster.client().await, "/data/set").await;
     assert!(fixture.take_store_bytes() < TOTAL_BYTES + (1 << 20));
-    assert_eq!(fixture.wait_for_drain(0).await.unwrap_err().kind(), ErrorKind::Conflict);
+    assert_eq!(
+        fixture.wait_for_drain(0).await.unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
 
     fixture.change(0, NodeChange::Draining(true)).await;
     let error = fixture.wait_for_drain(0).await.unwrap_err();
     assert!(error.message().contains("no other node"), "{error}");
-    fixture.wait_for_reason("drain_failing", "no other block node").await;
+    fixture
+        .wait_for_reason("drain_failing", "no other block node")
+        .await;
     fixture.add_node().await;
     fixture.add_node().await;
     fixture.wait_for_drain(0).await.unwrap();
@@ -354,7 +443,9 @@ async fn q8_a_drain_fails_while_its_node_is_down_and_continues_after_restarts() 
     fixture.take_store_bytes();
     fixture.nodes[1].1.stop().await;
     fixture.change(0, NodeChange::Draining(true)).await;
-    fixture.wait_for_reason("drain_failing", "cannot move its data").await;
+    fixture
+        .wait_for_reason("drain_failing", "cannot move its data")
+        .await;
     fixture.nodes[0].1.stop().await;
     let error = fixture.wait_for_drain(0).await.unwrap_err();
     assert!(error.message().contains("is down"), "{error}");
@@ -370,4 +461,95 @@ async fn q8_a_drain_fails_while_its_node_is_down_and_continues_after_restarts() 
     fixture.wait_for_drain(0).await.unwrap();
     fixture.remove(0).await;
     fixture.assert_served_from_cache().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q4_a_pin_that_cannot_move_is_reported_and_stays_protected_on_its_previous_owner() {
+    let mut fixture =
+        Fixture::start(1, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
+    fixture.pin().await;
+    // The repair job must have seen the cluster before it grows.
+    sleep(Duration::from_secs(2)).await;
+    fixture.configure = |config| config.frames.advertise = Some("127.0.0.1:1".to_owned());
+    fixture.add_node().await;
+    fixture
+        .wait_for_reason("pin_incomplete", "cannot reach block node")
+        .await;
+    // A release of the old copies would arrive with one of these heartbeats.
+    sleep(Duration::from_millis(500)).await;
+    let name = "arustio_block_protected_bytes{tier=\"memory\"}";
+    let protected = fixture.nodes[0].1.metric_or_zero(name).await as u64;
+    assert!(protected >= TOTAL_BYTES, "{protected}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q8_a_drain_fails_if_the_other_nodes_cannot_hold_the_pins() {
+    let fixture = Fixture::start(2, |config| {
+        config.block.memory.capacity = Some(ByteSize::mib(6));
+        config.block.disk.capacity = Some(ByteSize(0));
+    })
+    .await;
+    fixture.pin().await;
+    fixture.change(0, NodeChange::Draining(true)).await;
+    fixture
+        .wait_for_reason("pin_exceeds_cache", "it needs")
+        .await;
+    let error = fixture.wait_for_drain(0).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q8_a_drain_retries_a_rejected_block_before_it_counts_as_evicted() {
+    let mut fixture = Fixture::start(1, |_| ()).await;
+    fixture.cluster.put("large", vec![7; 4 << 20]);
+    let fs = fixture.cluster.client().await;
+    fs.sync_all("/data").await;
+    load(&fs, "/data/large").await;
+    fixture.configure = |config| {
+        config.block.memory.capacity = Some(ByteSize::mib(2));
+        config.block.disk.capacity = Some(ByteSize(0));
+    };
+    fixture.add_node().await;
+    fixture.change(0, NodeChange::Draining(true)).await;
+    fixture
+        .wait_for_reason("drain_failing", "rejected a block")
+        .await;
+    fixture.wait_for_drain(0).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn q7_throttled_loads_do_not_delay_other_loads() {
+    /// As many as a loader runs concurrently.
+    const LOADS: u64 = 16;
+    let fixture = Fixture::start(1, |_| ()).await;
+    let cluster = &fixture.cluster;
+    for number in 0..LOADS {
+        cluster.put(&format!("slow/{number}"), vec![7; 1 << 20]);
+    }
+    let fs = cluster.client().await;
+    fs.sync_all("/data").await;
+    fixture.take_store_bytes();
+    let throttled = futures::future::join_all((0..LOADS).map(async |number| {
+        let options = LoadOptions::new().bandwidth(NonZeroU64::new(1));
+        load_with(&fs, &format!("/data/slow/{number}"), options).await;
+    }));
+    let other = async {
+        eventually(async || {
+            let started = cluster
+                .s3
+                .stats()
+                .snapshot()
+                .of(S3Operation::GetObject)
+                .requests;
+            (started >= LOADS)
+                .then_some(())
+                .ok_or(format!("{started} loads have started"))
+        })
+        .await;
+        load(&cluster.client().await, "/data/set").await;
+    };
+    tokio::select! {
+        _ = throttled => panic!("the bandwidth limit was ignored"),
+        () = Box::pin(other) => {}
+    }
 }

@@ -5,7 +5,7 @@
 //! that is briefly down keeps its blocks, a pin that no longer fits is not repaired, and a pin that
 //! keeps losing data is repaired with exponential backoff.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -211,16 +211,24 @@ impl PinRepair<'_> {
             let Some(mut free_bytes) = capacity.map(protected_capacity) else {
                 return;
             };
+            // A drain needs these findings before the repairs end.
+            let mut fitting = Vec::new();
             for pin in &inputs.pins {
                 if let Some(rest) = free_bytes.checked_sub(pin.bytes) {
                     free_bytes = rest;
-                    self.repair_if_due(pin, &inputs.view).await;
+                    fitting.push(pin);
                 } else {
                     self.report_no_space(pin, free_bytes);
                 }
             }
+            for pin in fitting {
+                self.repair_if_due(pin, &inputs.view).await;
+            }
         }
-        self.node.cache_policy.set_repaired(&inputs.view);
+        // The previous owners may have the only copies of an incomplete pin.
+        if self.node.cache_policy.incomplete_pins().is_empty() {
+            self.node.cache_policy.set_repaired(&inputs.view);
+        }
     }
 
     /// Schedules new pins, and makes all pins due if the owners of blocks have changed.
@@ -290,6 +298,10 @@ impl PinRepair<'_> {
         while let Some(mut files) = batches.try_next().await.map_err(|error| error.1)? {
             files.retain(|file| is_protected(file, &contents));
             let lost = repair.find_lost(files).await;
+            result.error = result
+                .error
+                .take()
+                .or(self.check_reachable(&lost.unreachable).await.err());
             if lost.bytes() == 0 {
                 continue;
             }
@@ -302,6 +314,30 @@ impl PinRepair<'_> {
             result.error = result.error.take().or(error);
         }
         Ok(())
+    }
+
+    /// Fails if one of the `unreachable` nodes is live. Health already reports the others as down.
+    async fn check_reachable(&self, unreachable: &BTreeSet<NodeId>) -> Result<(), FsError> {
+        let MetadataNode {
+            store, liveness, ..
+        } = self.node;
+        let Ok(registered) = registered_view(store).await else {
+            return Ok(());
+        };
+        let live = liveness.live_view(store.status().term, registered);
+        let Some(node) = live
+            .nodes
+            .iter()
+            .find(|node| unreachable.contains(&node.id))
+        else {
+            return Ok(());
+        };
+        let address = node.data.frames.as_ref().unwrap_or(&node.address);
+        let message = format!(
+            "the leader cannot reach block node {} at {address}",
+            node.id
+        );
+        Err(FsError::new(ErrorKind::Unavailable, message))
     }
 
     fn report(&self, pin: &Pin, reason: Option<String>) {

@@ -70,11 +70,19 @@ impl Server {
     }
 }
 
+/// The blocks that a drain has sent, each with the node that it was sent to.
+#[derive(Default)]
+struct SentBlocks {
+    /// These are not sent again, even if the node flaps or evicts them.
+    moved: HashSet<(BlockKey, NodeId)>,
+    /// These are retried once, because a node also rejects writes while it is busy or stopping.
+    rejected: HashSet<(BlockKey, NodeId)>,
+}
+
 /// Moves the node's blocks to their owners whenever it is draining.
 async fn drain(blocks: &BlockService, loader: &NodeLoader) {
     let context = blocks.loader_context();
-    // No block is sent to the same node twice, even if that node flaps or evicts it.
-    let mut moved = HashSet::new();
+    let mut sent = SentBlocks::default();
     let mut progress = None::<DrainProgress>;
     let mut retry_at = Instant::now();
     let mut ticker = Ticker::every(DRAIN_INTERVAL);
@@ -88,14 +96,14 @@ async fn drain(blocks: &BlockService, loader: &NodeLoader) {
             .iter()
             .any(|node| node.id == current.node && node.draining)
         {
-            moved = HashSet::new();
+            sent = SentBlocks::default();
         } else if progress.as_ref().is_none_or(is_due) {
             let mut changes = context.clone();
             let view_changed = async {
                 let _ = changes.wait_for(|next| next.view.epoch != view.epoch).await;
             };
             progress = tokio::select! {
-                progress = drain_pass(blocks, loader, view, &mut moved) => progress,
+                progress = drain_pass(blocks, loader, view, &mut sent) => progress,
                 () = view_changed => None,
             };
             if progress
@@ -109,13 +117,13 @@ async fn drain(blocks: &BlockService, loader: &NodeLoader) {
     }
 }
 
-/// Moves the blocks that are not in `moved`. Only a pass that finds none reports the drain as
+/// Moves the blocks that have not moved yet. Only a pass that finds none reports the drain as
 /// complete, because clients with an older view may have written more.
 async fn drain_pass(
     blocks: &BlockService,
     loader: &NodeLoader,
     view: &ClusterView,
-    moved: &mut HashSet<(BlockKey, NodeId)>,
+    sent: &mut SentBlocks,
 ) -> Option<DrainProgress> {
     let mut progress = DrainProgress {
         epoch: view.epoch,
@@ -125,7 +133,7 @@ async fn drain_pass(
     for (key, bytes) in blocks.cached_blocks().await? {
         consume_budget().await;
         match placement::owner(view, &key) {
-            Some(owner) if moved.contains(&(key, owner.id)) => continue,
+            Some(owner) if sent.moved.contains(&(key, owner.id)) => continue,
             Some(owner) => pending.push((key, bytes, owner.id)),
             None => progress.error = "no other block node accepts blocks".to_owned(),
         }
@@ -140,12 +148,14 @@ async fn drain_pass(
         .buffer_unordered(DRAIN_CONCURRENCY);
     while let Some((key, bytes, owner, result)) = copies.next().await {
         match result {
-            Err(error) if error.kind() != ErrorKind::NoSpace => {
+            Err(error)
+                if error.kind() != ErrorKind::NoSpace || sent.rejected.insert((key, owner)) =>
+            {
                 progress.error = error.message().to_owned();
             }
-            // A block for which its owner has no space counts as evicted.
+            // A block that its owner rejects twice counts as evicted.
             Ok(()) | Err(_) => {
-                moved.insert((key, owner));
+                sent.moved.insert((key, owner));
                 progress.remaining_bytes -= bytes;
             }
         }

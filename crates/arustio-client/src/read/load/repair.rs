@@ -3,11 +3,12 @@
 //! Unlike a load, a repair never transfers data itself, and never substitutes another node for an
 //! owner that does not respond.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
-use arustio_types::{BlockKey, placement};
+use arustio_types::{BlockKey, NodeId, placement};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -33,12 +34,19 @@ pub struct CacheRepair {
 
 /// The blocks that [`CacheRepair::find_lost`] has found.
 #[derive(Debug)]
-pub struct LostBlocks(Vec<(Arc<FileStatus>, BlockKey)>);
+pub struct LostBlocks {
+    blocks: Vec<(Arc<FileStatus>, BlockKey)>,
+    /// The owners that did not respond, whose blocks are not included.
+    pub unreachable: BTreeSet<NodeId>,
+}
 
 impl LostBlocks {
     /// Returns the total size of the blocks in bytes.
     pub fn bytes(&self) -> u64 {
-        self.0.iter().map(|(file, key)| key.len_in(file.size)).sum()
+        self.blocks
+            .iter()
+            .map(|(file, key)| key.len_in(file.size))
+            .sum()
     }
 }
 
@@ -54,6 +62,7 @@ impl CacheRepair {
         Box::pin(async move {
             let mut blocks = files.into_iter().flat_map(blocks_of).peekable();
             let mut lost = Vec::new();
+            let mut unreachable = BTreeSet::new();
             while blocks.peek().is_some() {
                 let mut batch = Vec::new();
                 for (file, key) in blocks.by_ref().take(MAX_BLOCKS_PER_QUERY) {
@@ -63,15 +72,19 @@ impl CacheRepair {
                 let query = batch.iter().map(|(_, key, owner)| (*owner, *key)).collect();
                 let counts = self.job.read_path.cache.count_blocks(query, None).await;
                 for (file, key, owner) in batch {
-                    if counts
-                        .on(owner, key)
-                        .is_some_and(|bytes| bytes < key.len_in(file.size))
-                    {
+                    let Some(bytes) = counts.on(owner, key) else {
+                        unreachable.insert(owner.id);
+                        continue;
+                    };
+                    if bytes < key.len_in(file.size) {
                         lost.push((file, key));
                     }
                 }
             }
-            LostBlocks(lost)
+            LostBlocks {
+                blocks: lost,
+                unreachable,
+            }
         })
     }
 
@@ -81,7 +94,7 @@ impl CacheRepair {
         Box::pin(async move {
             let mut restored_bytes = 0;
             let mut first_error = None;
-            for batch in lost.0.chunks(MAX_BLOCKS_PER_QUERY) {
+            for batch in lost.blocks.chunks(MAX_BLOCKS_PER_QUERY) {
                 let mut query = Vec::new();
                 for node in &self.view.nodes {
                     query.extend(batch.iter().map(|(_, key)| (node, *key)));
