@@ -549,13 +549,14 @@ async fn the_cache_header_reports_whether_the_store_was_read() {
 #[tokio::test]
 async fn a_read_error_after_the_headers_aborts_the_connection() {
     let s3 = without_buffers().await;
-    let data = pattern(16 << 20);
+    let data = pattern(17 << 20);
     s3.cluster.put("bucket/key", data.clone());
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::GetObject);
-    s3.cluster.fault(deny.skip(1));
+    // The first two parts are requested together.
+    s3.cluster.fault(deny.skip(2));
     let mut connection = s3.request("GET", KEY).start().await;
     let head = connection.response_head().await.success();
-    assert_eq!(head.header("content-length"), Some("16777216"));
+    assert_eq!(head.header("content-length"), Some("17825792"));
     let received = connection.read_until_closed().await;
     assert!(received.len() < data.len() && data.starts_with(&received));
     // An error before the headers gets a response.
