@@ -24,7 +24,6 @@ pub(crate) mod repair;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::meta::FileStatus;

@@ -54,7 +54,7 @@ async fn node_can_be_listed_drained_reweighted_and_removed_by_id() {
     );
 
     let stdout = env.run(&["admin", "node", "drain", "1"]).await.ok();
-    assert!(stdout.contains("admin node remove 1"), "{stdout}");
+    assert!(stdout.contains("admin node drain --wait 1"), "{stdout}");
     assert!(node_table(&env).await.contains("draining"));
     // A draining node still serves reads, so the store receives no `GET`.
     let before = env.s3.stats().snapshot().requests(S3Operation::GetObject);
