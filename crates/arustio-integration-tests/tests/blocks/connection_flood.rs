@@ -211,6 +211,8 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
         let daemon = Daemon::with_descriptor_limit(
             LOW_DESCRIPTOR_LIMIT,
             &[
+                // The default limit would prevent the exhaustion.
+                ("ARUSTIO_FRAMES__CONNECTIONS", "1024"),
                 ("ARUSTIO_BLOCK__MEMORY__MEMFD", "false"),
                 ("ARUSTIO_BLOCK__DISK__CAPACITY", "0"),
             ],

@@ -5,17 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_client::types::client_usage::BypassReason;
-use arustio_client::types::cluster::{ClusterView, DataEndpoints};
 use arustio_client::{Client, ClientConfig};
 use arustio_testkit::s3::{Profile, S3Operation};
-use arustio_testkit::test_cluster::{TestCluster, eventually, with_timeout};
+use arustio_testkit::test_cluster::{TestCluster, eventually, free_address, with_timeout};
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-
-use crate::client::clients::builder_with_view;
 
 const FILE_BYTES: usize = 768 << 10;
 /// The link forwards a limited number of bytes per connection and direction in each tick.
@@ -29,31 +26,31 @@ const TRICKLE_BYTES_PER_TICK: usize = 200;
 /// A cluster with the uncached file `/data/f`, whose only node is behind a proxy.
 struct Fixture {
     cluster: TestCluster,
-    view: ClusterView,
     content: Bytes,
     bytes_per_tick: Arc<AtomicUsize>,
 }
 
 impl Fixture {
     async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = free_address();
         let (cluster, _) = TestCluster::mounted_with(Profile::Aws, |config| {
+            config.frames.listen = Some(target.clone());
+            config.frames.advertise = Some(listener.local_addr().unwrap().to_string());
             config.server.insecure = true;
             config.block.fill.lease = Duration::from_secs(3);
         })
         .await;
         let content: Bytes = (0..FILE_BYTES).map(|at| (at % 251) as u8).collect();
         cluster.put("f", content.clone());
-        let mut node = cluster.admin().nodes().await.unwrap().nodes[0].entry.node.clone();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let target = node.data.frames.take().unwrap();
-        node.data = DataEndpoints {
-            frames: Some(listener.local_addr().unwrap().to_string()),
-            ..DataEndpoints::default()
-        };
+        cluster.s3.stats().snapshot_and_reset();
         let bytes_per_tick = Arc::new(AtomicUsize::new(FREE_BYTES_PER_TICK));
         tokio::spawn(proxy(listener, target, Arc::clone(&bytes_per_tick)));
-        let view = ClusterView { epoch: 1, nodes: vec![node] };
-        Self { cluster, view, content, bytes_per_tick }
+        Self {
+            cluster,
+            content,
+            bytes_per_tick,
+        }
     }
 
     fn set_link(&self, bytes_per_tick: usize) {
@@ -62,9 +59,11 @@ impl Fixture {
 
     /// Connects a client with the default read settings.
     async fn client(&self) -> Client {
-        let mut config = self.cluster.client_config();
-        config.read = ClientConfig::default().read;
-        builder_with_view(self.view.clone(), config).connect().await.unwrap()
+        let configure = |config: &mut ClientConfig| {
+            config.read = ClientConfig::default().read;
+            config.local.enabled = false;
+        };
+        self.cluster.client_with(configure).await
     }
 
     /// Reads the file with all `clients` concurrently, and returns the bytes that the store sent.
@@ -77,7 +76,12 @@ impl Fixture {
     }
 
     async fn wait_for_cache_hit(&self, clients: &[Client]) {
-        eventually(async || (self.read(clients).await == 0).then_some(()).ok_or("a miss")).await;
+        eventually(async || {
+            (self.read(clients).await == 0)
+                .then_some(())
+                .ok_or("a miss")
+        })
+        .await;
     }
 }
 
@@ -96,7 +100,11 @@ async fn proxy(listener: TcpListener, target: String, bytes_per_tick: Arc<Atomic
     }
 }
 
-async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, bytes_per_tick: &AtomicUsize) -> std::io::Result<()> {
+async fn forward(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    bytes_per_tick: &AtomicUsize,
+) -> std::io::Result<()> {
     while from.peek(&mut [0]).await? > 0 {
         let mut buffer = vec![0; bytes_per_tick.load(Ordering::Relaxed)];
         if !buffer.is_empty() {
@@ -118,11 +126,20 @@ async fn r5_sixteen_readers_wait_for_a_busy_node_which_is_reported_as_saturated(
         assert_eq!(fixture.read(&clients).await, 0);
         let health = fixture.cluster.admin().health().await.unwrap();
         let codes: Vec<_> = health.reasons.iter().map(|reason| reason.code).collect();
-        (codes == ["node_saturated"]).then_some(()).ok_or(codes)
+        (codes == ["node_saturated"])
+            .then_some(())
+            .ok_or(codes.join(", "))
     })
     .await;
     for usage in clients.iter().map(Client::traffic) {
-        assert_eq!(usage.bypasses.iter().chain(&usage.dropped_fills).sum::<u64>(), 0);
+        assert_eq!(
+            usage
+                .bypasses
+                .iter()
+                .chain(&usage.dropped_fills)
+                .sum::<u64>(),
+            0
+        );
     }
 }
 
@@ -133,10 +150,11 @@ async fn r4_trickling_node_is_left_and_the_bypass_reaches_the_server_metrics() {
     fixture.wait_for_cache_hit(&clients).await;
     fixture.set_link(TRICKLE_BYTES_PER_TICK);
     assert_eq!(fixture.read(&clients).await, FILE_BYTES);
-    assert_eq!(clients[0].unreachable_nodes(), [fixture.view.nodes[0].id]);
+    assert_eq!(clients[0].unreachable_nodes().len(), 1);
     let mount = clients[0].metadata("/data/f").await.unwrap().mount.unwrap();
     for name in ["cache_bypasses", "dropped_fills"] {
-        let series = format!("arustio_clients_{name}_total{{mount=\"{mount}\",reason=\"node_failed\"}}");
+        let series =
+            format!("arustio_clients_{name}_total{{mount=\"{mount}\",reason=\"node_failed\"}}");
         eventually(async || {
             let count = fixture.cluster.servers[0].metric_or_zero(&series).await;
             (count > 0.0).then_some(()).ok_or(name)
@@ -156,6 +174,9 @@ async fn r4_flapping_node_is_left_while_silent_and_used_again_afterward() {
         fixture.set_link(0);
         assert_eq!(fixture.read(&clients).await, FILE_BYTES);
         let usage = clients[0].traffic().since(&before);
-        assert_eq!(usage.bypasses[BypassReason::NodeFailed as usize], usage.miss_requests);
+        assert_eq!(
+            usage.bypasses[BypassReason::NodeFailed as usize],
+            usage.miss_requests
+        );
     }
 }

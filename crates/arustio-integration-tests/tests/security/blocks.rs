@@ -783,7 +783,7 @@ async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
         codes
             .contains(&"connection_limit")
             .then_some(())
-            .ok_or(codes)
+            .ok_or(codes.join(", "))
     })
     .await;
 }
