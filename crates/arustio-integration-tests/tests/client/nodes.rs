@@ -70,8 +70,6 @@ async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
         address: entry.node.address.clone(),
         leaving: true,
         ..HeartbeatRequest::default()
-saturated: false,
-at_connection_limit: false,
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);
     let endpoint = Endpoint::from_shared(metadata).unwrap();
@@ -278,7 +276,9 @@ async fn block_placement_follows_weights_drains_failures_and_removals() {
     // new blocks.
     change(&admin, all[2].id(), NodeChange::Draining(true)).await;
     let stats = read(&cluster, "/data/first", &first).await;
-    assert_eq!((stats.ufs_requests, stats.cache_bytes), (0, BLOCK * BLOCKS));
+    assert_eq!(stats.ufs_requests, 0);
+    // A miss is widened to `read.min_fetch`, which includes adjacent blocks.
+    assert!(stats.cache_bytes >= BLOCK * BLOCKS, "{stats:?}");
     wait_until_cached(&fs, "/data/first", &[&all[0], &all[1]]).await;
     read(&cluster, "/data/second", &second).await;
     wait_until_cached(&fs, "/data/second", &[&all[0], &all[1]]).await;

@@ -35,7 +35,10 @@ impl Fixture {
     async fn start(nodes: usize) -> Self {
         let metadata_only = |config: &mut ServerConfig| config.server.role = vec![Role::Metadata];
         let (cluster, _) = TestCluster::mounted_with(Profile::Aws, metadata_only).await;
-        let content: Bytes = (0..251).collect::<Vec<u8>>().repeat(SIZE as usize / 250).into();
+        let content: Bytes = (0..251)
+            .collect::<Vec<u8>>()
+            .repeat(SIZE as usize / 250)
+            .into();
         let content = content.slice(..SIZE as usize);
         cluster.put("f", content.clone());
         let mut fixture = Self {
@@ -46,14 +49,19 @@ impl Fixture {
         };
         fixture.set("block.size", "128KiB").await;
         fixture.add_nodes(nodes).await;
+        // Mounting has probed the store.
+        fixture.take_store_bytes();
         fixture
     }
 
     async fn add_nodes(&mut self, count: usize) {
         for _ in 0..count {
-            let mut node = self.cluster.block_node(|config| config.block.fill.lease = Duration::from_secs(60));
+            let mut node = self
+                .cluster
+                .block_node(|config| config.block.fill.lease = Duration::from_secs(60));
             node.start().await;
-            let listed = wait_for_node_state(&admin(&self.cluster), &node.address(), "serves").await;
+            let listed =
+                wait_for_node_state(&admin(&self.cluster), &node.address(), "serves").await;
             self.view.nodes.push(listed.entry.node);
             self.nodes.push(node);
         }
@@ -82,7 +90,9 @@ impl Fixture {
     }
 
     async fn remote_client(&self) -> Client {
-        self.cluster.client_with(|config| config.read.fill_linger = HANG_TIMEOUT).await
+        self.cluster
+            .client_with(|config| config.read.fill_linger = HANG_TIMEOUT)
+            .await
     }
 
     /// Returns a client that shares its host with the last node only.
@@ -93,13 +103,19 @@ impl Fixture {
         }
         let mut config = self.cluster.client_config();
         config.read.fill_linger = HANG_TIMEOUT;
-        with_view(Builder::new(), view, config).connect().await.unwrap()
+        with_view(Builder::new(), view, config)
+            .connect()
+            .await
+            .unwrap()
     }
 
     /// Reads the file with all `clients` concurrently, and waits for their fills.
     async fn read(&self, clients: Vec<Client>) {
         join_all(clients.iter().map(async |fs| {
-            let reader = fs.open_with(&p(FILE), OpenOptions::default()).await.unwrap();
+            let reader = fs
+                .open_with(&p(FILE), OpenOptions::default())
+                .await
+                .unwrap();
             let chunks = reader.stream(0..SIZE).try_collect::<Vec<_>>();
             assert!(with_timeout(chunks).await.unwrap().concat() == self.content);
             fs.close().await.unwrap();
@@ -122,14 +138,27 @@ impl Fixture {
     /// Returns the bytes that each node has sent over TCP.
     async fn sent(&self) -> Vec<u64> {
         let name = r#"arustio_server_block_bytes_total{wire="tcp",direction="out"}"#;
-        join_all(self.nodes.iter().map(async |node| node.metric_or_zero(name).await as u64)).await
+        join_all(
+            self.nodes
+                .iter()
+                .map(async |node| node.metric_or_zero(name).await as u64),
+        )
+        .await
     }
 
     /// Returns the bytes of the file that each node owns, and those that it has cached.
     async fn shares(&self) -> Vec<(u64, u64)> {
-        let location = self.cluster.client().await.location(&p(FILE)).await.unwrap();
+        let location = self
+            .cluster
+            .client()
+            .await
+            .location(&p(FILE))
+            .await
+            .unwrap();
         let shares = location.nodes.iter();
-        shares.map(|it| (it.owned_blocks * BLOCK, it.cached_bytes.unwrap())).collect()
+        shares
+            .map(|it| (it.owned_blocks * BLOCK, it.cached_bytes.unwrap()))
+            .collect()
     }
 }
 
@@ -140,7 +169,9 @@ async fn r14_new_clients_move_blocks_from_previous_owners_without_store_reads() 
     assert_eq!(fixture.take_store_bytes(), SIZE);
     fixture.add_nodes(4).await;
     assert_eq!(fixture.cached_bytes().await, SIZE);
-    fixture.read(join_all((0..4).map(|_| fixture.remote_client())).await).await;
+    fixture
+        .read(join_all((0..4).map(|_| fixture.remote_client())).await)
+        .await;
     assert_eq!(fixture.take_store_bytes(), 0);
     for (owned, cached) in &fixture.shares().await[2..] {
         assert_eq!(owned, cached);
@@ -156,7 +187,10 @@ async fn r14_a_reader_without_leases_fetches_only_what_the_previous_owner_lacks(
     });
     let fs = fs.await;
     for block in (1..SIZE / BLOCK).step_by(2) {
-        let reader = fs.open_with(&p(FILE), OpenOptions::default()).await.unwrap();
+        let reader = fs
+            .open_with(&p(FILE), OpenOptions::default())
+            .await
+            .unwrap();
         reader.read_at(block * BLOCK, 1).await.unwrap();
     }
     fs.close().await.unwrap();
@@ -191,7 +225,10 @@ async fn r15_loads_and_readers_use_the_replicas_of_the_path() {
     let before = fixture.sent().await;
     let fs = fixture.remote_client().await;
     for _ in 0..12 {
-        let reader = fs.open_with(&p(FILE), OpenOptions::default()).await.unwrap();
+        let reader = fs
+            .open_with(&p(FILE), OpenOptions::default())
+            .await
+            .unwrap();
         reader.read_at(BLOCK, 1000).await.unwrap();
     }
     for (after, before) in fixture.sent().await.into_iter().zip(before) {
@@ -206,7 +243,9 @@ async fn r16_eight_readers_on_a_host_receive_a_cached_file_once() {
     fixture.load().await;
     fixture.take_store_bytes();
     let (remote_bytes, _) = fixture.shares().await[0];
-    fixture.read(join_all((0..8).map(|_| fixture.local_client())).await).await;
+    fixture
+        .read(join_all((0..8).map(|_| fixture.local_client())).await)
+        .await;
     assert_eq!(fixture.sent().await[0], remote_bytes);
     fixture.nodes[0].stop().await;
     fixture.read(vec![fixture.local_client().await]).await;
@@ -218,7 +257,9 @@ async fn r16_eight_readers_on_a_host_receive_an_uncached_file_once() {
     let fixture = Fixture::start(2).await;
     let delay = FaultRule::new(FaultAction::Delay(Duration::from_millis(200)));
     fixture.cluster.fault(delay.on(S3Operation::GetObject));
-    fixture.read(join_all((0..8).map(|_| fixture.local_client())).await).await;
+    fixture
+        .read(join_all((0..8).map(|_| fixture.local_client())).await)
+        .await;
     assert_eq!(fixture.take_store_bytes(), SIZE);
     let sent = fixture.sent().await[0];
     assert!(sent <= SIZE / 10, "{sent}");
@@ -231,7 +272,10 @@ async fn r16_a_small_read_copies_one_chunk_and_survives_the_loss_of_the_local_no
     let (remote_bytes, _) = fixture.shares().await[0];
     let fs = fixture.local_client().await;
     for block in 0..SIZE / BLOCK {
-        let reader = fs.open_with(&p(FILE), OpenOptions::default()).await.unwrap();
+        let reader = fs
+            .open_with(&p(FILE), OpenOptions::default())
+            .await
+            .unwrap();
         reader.read_at(block * BLOCK + 40_000, 100).await.unwrap();
     }
     assert_eq!(fixture.sent().await[0], remote_bytes / 4);
