@@ -43,7 +43,7 @@ impl Fixture {
         .await;
         let content: Bytes = (0..FILE_BYTES).map(|at| (at % 251) as u8).collect();
         cluster.put("f", content.clone());
-        cluster.s3.stats().snapshot_and_reset();
+        let _mount_probes = cluster.s3.stats().snapshot_and_reset();
         let bytes_per_tick = Arc::new(AtomicUsize::new(FREE_BYTES_PER_TICK));
         tokio::spawn(proxy(listener, target, Arc::clone(&bytes_per_tick)));
         Self {
