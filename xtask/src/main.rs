@@ -68,7 +68,7 @@ enum Command {
     Containers(Forwarded),
     /// Test the Helm chart and the CSI driver on a real Kubernetes cluster (needs root)
     Kube(python::Kube),
-    /// Run the benchmarks of docs/performance.md and compare them with their baselines
+    /// Run the benchmarks of docs/performance.md, or with `cluster`, the one of docs/scale.md
     Bench(Forwarded),
     /// Manage a local cluster of real servers and inject faults: up, down, kill, start, status
     Cluster(Forwarded),

@@ -3,7 +3,7 @@
 //! A binary receives the location of `arustio` and `arustio-server` in `--bin-dir`. xtask forwards
 //! all other arguments unchanged, except for `--profile`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, ValueEnum as _};
@@ -21,6 +21,8 @@ const MOUNT_SUITE: &str = "arustio-mount-suite";
 const BENCH: &str = "arustio-bench-rows";
 /// The benchmark that is a Python script instead of a part of [`BENCH`].
 const S3_BENCHMARK: &str = "s3-endpoint";
+/// The benchmark that is a part of the chaos harness instead of [`BENCH`].
+const CLUSTER_BENCHMARK: &str = "cluster";
 
 /// The arguments of a program that xtask builds and starts.
 #[derive(Debug, Default, Args)]
@@ -124,6 +126,13 @@ pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
         let bin_dir = chosen.map_or_else(|| profile.build(&build::CLUSTER_PROGRAMS), Ok)?;
         return python::bench_s3(&bin_dir, &args.args[1..]);
     }
+    if args
+        .args
+        .first()
+        .is_some_and(|name| name == CLUSTER_BENCHMARK)
+    {
+        return bench_cluster(args, chosen);
+    }
     let helpers = [S3_SERVER, BENCH];
     let only_prints = args
         .args
@@ -138,6 +147,19 @@ pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
     bench.exec()
 }
 
+/// Runs the `cluster` benchmark on the binaries in `bin_dir`, or else on a new build.
+fn bench_cluster(mut args: Forwarded, bin_dir: Option<PathBuf>) -> Result<()> {
+    require_namespaces()?;
+    setup::install_missing(Need::Tests)?;
+    let profile = args.take_profile(Profile::Release)?;
+    let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
+    let bin_dir = bin_dir.map_or_else(|| profile.build(&names), Ok)?;
+    // The harness only starts processes and compares their output, so it needs no optimization.
+    let harness = Cmd::new(build::example("chaos", Profile::Dev)?);
+    let bench = harness.arg("--bin-dir").arg(bin_dir).arg("bench");
+    bench.args(args.args.split_off(1)).exec()
+}
+
 pub(crate) fn sim(mut args: Forwarded) -> Result<()> {
     let program = build::example("sim", args.take_profile(Profile::Release)?)?;
     Cmd::new(program).args(args.args).exec()
@@ -145,8 +167,9 @@ pub(crate) fn sim(mut args: Forwarded) -> Result<()> {
 
 /// Runs the fault injection test. It tests the development build by default, which has assertions.
 pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
-    if let Some(reason) = chaos_unsupported() {
-        return Err(Exit::unsupported(reason).into());
+    require_namespaces()?;
+    if !Path::new("/dev/fuse").exists() {
+        return Err(Exit::unsupported("chaos needs /dev/fuse").into());
     }
     setup::install_missing(Need::Tests)?;
     setup::install_missing(Need::Chaos)?;
@@ -156,17 +179,15 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
     args.command(&program, &dir)?.exec()
 }
 
-/// Returns why this machine cannot run the fault injection test, if it cannot.
-fn chaos_unsupported() -> Option<&'static str> {
-    if !is_root() {
-        return Some("chaos needs root to create network namespaces");
-    }
-    if !Path::new("/dev/fuse").exists() {
-        return Some("chaos needs /dev/fuse");
-    }
+/// Fails if this process cannot create the sandbox of the chaos harness.
+fn require_namespaces() -> Result<()> {
     let probe = Cmd::new("unshare").words("--pid --mount-proc --net --fork true");
-    let reason = "chaos needs `unshare` and permission to create PID, mount and network namespaces";
-    probe.run().is_err().then_some(reason)
+    if is_root() && probe.run().is_ok() {
+        return Ok(());
+    }
+    let reason = "this command needs root, `unshare`, and permission to create PID, mount and \
+                  network namespaces";
+    Err(Exit::unsupported(reason).into())
 }
 
 #[cfg(test)]

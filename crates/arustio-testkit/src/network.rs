@@ -76,7 +76,10 @@ impl Network {
         let bridge = self.bridge();
         let address = format!("{}/24", self.address(HOST_OCTET));
         ip(&["address", "add", &address, "dev", &bridge])?;
-        ip(&["link", "set", &bridge, "up"])
+        // By default, a bridge takes the lowest MAC address of its ports, so a new member could
+        // invalidate the ARP caches of the others.
+        let mac = format!("02:00:00:00:{:02x}:01", self.part);
+        ip(&["link", "set", &bridge, "address", &mac, "up"])
     }
 
     /// Returns the network namespace and IP address of the process `name`, and creates them on
@@ -99,6 +102,12 @@ impl Network {
             }
         };
         Ok((self.namespace(index), self.address_of(index)))
+    }
+
+    /// Returns the bridge's interface to the member `name`. The member's end of it is `eth0`.
+    pub fn bridge_port(&self, name: &str) -> Option<String> {
+        let index = self.members.iter().position(|member| member == name)?;
+        Some(self.interface(index))
     }
 
     /// Recreates the bridge and the namespaces after [`remove`](Self::remove), with the same

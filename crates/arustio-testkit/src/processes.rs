@@ -194,7 +194,7 @@ pub async fn start_s3_in(
     match choice {
         S3Choice::Builtin => {
             let (s3, endpoints) =
-                start_builtin(host, bin_dir, bucket, StoreLink::default()).await?;
+                start_builtin_s3_in(host, bin_dir, bucket, StoreLink::default()).await?;
             Ok((s3, endpoints.into()))
         }
         S3Choice::Minio => {
@@ -243,10 +243,11 @@ pub async fn start_builtin_s3(
     bucket: &str,
     link: StoreLink,
 ) -> Result<(Process, BuiltinS3Endpoints)> {
-    start_builtin(&ProcessHost::loopback(), bin_dir, bucket, link).await
+    start_builtin_s3_in(&ProcessHost::loopback(), bin_dir, bucket, link).await
 }
 
-async fn start_builtin(
+/// Starts the built-in S3 server on `host` with the bucket, behind a simulated network.
+pub async fn start_builtin_s3_in(
     host: &ProcessHost,
     bin_dir: &Path,
     bucket: &str,

@@ -8,9 +8,12 @@
 //! and network namespaces) and keeps the logs. The controller is PID 1 of that sandbox, so the kernel
 //! removes every process, mount and namespace when it exits, for whatever reason. Each client host runs
 //! an [`agent`].
+//!
+//! `cargo xtask bench cluster` runs the [`mod@bench`] subcommand in the same sandbox.
 #![forbid(unsafe_code)]
 
 mod agent;
+mod bench;
 mod client;
 mod content;
 mod controller;
@@ -23,13 +26,13 @@ mod testbed;
 mod wait;
 mod workload;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 use arustio_testkit::processes;
 use arustio_testkit::scratch::ScratchDir;
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use tokio::process::Command;
 
 use crate::schedule::Fault;
@@ -53,7 +56,7 @@ struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     faults: Vec<Fault>,
     /// Keep the logs and histories even if the run passes
-    #[arg(long)]
+    #[arg(long, global = true)]
     keep: bool,
     /// Run as the controller inside the sandbox, with this working directory
     #[arg(long, hide = true)]
@@ -61,6 +64,14 @@ struct Args {
     /// Run as the agent of a client host, with this JSON configuration
     #[arg(long, hide = true)]
     agent: Option<String>,
+    #[command(subcommand)]
+    mode: Option<Mode>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Mode {
+    /// Measure the cache with many hosts and limited links
+    Bench(bench::Options),
 }
 
 #[tokio::main]
@@ -80,32 +91,48 @@ async fn run(args: Args) -> Result<()> {
     }
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let Some(dir) = &args.controller else {
-        return run_in_sandbox(&args, seed).await;
+        if args.mode.is_some() {
+            return run_in_sandbox(&args, seed, "the benchmark FAILED").await;
+        }
+        // The sandbox has no route to a package registry.
+        processes::find_minio().await?;
+        println!("chaos: seed {seed}, {} minutes", args.minutes);
+        let failure =
+            format!("FAILED; repeat the schedule with the same options and --seed {seed}");
+        return run_in_sandbox(&args, seed, &failure).await;
     };
     // The parent closes the pipe to stop the run, and the kernel closes it if the parent is killed.
     std::thread::spawn(|| {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         std::process::exit(1);
     });
+    // The names of network namespaces are files, which must not be visible outside the sandbox.
+    testbed::mount_disk(Path::new("/run/netns"))?;
+    testbed::run(Command::new("ip").args(["link", "set", "lo", "up"])).await?;
+    if let Some(Mode::Bench(options)) = &args.mode {
+        return bench::run(&args.bin_dir, dir, options).await;
+    }
     let rounds = schedule::generate(seed, args.minutes, &args.faults);
     controller::run(&args.bin_dir.canonicalize()?, dir, seed, &rounds).await
 }
 
-async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
-    // The sandbox has no route to a package registry.
-    processes::find_minio().await?;
+/// Runs the controller in a new sandbox, and fails with the message `failure` if it fails.
+async fn run_in_sandbox(args: &Args, seed: u64, failure: &str) -> Result<()> {
     let scratch = ScratchDir::new("arustio-chaos-", MIN_FREE_BYTES)?;
-    println!("chaos: seed {seed}, {} minutes", args.minutes);
     let mut command = Command::new("unshare");
     command.args(["--pid", "--mount-proc", "--net", "--kill-child"]);
     // Concurrent runs use the same addresses, after which the files of local tokens are named.
     command.env("XDG_RUNTIME_DIR", scratch.path(""));
+    // The sandbox has no route to a proxy.
+    for variable in ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"] {
+        command.env_remove(variable);
+    }
     command.arg(std::env::current_exe()?);
-    command.args(std::env::args_os().skip(1));
     command.arg("--controller").arg(scratch.path(""));
     if args.seed.is_none() {
         command.args(["--seed", &seed.to_string()]);
     }
+    command.args(std::env::args_os().skip(1));
     command.stdin(Stdio::piped()).process_group(0);
     let mut sandbox = command
         .spawn()
@@ -125,9 +152,9 @@ async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
         return scratch.remove();
     }
     let logs = scratch.keep_logs();
-    println!("chaos: logs and histories are in {}", logs.display());
+    println!("chaos: the logs are in {}", logs.display());
     if !passed {
-        bail!("FAILED; repeat the schedule with the same options and --seed {seed}");
+        bail!("{failure}");
     }
     Ok(())
 }

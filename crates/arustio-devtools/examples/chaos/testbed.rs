@@ -73,9 +73,6 @@ pub(crate) struct Store {
 impl Testbed {
     /// Starts all processes, mounts the bucket and writes the static files.
     pub(crate) async fn start(bin_dir: &Path, dir: &Path) -> Result<Self> {
-        // The names of network namespaces are files, which must not be visible outside the sandbox.
-        mount_disk(Path::new("/run/netns"))?;
-        run(Command::new("ip").args(["link", "set", "lo", "up"])).await?;
         let shape = ClusterShape {
             metadata: 3,
             block: 2,
