@@ -53,7 +53,7 @@ async fn a_block_that_was_written_is_read_back_and_counted() {
         writer.write_all(payload).await.unwrap();
         let response = Header::decode(&receiver.header().await.unwrap().unwrap()).unwrap();
         assert_eq!(response.status, Status::Ok);
-        receiver.payload(&response, || {}).await.unwrap().bytes
+        receiver.payload(&response).await.unwrap().bytes
     };
     let hello = Hello::default().encode();
     let header = Header::request(FrameOperation::Hello, 1).with_payload(&hello);
