@@ -140,7 +140,7 @@ impl Inner {
             }
             LookupKind::Listing => {
                 let is_usable =
-                    |it: &Record| is_fresh(it) && Some(it.applied) >= lookup.unloaded_since;
+                    |it: &Record| is_fresh(it) && Some(it.applied) > lookup.unloaded_since;
                 self.mounts
                     .get(&mount)?
                     .ranges
@@ -305,7 +305,8 @@ impl Inner {
                     .find_mut(&position.key)?;
                 // A listing does not remove its own root when that has no keys left.
                 let covers_entry = range.root != *position.path || range.record.keys > 0;
-                let covers_parent = Some(range.record.applied) >= position.unloaded_since;
+                // A discovered directory dates from the index before the merge that added it.
+                let covers_parent = Some(range.record.applied) > position.unloaded_since;
                 (covers_entry && covers_parent).then_some(&mut range.record)
             }
         }
