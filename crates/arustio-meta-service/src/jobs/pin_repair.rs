@@ -235,7 +235,9 @@ impl PinRepair<'_> {
     fn update_schedules(&mut self, inputs: &Inputs) {
         let now = Instant::now();
         let previous_weights = std::mem::replace(&mut self.weights, weights_of(&inputs.view));
-        let has_new_owners = !previous_weights.is_empty() && previous_weights != self.weights;
+        // In its first round, the job cannot know which of several nodes had the blocks before.
+        let is_first_node = previous_weights.is_empty() && self.weights.len() == 1;
+        let has_new_owners = !is_first_node && previous_weights != self.weights;
         let previous = std::mem::take(&mut self.schedules);
         for pin in &inputs.pins {
             let mut schedule = previous.get(&pin.changed_at).copied().unwrap_or(Schedule {
