@@ -168,6 +168,17 @@ async fn r3_a_known_directory_costs_one_head_and_disappears_with_its_last_key() 
 }
 
 #[tokio::test]
+async fn r3_an_older_range_does_not_hide_the_entries_of_a_new_directory() {
+    let (cluster, fs) = cluster_with(&data_set(1, 1)).await;
+    fs.sync_all("/data").await;
+    cluster.put("new/file", "x");
+    fs.stat(&p("/data/new"), StatOptions::new().refresh(true))
+        .await
+        .unwrap();
+    stat(&fs, "/data/new/file").await.unwrap();
+}
+
+#[tokio::test]
 async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
     // These sort before and after `/`, and are prefixes of each other.
     const DIRS: [&str; 5] = ["a", "a-b", "a.c", "a0", "b"];

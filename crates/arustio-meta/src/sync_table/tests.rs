@@ -301,9 +301,9 @@ fn r3_a_name_is_missing_only_if_both_of_its_keys_were_merged_into_its_directory(
             .fresh_record(MOUNT, &request, Duration::ZERO)
             .is_some()
     };
-    assert!(is_missing("/t/a", 9));
-    assert!(!is_missing("/t/a", 10));
-    assert!(!is_missing("/t/m", 9));
+    assert!(is_missing("/t/a", 8));
+    assert!(!is_missing("/t/a", 9));
+    assert!(!is_missing("/t/m", 8));
 }
 
 #[test]
