@@ -64,7 +64,7 @@ async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read()
         (1, 0)
     );
 
-    // Blocks that now belong to a new node are not found by readers, although the old one has them.
+    // Blocks that now belong to a new node are still read from the old one (R14).
     let mut node = cluster.block_node(|_| ());
     node.start().await;
     eventually(async || {
@@ -73,10 +73,7 @@ async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read()
             return Err("the new node is not in the cluster view");
         };
         assert_eq!(old.cached_bytes, Some(16 * BLOCK));
-        assert_eq!(
-            explanation.cost.unwrap().cache_bytes,
-            old.owned_blocks * BLOCK
-        );
+        assert_eq!(explanation.cost.unwrap().cache_bytes, 16 * BLOCK);
         Ok(())
     })
     .await;
