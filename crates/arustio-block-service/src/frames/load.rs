@@ -4,10 +4,10 @@ use arustio_auth::block_token::InvalidBlockToken;
 use arustio_frames::ReceivedPayload;
 use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::failure::Failure;
-use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
+use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_proto::loader::LoaderJob;
 use arustio_proto::node::v1::{LoadOrder, LoadRequest};
-use arustio_types::{ErrorKind, EvictionHint};
+use arustio_types::ErrorKind;
 
 use super::Endpoint;
 use super::access::Authorization;
@@ -32,17 +32,9 @@ pub(super) async fn load(
     if !endpoint.loader.has_job(id) {
         let deny = |reason| authorization.deny(endpoint, header.operation, "load order", reason);
         let order = verify_order(endpoint, &request.order).await.map_err(deny)?;
-        let hint = if header.flags.has(Flags::WANTED) {
-            Some(EvictionHint::Wanted)
-        } else {
-            header
-                .flags
-                .has(Flags::UNWANTED)
-                .then_some(EvictionHint::Unwanted)
-        };
         endpoint.loader.start(LoaderJob {
             key,
-            hint,
+            hint: super::request::eviction_hint(header),
             request,
             order,
         })?;

@@ -374,7 +374,7 @@ pub(super) async fn write(
 }
 
 /// Returns the eviction hint in the request's flags, if any.
-fn eviction_hint(header: &Header) -> Option<EvictionHint> {
+pub(super) fn eviction_hint(header: &Header) -> Option<EvictionHint> {
     let has_flag = |flag| header.flags.has(flag);
     match (has_flag(Flags::WANTED), has_flag(Flags::UNWANTED)) {
         (true, false) => Some(EvictionHint::Wanted),
