@@ -95,7 +95,7 @@ impl Wheel {
 
         let output = staging.join("dist");
         let build = Cmd::new(maturin.bin_dir().join("maturin"))
-            .words("build --locked --strip --auditwheel skip --compatibility")
+            .words("build --locked --strip --compression-level 9 --auditwheel skip --compatibility")
             .arg(platform_tag())
             .args(self.cargo_flags()?)
             .arg("--interpreter")
