@@ -119,7 +119,7 @@ impl SimulatedHost {
         fs::write(&config, settings)?;
         let stdout = self.home.join("server.out");
         let mut command = self.enter()?;
-        // The scheduler divides CPU time among sessions, so many clients cannot starve this server.
+        // The scheduler divides CPU time among sessions, so the clients cannot starve this server.
         command
             .arg("setsid")
             .arg(self.bin_dir.join("arustio-server"));
