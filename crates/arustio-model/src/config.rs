@@ -77,7 +77,7 @@ pub enum Scenario {
     Core,
     /// A second operation meets what an earlier one left behind.
     Sequence,
-    /// Multipart writes and deletes of one key.
+    /// Single and multipart writes and deletes of one key.
     Multipart,
     /// The server takes over the work of a client that is still running.
     Takeover,
@@ -129,7 +129,11 @@ impl Scenario {
             }
             Self::Multipart => {
                 bounds.keys = &[Key::A];
-                bounds.operations = &[Operation::MultipartWrite, Operation::Delete];
+                bounds.operations = &[
+                    Operation::Write,
+                    Operation::MultipartWrite,
+                    Operation::Delete,
+                ];
                 budget.external_changes = 1;
                 budget.early_takeovers = 1;
             }

@@ -201,7 +201,6 @@ pub(crate) struct Intent {
     pub(crate) write: Write,
     /// Whether the writer's lease is still valid.
     pub(crate) has_lease: bool,
-    pub(crate) is_multipart: bool,
     /// Whether the writer has recorded the ID of its multipart upload.
     pub(crate) has_upload_id: bool,
 }

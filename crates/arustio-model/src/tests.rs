@@ -80,7 +80,7 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
         Rule::KeepQueuedEntry => (Swap, Strict, ResurrectedEntry),
         Rule::RecordSourceBeforeDelete => (Sequence, Strict, UnreadableFile),
         Rule::ClaimEffects => (Rename, LaxHashed, LateCopy),
-        Rule::FenceWriters => (Multipart, LaxHashed, Leftover),
+        Rule::FenceWriters => (Multipart, LaxHashed, ClearedCommittedWrite),
         Rule::FenceExecutors => (Rename, LaxHashed, ResurrectedEntry),
         Rule::CheckAfterExpiry => (Takeover, Strict, ResurrectedEntry),
         Rule::AbortBeforeCheck => (Multipart, LaxHashed, Leftover),

@@ -73,7 +73,6 @@ impl Caller<'_> {
             next.intents[self.client] = Some(Intent {
                 write,
                 has_lease: true,
-                is_multipart,
                 has_upload_id: false,
             });
         }

@@ -214,7 +214,7 @@ impl IntentRecovery<'_> {
     fn abort_uploads(&self, next: &mut State) -> bool {
         let write = self.intent.write;
         let recorded = self.intent.has_upload_id.then_some(write.write_id);
-        self.intent.is_multipart && next.abort_uploads(self.config, write.key, recorded)
+        next.abort_uploads(self.config, write.key, recorded)
     }
 
     /// Returns a copy of the state in which the server's next step is `step`.

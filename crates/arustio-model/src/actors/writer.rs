@@ -34,7 +34,10 @@ impl Writer<'_> {
             }
             WriteStep::Commit { is_multipart } => self.commit(is_multipart, out),
             WriteStep::RetryCommit { is_multipart } => {
-                self.retry(WriteStep::Commit { is_multipart }, out)
+                self.retry(WriteStep::Commit { is_multipart }, out);
+                if !is_multipart {
+                    self.retry_as_upload(out);
+                }
             }
             WriteStep::CheckObject => self.check_object(out),
             WriteStep::Publish => self.publish(out),
@@ -115,6 +118,14 @@ impl Writer<'_> {
 
     fn retry(&self, step: WriteStep, out: &mut Successors) {
         out.push(self.at(step), self.client, "decides to retry");
+    }
+
+    /// Adds the step that replaces an expired PUT, which may have been applied, with an upload (U6).
+    fn retry_as_upload(&self, out: &mut Successors) {
+        if self.config.allows(Operation::MultipartWrite) && !self.awaits_expiry() {
+            let next = self.at(WriteStep::CreateUpload);
+            out.push(next, self.client, "decides to retry as a multipart upload");
+        }
     }
 
     fn check_object(&self, out: &mut Successors) {
