@@ -172,11 +172,41 @@ impl Backdoor {
         Some(self.store.object(bucket, key).ok()?.attributes.clone())
     }
 
-    /// Makes `bucket` report a default retention for Object Lock, which the server does not enforce.
+    /// Makes `bucket` report a default retention for Object Lock. The server retains nothing, but
+    /// requires a checksum for every part.
     /// Returns `false` if the bucket does not exist.
     pub fn report_default_retention(&self, bucket: &str) -> bool {
         let changed = self.store.write(bucket, |bucket| {
             bucket.reports_default_retention = true;
+            Ok(())
+        });
+        changed.is_ok()
+    }
+
+    /// Denies deleting the keys that start with `prefix`, as a bucket policy can. Unlike a fault, this
+    /// also applies to each key of a `DeleteObjects`. Returns `false` if the bucket does not exist.
+    pub fn deny_deletes(&self, bucket: &str, prefix: &str) -> bool {
+        let changed = self.store.write(bucket, |bucket| {
+            bucket.undeletable.push(prefix.to_owned());
+            Ok(())
+        });
+        changed.is_ok()
+    }
+
+    /// Makes `bucket` verify and store `x-amz-checksum-*`. Returns `false` if it does not exist.
+    pub fn enable_checksums(&self, bucket: &str) -> bool {
+        let changed = self.store.write(bucket, |bucket| {
+            bucket.features.has_checksums = true;
+            Ok(())
+        });
+        changed.is_ok()
+    }
+
+    /// Makes `bucket` report the KMS key `key_id` for new objects that select no encryption. Returns
+    /// `false` if the bucket does not exist.
+    pub fn set_default_kms_key(&self, bucket: &str, key_id: &str) -> bool {
+        let changed = self.store.write(bucket, |bucket| {
+            bucket.features.default_kms_key = Some(key_id.to_owned());
             Ok(())
         });
         changed.is_ok()

@@ -74,6 +74,8 @@ pub(crate) struct StoreBehavior {
     pub(crate) consistent_marker_etags: bool,
     /// Whether the response to `CompleteMultipartUpload` has the object's ETag.
     pub(crate) completion_has_etag: bool,
+    /// Whether the responses to copies and completions have the encryption headers.
+    pub(crate) reports_all_encryption: bool,
     /// Whether every `POST` and `PUT` needs a `Content-Length` header.
     pub(crate) requires_content_length: bool,
     /// Whether a request must accept gzip to get the stored bytes of a gzip-encoded object.
@@ -98,6 +100,7 @@ const AWS_BEHAVIOR: StoreBehavior = StoreBehavior {
     lists_by_directory: false,
     consistent_marker_etags: true,
     completion_has_etag: true,
+    reports_all_encryption: true,
     requires_content_length: false,
     decompresses_gzip: false,
 };
@@ -110,6 +113,7 @@ impl Profile {
                 delete: ConditionSupport::Ignored,
                 copy_target: ConditionSupport::Ignored,
                 start_after_skips_prefix: true,
+                reports_all_encryption: false,
                 allows_dir_key_uploads: false,
                 ..AWS_BEHAVIOR
             },

@@ -12,6 +12,7 @@ use s3s::s3_error;
 use tokio_util::sync::CancellationToken;
 
 use super::faults::{FaultAction, FaultDecision};
+use super::object::storage::Headers;
 use super::operation::S3Operation;
 use super::stats::Stats;
 
@@ -20,6 +21,8 @@ use super::stats::Stats;
 pub(crate) struct Exchange {
     stats: Stats,
     classification: OnceLock<Classification>,
+    /// The headers that the frontend adds to a successful response.
+    response_headers: OnceLock<Headers>,
     /// Canceled when the client is no longer waiting for the response.
     client_gone: CancellationToken,
     /// Canceled when the server stops.
@@ -37,6 +40,7 @@ impl Exchange {
         Arc::new(Self {
             stats,
             classification: OnceLock::new(),
+            response_headers: OnceLock::new(),
             client_gone: CancellationToken::new(),
             stopping,
         })
@@ -69,6 +73,21 @@ impl Exchange {
         self.classification
             .get()
             .and_then(|classification| classification.verdict.action)
+    }
+
+    /// Sets the additional headers of a successful response. Only the first call has an effect.
+    pub(crate) fn report(&self, headers: Headers) {
+        self.response_headers.get_or_init(|| headers);
+    }
+
+    /// Returns the headers that the handler has [reported](Self::report).
+    pub(crate) fn reported(&self) -> http::HeaderMap {
+        let headers = self.response_headers.get().into_iter().flatten();
+        headers
+            .filter_map(|(name, value)| {
+                Some((name.parse::<http::HeaderName>().ok()?, value.parse().ok()?))
+            })
+            .collect()
     }
 
     pub(crate) fn stats(&self) -> &Stats {

@@ -69,7 +69,10 @@ impl Frontend {
             return Err(NoResponse);
         }
         let response = response.filter(|_| exchange.action() != Some(FaultAction::Hang));
-        let response = response.ok_or(NoResponse)?;
+        let mut response = response.ok_or(NoResponse)?;
+        if response.status().is_success() {
+            response.headers_mut().extend(exchange.reported());
+        }
         if !waits_for_continue {
             discard(&remainder, MAX_DISCARD_BYTES).await;
         }

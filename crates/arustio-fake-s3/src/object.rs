@@ -1,5 +1,7 @@
 //! A stored object and its attributes.
 
+pub(crate) mod storage;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -68,6 +70,8 @@ pub struct ObjectAttributes {
     pub metadata: HashMap<String, String>,
     /// Object tags.
     pub tags: BTreeMap<String, String>,
+    /// The encryption, storage class and checksum, by the names of their headers.
+    pub storage: BTreeMap<String, String>,
 }
 
 /// Decodes the value of an `x-amz-tagging` header.

@@ -89,6 +89,8 @@ operations! {
     ListParts,
     /// Reads the tags of an object.
     GetObjectTagging,
+    /// Replaces the tags of an object.
+    PutObjectTagging,
     /// Issues temporary credentials. This is an operation of STS.
     AssumeRole,
 }

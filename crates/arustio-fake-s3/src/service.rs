@@ -53,6 +53,7 @@ operations! {
     delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = bucket::delete;
     get_object(GetObjectInput) -> GetObjectOutput = object::get;
     get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput = object::tags;
+    put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput = object::set_tags;
     put_object(PutObjectInput) -> PutObjectOutput = object::put;
     delete_object(DeleteObjectInput) -> DeleteObjectOutput = object::delete;
     delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput = object::delete_many;

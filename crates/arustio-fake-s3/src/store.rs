@@ -21,6 +21,7 @@ use super::clock_and_ids::now;
 use super::condition::Conditions;
 use super::copy_rate::CopyRate;
 use super::object::Object;
+use super::object::storage::BucketFeatures;
 use super::profile::Profile;
 use super::upload::Uploads;
 
@@ -32,6 +33,9 @@ pub(crate) struct Bucket {
     pub(crate) uploads: Uploads,
     pub(crate) versions: Versions,
     pub(crate) reports_default_retention: bool,
+    /// The prefixes of the keys whose deletion is denied.
+    pub(crate) undeletable: Vec<String>,
+    pub(crate) features: BucketFeatures,
 }
 
 impl Bucket {
@@ -42,6 +46,8 @@ impl Bucket {
             uploads: Uploads::default(),
             versions: Versions::default(),
             reports_default_retention: false,
+            undeletable: Vec::new(),
+            features: BucketFeatures::default(),
         }
     }
 
@@ -61,6 +67,13 @@ impl Bucket {
     /// Deletes the object at `key` if the preconditions hold. Deleting a missing object without
     /// preconditions succeeds.
     pub(crate) fn delete(&mut self, key: &str, conditions: &Conditions) -> S3Result<()> {
+        if self
+            .undeletable
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+        {
+            return Err(s3_error!(AccessDenied));
+        }
         conditions.check_delete(self.objects.get(key).as_deref())?;
         self.objects.remove(key);
         Ok(())
@@ -102,6 +115,11 @@ impl Store {
     /// Returns the maximum number of entries on one page of a listing.
     pub(crate) fn page_size(&self) -> usize {
         self.page_size
+    }
+
+    /// Returns the optional features of a bucket, or fails with `NoSuchBucket`.
+    pub(crate) fn features(&self, bucket: &str) -> S3Result<BucketFeatures> {
+        self.read(bucket, |bucket| Ok(bucket.features.clone()))
     }
 
     /// Creates a bucket. Returns `false` if it already exists.

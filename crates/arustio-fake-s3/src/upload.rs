@@ -19,6 +19,8 @@ pub(crate) struct Part {
     pub(crate) blob: Blob,
     pub(crate) md5: Md5Digest,
     pub(crate) modified: SystemTime,
+    /// The checksum in the upload's algorithm, if it has one.
+    pub(crate) checksum: Option<String>,
 }
 
 impl Part {
@@ -28,6 +30,7 @@ impl Part {
             blob,
             md5,
             modified: now(),
+            checksum: None,
         }
     }
 

@@ -10,6 +10,7 @@ use super::{Store, check_version, exchange};
 use crate::clock_and_ids::now;
 use crate::condition::Conditions;
 use crate::exchange::Exchange;
+use crate::object::storage;
 use crate::object::{Object as Stored, ObjectAttributes, parse_tags};
 use crate::upload::Part as StoredPart;
 
@@ -44,11 +45,15 @@ pub(super) async fn copy(
             cache_control: input.cache_control,
             metadata: input.metadata.unwrap_or_default(),
             // The default tagging directive is `COPY`.
-            tags: source.attributes.tags.clone(),
+            ..source.attributes.clone()
         }
     } else {
         source.attributes.clone()
     };
+    attributes.storage = (store.features(&input.bucket)?).of_new_object(&request.headers)?;
+    if behavior.reports_all_encryption {
+        exchange.report(storage::encryption(&attributes.storage));
+    }
     let directive = input.tagging_directive;
     if directive.is_some_and(|directive| directive.as_str() == TaggingDirective::REPLACE) {
         attributes.tags = parse_tags(input.tagging.as_deref());
@@ -137,6 +142,10 @@ pub(super) async fn part(
     exchange.before_apply().await?;
     store.write(&input.bucket, |bucket| {
         let upload = bucket.uploads.get_mut(&input.key, &input.upload_id)?;
+        // MinIO does not compute the checksum of a copied part.
+        if upload.attributes.storage.contains_key(storage::ALGORITHM) {
+            return Err(s3_error!(InvalidArgument, "the checksum is missing"));
+        }
         upload.parts.insert(input.part_number, part);
         Ok(())
     })?;

@@ -188,9 +188,12 @@ fn split(page: Page, encoder: KeyEncoder) -> (Vec<Object>, Vec<CommonPrefix>) {
                 e_tag: Some(ETag::Strong(object.etag.clone())),
                 last_modified: Some(object.modified.into()),
                 size: Some(to_i64(object.blob.len())),
-                storage_class: Some(ObjectStorageClass::from_static(
-                    ObjectStorageClass::STANDARD,
-                )),
+                storage_class: Some(
+                    match object.attributes.storage.get(crate::object::storage::CLASS) {
+                        Some(class) => class.clone().into(),
+                        None => ObjectStorageClass::from_static(ObjectStorageClass::STANDARD),
+                    },
+                ),
                 ..Default::default()
             }),
         }
@@ -262,21 +265,35 @@ pub(super) async fn parts(
     let input = request.input;
     let max_parts = page_size(store, input.max_parts)?;
     let marker = input.part_number_marker.unwrap_or(0);
+    let mut algorithm = None;
     let mut parts = store.read(&input.bucket, |bucket| {
         let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
+        algorithm = upload
+            .attributes
+            .storage
+            .get(crate::object::storage::ALGORITHM)
+            .cloned();
+        let checksum = |part: &crate::upload::Part, name| {
+            (part.checksum.clone()).filter(|_| algorithm.as_deref() == Some(name))
+        };
         let wanted = upload.parts.iter().filter(|(number, _)| **number > marker);
         let describe = |(number, part): (&i32, &crate::upload::Part)| Part {
             part_number: Some(*number),
+            checksum_crc32: checksum(part, "CRC32"),
+            checksum_crc32c: checksum(part, "CRC32C"),
+            checksum_crc64nvme: checksum(part, "CRC64NVME"),
+            checksum_sha1: checksum(part, "SHA1"),
+            checksum_sha256: checksum(part, "SHA256"),
             e_tag: Some(ETag::Strong(part.etag())),
             size: Some(to_i64(part.blob.len())),
             last_modified: Some(part.modified.into()),
-            ..Default::default()
         };
         Ok(wanted.map(describe).take(max_parts + 1).collect::<Vec<_>>())
     })?;
     let is_truncated = parts.len() > max_parts;
     parts.truncate(max_parts);
     Ok(ListPartsOutput {
+        checksum_algorithm: algorithm.map(Into::into),
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),

@@ -8,6 +8,7 @@ use s3s::{S3Request, S3Result, s3_error};
 use super::object::UploadBody;
 use super::{Store, exchange};
 use crate::condition::Conditions;
+use crate::object::storage;
 use crate::object::{ObjectAttributes, parse_tags};
 use crate::upload::{MAX_PART_NUMBER, Part as StoredPart};
 
@@ -23,7 +24,12 @@ pub(super) async fn create(
             "this store does not support multipart uploads to keys that end with a slash"
         ));
     }
+    let features = store.features(&input.bucket)?;
+    let mut stored = features.of_new_object(&request.headers)?;
+    stored.extend(features.of_new_upload(&request.headers));
+    exchange.report(stored.clone());
     let attributes = ObjectAttributes {
+        storage: stored,
         content_type: input.content_type,
         content_encoding: input.content_encoding,
         content_disposition: input.content_disposition,
@@ -62,16 +68,31 @@ pub(super) async fn part(
     let exchange = exchange(&request)?;
     let input = request.input;
     check_part_number(input.part_number)?;
-    store.read(&input.bucket, |bucket| {
-        bucket.uploads.get(&input.key, &input.upload_id).map(drop)
+    let stored = store.read(&input.bucket, |bucket| {
+        let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
+        Ok(upload.attributes.storage.clone())
     })?;
+    let has_md5 = input.content_md5.is_some();
     let body = UploadBody {
         body: input.body,
         content_length: input.content_length,
         content_md5: input.content_md5,
     };
     let (blob, md5) = body.collect().await?;
-    let part = StoredPart::new(blob, md5);
+    let features = store.features(&input.bucket)?;
+    let checksums = features.verified_checksum(&request.headers, request.trailing_headers, &blob);
+    let mut reported = checksums.await?;
+    let is_locked = store.read(&input.bucket, |it| Ok(it.reports_default_retention))?;
+    if is_locked && !has_md5 && reported.is_empty() {
+        return Err(s3_error!(InvalidRequest, "Object Lock requires a checksum"));
+    }
+    let mut part = StoredPart::new(blob, md5);
+    if let Some(name) = storage::part_checksum_header(&stored) {
+        let missing = || s3_error!(InvalidRequest, "{name} is missing");
+        part.checksum = Some(reported.get(&name).ok_or_else(missing)?.clone());
+    }
+    reported.extend(storage::encryption(&stored));
+    exchange.report(reported);
     let etag = part.etag();
     exchange.before_apply().await?;
     store.write(&input.bucket, |bucket| {
@@ -96,12 +117,30 @@ pub(super) async fn complete(
         if_match: input.if_match,
         if_none_match: input.if_none_match,
     })?;
+    let checksums = listed_checksums(input.multipart_upload.as_ref());
     let requested = requested_parts(input.multipart_upload)?;
     exchange.before_apply().await?;
-    let etag = store.write(&input.bucket, |bucket| {
+    let mut object = store.read(&input.bucket, |bucket| {
         let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
-        let object =
-            Arc::new(upload.assemble(&requested, store.min_part_bytes(), behavior.equal_parts)?);
+        let object = upload.assemble(&requested, store.min_part_bytes(), behavior.equal_parts)?;
+        let parts = requested
+            .iter()
+            .filter_map(|(number, _)| upload.parts.get(number));
+        if !parts
+            .filter_map(|part| part.checksum.as_ref())
+            .eq(&checksums)
+        {
+            return Err(s3_error!(InvalidPart, "a checksum is missing or wrong"));
+        }
+        Ok(object)
+    })?;
+    storage::complete(&mut object.attributes.storage, &checksums, &object.blob).await;
+    if behavior.reports_all_encryption {
+        exchange.report(storage::encryption(&object.attributes.storage));
+    }
+    let etag = store.write(&input.bucket, |bucket| {
+        bucket.uploads.get(&input.key, &input.upload_id)?;
+        let object = Arc::new(object);
         let etag = object.etag.clone();
         // If the precondition fails, the upload is left unchanged.
         bucket.put(input.key.clone(), object, &conditions)?;
@@ -119,6 +158,20 @@ pub(super) async fn complete(
         })),
         ..Default::default()
     })
+}
+
+fn listed_checksums(requested: Option<&CompletedMultipartUpload>) -> Vec<String> {
+    let parts = requested.iter().flat_map(|it| it.parts.iter().flatten());
+    let checksums = parts.flat_map(|part| {
+        [
+            &part.checksum_crc32,
+            &part.checksum_crc32c,
+            &part.checksum_crc64nvme,
+            &part.checksum_sha1,
+            &part.checksum_sha256,
+        ]
+    });
+    checksums.flatten().cloned().collect()
 }
 
 fn requested_parts(

@@ -11,12 +11,14 @@ use super::{Store, check_version, exchange, to_i64};
 use crate::blob::{Blob, BlobWriter, Md5Digest};
 use crate::condition::Conditions;
 use crate::faults::FaultAction;
+use crate::object::storage;
 use crate::object::{Object as Stored, ObjectAttributes, parse_tags};
 
 pub(super) async fn get(
     store: &Store,
     request: S3Request<GetObjectInput>,
 ) -> S3Result<GetObjectOutput> {
+    let exchange = exchange(&request)?;
     let input = request.input;
     let (object, version_id) =
         store.version(&input.bucket, &input.key, input.version_id.as_deref())?;
@@ -28,6 +30,7 @@ pub(super) async fn get(
     object.check_readable()?;
     let (range, content_range) = resolve_range(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
+    exchange.report(storage::for_read(&attributes.storage, &request.headers));
     let accepted = request.headers.get("accept-encoding");
     let accepted = accepted.and_then(|value| value.to_str().ok());
     if store.profile().behavior().decompresses_gzip
@@ -64,6 +67,7 @@ pub(super) async fn head(
     store: &Store,
     request: S3Request<HeadObjectInput>,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
+    let exchange = exchange(&request)?;
     let input = request.input;
     let (object, version_id) =
         store.version(&input.bucket, &input.key, input.version_id.as_deref())?;
@@ -74,6 +78,7 @@ pub(super) async fn head(
     conditions.check_read(&object)?;
     let (range, content_range) = resolve_range(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
+    exchange.report(storage::for_read(&attributes.storage, &request.headers));
     let mut response = S3Response::new(HeadObjectOutput {
         accept_ranges: Some("bytes".to_owned()),
         content_length: Some(to_i64(range.end - range.start)),
@@ -115,6 +120,27 @@ pub(super) async fn tags(
     })
 }
 
+pub(super) async fn set_tags(
+    store: &Store,
+    request: S3Request<PutObjectTaggingInput>,
+) -> S3Result<PutObjectTaggingOutput> {
+    let input = request.input;
+    let pair = |tag: Tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default());
+    let tags = input.tagging.tag_set.into_iter().map(pair).collect();
+    store.write(&input.bucket, |bucket| {
+        let old = bucket.objects.get(&input.key);
+        let old = old.ok_or_else(|| s3_error!(NoSuchKey))?;
+        let attributes = ObjectAttributes {
+            tags,
+            ..old.attributes.clone()
+        };
+        let mut tagged = Stored::with_etag(old.blob.clone(), old.etag.clone(), attributes);
+        tagged.modified = old.modified;
+        bucket.objects.insert(input.key, Arc::new(tagged));
+        Ok(PutObjectTaggingOutput::default())
+    })
+}
+
 /// Resolves a `Range` header against the object's length. Returns the byte range, and the
 /// `Content-Range` value if a range was requested.
 fn resolve_range(range: Option<Range>, len: u64) -> S3Result<(ByteRange<u64>, Option<String>)> {
@@ -135,14 +161,19 @@ pub(super) async fn put(
 ) -> S3Result<PutObjectOutput> {
     let exchange = exchange(&request)?;
     let input = request.input;
-    store.read(&input.bucket, |_| Ok(()))?;
+    let features = store.features(&input.bucket)?;
+    let mut stored = features.of_new_object(&request.headers)?;
     let body = UploadBody {
         body: input.body,
         content_length: input.content_length,
         content_md5: input.content_md5,
     };
     let (blob, md5) = body.collect().await?;
+    let checksum = features.verified_checksum(&request.headers, request.trailing_headers, &blob);
+    stored.extend(checksum.await?);
+    exchange.report(stored.clone());
     let attributes = ObjectAttributes {
+        storage: stored,
         content_type: input.content_type,
         content_encoding: input.content_encoding,
         content_disposition: input.content_disposition,

@@ -19,6 +19,7 @@ pub(super) fn attributes() -> ObjectAttributes {
         cache_control: Some("no-store".to_owned()),
         metadata: [pair("origin", "lab")].into(),
         tags: [pair("keep", "7 years & more=+"), pair("empty", "")].into(),
+        ..ObjectAttributes::default()
     }
 }
 
