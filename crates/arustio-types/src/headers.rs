@@ -3,7 +3,14 @@
 //! Headers come from untrusted clients and stores, and are sent to both again. Every header that
 //! passes [`ObjectHeaders::validate`] can be sent in an HTTP request or response.
 
+mod storage;
+
 use std::collections::BTreeMap;
+
+pub use self::storage::{
+    ChecksumAlgorithm, Encryption, MAX_ATTRIBUTE_BYTES, MAX_STORAGE_CLASS_BYTES, ObjectChecksum,
+    StorageAttributes,
+};
 
 /// The maximum total size of an object's header values and metadata keys, in bytes.
 pub const MAX_HEADER_BYTES: usize = 8 << 10;
@@ -66,6 +73,8 @@ pub struct ObjectHeaders {
     /// The user metadata. A key is a lowercase HTTP header name, without the prefix `x-amz-meta-`.
     /// A value is decoded text, which may contain any character except control characters.
     pub metadata: BTreeMap<String, String>,
+    /// What the store has reported about the object. A write ignores it.
+    pub storage: StorageAttributes,
 }
 
 /// The reason that [`ObjectHeaders::validate`] failed.
@@ -118,7 +127,16 @@ impl ObjectHeaders {
         let same_type = self.content_type == stored.content_type
             || (self.content_type.is_none() && stored.content_type.iter().all(is_generic));
         let same_others = self.standard()[1..] == stored.standard()[1..];
-        same_type && same_others && self.metadata == stored.metadata
+        let same_storage = self.storage.matches_stored(&stored.storage);
+        same_type && same_others && same_storage && self.metadata == stored.metadata
+    }
+
+    /// Returns the `stored` headers of the same version, with this checksum if they have none.
+    #[must_use]
+    pub fn updated_from(self, stored: &Self) -> Self {
+        let mut updated = stored.clone();
+        updated.storage.checksum = updated.storage.checksum.or(self.storage.checksum);
+        updated
     }
 
     /// Fails if the headers are too large, or if a key or value cannot be sent over HTTP. Reserved
@@ -162,6 +180,14 @@ impl ObjectHeaders {
             !is_reserved && is_key(key) && is_value(value) && fits(key.len() + value.len())
         });
         self.metadata = metadata.take(MAX_METADATA_ENTRIES).collect();
+        self.storage = self.storage.sanitized();
+        self
+    }
+
+    /// Returns only the headers that a writer sets.
+    #[must_use]
+    pub fn without_storage(mut self) -> Self {
+        self.storage = StorageAttributes::default();
         self
     }
 
@@ -171,7 +197,7 @@ impl ObjectHeaders {
         self.metadata
             .retain(|key, _| !CONTENT_METADATA.contains(&key.as_str()));
         self.content_encoding.take_if(|it| !encoding.allows(it));
-        self
+        self.without_storage()
     }
 }
 

@@ -34,10 +34,12 @@ pub mod unit;
 pub use backoff::Backoff;
 pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, EvictionHint};
 pub use content::{
-    Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId, WriteStamp,
+    Checksum, ContentId, ContentMd5, Identity, ObjectVersion, Source, UfsKey, WriteId, WriteStamp,
 };
 pub use error::{Classify, ErrorKind, RetryAdvice};
-pub use headers::{InvalidHeaders, ObjectHeaders};
+pub use headers::{
+    ChecksumAlgorithm, Encryption, InvalidHeaders, ObjectChecksum, ObjectHeaders, StorageAttributes,
+};
 pub use id::{
     ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
     NodeId, RequestId, SessionId,

@@ -87,7 +87,7 @@ pub struct Capabilities {
     pub unquoted_if_match: bool,
     /// Whether the ETag of an S3 part is its MD5.
     pub md5_part_etags: bool,
-    /// Whether a streamed S3 part is followed by its checksum.
+    /// Whether an S3 store supports `x-amz-checksum-*`, also after the data of a streamed part.
     pub trailing_checksums: bool,
     /// Maximum object size for a single-request write, in bytes. Zero if the store is read-only.
     pub max_write: u64,

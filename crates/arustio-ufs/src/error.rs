@@ -52,6 +52,18 @@ pub enum UfsError {
         /// The object that was requested.
         at: KeyLocation,
     },
+    /// The store rejected the tags, the encryption or the storage class of an object.
+    #[error("{at}: the store rejected the request: {detail}")]
+    InvalidAttribute {
+        /// The object that was being written.
+        at: KeyLocation,
+        /// The HTTP status of the store's response.
+        status: u16,
+        /// The store's error code, such as `InvalidTag`.
+        code: Box<str>,
+        /// The store's description of the error.
+        detail: String,
+    },
     /// The store's bucket or root directory does not exist.
     #[error("{ufs}: {what} does not exist; create it first, or correct the URI")]
     RootMissing {
@@ -399,6 +411,16 @@ impl UfsError {
         }
     }
 
+    /// Returns the HTTP status and the S3 error code, if the cause is an attribute of the object.
+    pub fn s3_error(&self) -> Option<(u16, &str)> {
+        match self {
+            Self::Exhausted { last, .. } => last.s3_error(),
+            Self::InvalidAttribute { status, code, .. } => Some((*status, code)),
+            Self::Archived { .. } => Some((403, "InvalidObjectState")),
+            _ => None,
+        }
+    }
+
     /// Returns whether the bucket or the root directory of the store was not found.
     pub fn is_root_missing(&self) -> bool {
         match self {
@@ -420,6 +442,7 @@ impl UfsError {
             | Self::Stale { at }
             | Self::InvalidRange { at, .. }
             | Self::InvalidArgument { at, .. }
+            | Self::InvalidAttribute { at, .. }
             | Self::Unsupported { at, .. }
             | Self::Archived { at }
             | Self::PermissionDenied { at, .. }
@@ -454,9 +477,10 @@ impl Classify for UfsError {
             Self::AlreadyExists { .. } => ErrorKind::AlreadyExists,
             Self::Conflict { .. } => ErrorKind::Conflict,
             Self::Stale { .. } => ErrorKind::Stale,
-            Self::InvalidRange { .. } | Self::InvalidArgument { .. } | Self::Config(_) => {
-                ErrorKind::InvalidArgument
-            }
+            Self::InvalidRange { .. }
+            | Self::InvalidArgument { .. }
+            | Self::InvalidAttribute { .. }
+            | Self::Config(_) => ErrorKind::InvalidArgument,
             Self::Unsupported { .. } => ErrorKind::Unsupported,
             Self::PermissionDenied { .. }
             | Self::MissingPermissions { .. }

@@ -57,3 +57,4 @@ pub use ufs::{
     delete_many, delete_singly,
 };
 pub use upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
+pub use write::StorageOptions;

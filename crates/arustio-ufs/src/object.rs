@@ -70,6 +70,8 @@ mod s3_retention;
 #[cfg(feature = "s3")]
 mod s3_settings;
 #[cfg(feature = "s3")]
+mod s3_storage;
+#[cfg(feature = "s3")]
 mod s3_sts;
 #[cfg(feature = "s3")]
 mod s3_trailer;

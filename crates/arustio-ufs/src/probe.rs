@@ -23,9 +23,11 @@ use futures::future::BoxFuture;
 
 pub use self::permissions::check_list_permission;
 pub use self::same_store::{StoreComparison, StorePair};
+pub use self::scratch::PROBE_NAME_PREFIX;
 use self::scratch::{Scratch, probe_key};
 use crate::capability::Capabilities;
 use crate::error::Result;
+use crate::layer::StoreRetryConfig;
 use crate::registry::{OpenRequest, UfsRegistry};
 use crate::ufs::{UfsDeleteOptions, UnderFileSystem};
 use crate::uri::Scheme;
@@ -159,6 +161,8 @@ impl<'a> StoreProbe<'a> {
                 self.report.has_default_retention = true;
                 let warning = "the bucket retains every new object, so writing was not tested";
                 self.report.warnings.push(warning.to_owned());
+                // Such a bucket can require a checksum for every part. An aborted upload is not retained.
+                self.test_trailer(None).await?;
                 return Ok(false);
             }
             Ok(false) => self.log("default retention: no"),
@@ -218,20 +222,20 @@ impl<'a> StoreProbe<'a> {
         findings.record(&*ufs, &mut self.report.capabilities)
     }
 
-    /// Determines how streamed parts are verified. Comparing the ETag needs no special request, so
-    /// it is preferred.
+    /// Determines how streamed parts are verified, and whether the store supports checksums.
     async fn select_part_checksum(&mut self) -> Result<()> {
-        let plain = self.report.capabilities;
-        let with_trailer = Capabilities {
-            trailing_checksums: true,
-            ..plain
-        };
-        let etag = self.test_streamed_part(plain).await?;
-        if etag.is_some_and(|etag| etag.eq_ignore_ascii_case(checksums::PART_MD5)) {
-            self.report.capabilities.md5_part_etags = true;
+        let retry = &self.request.retry;
+        let etag = self.test_streamed_part(false, Some(retry)).await?;
+        let has_md5 = etag.is_some_and(|etag| etag.eq_ignore_ascii_case(checksums::PART_MD5));
+        self.report.capabilities.md5_part_etags = has_md5;
+        // Older stores reject a trailer as corrupt data, so retry only if there is no alternative.
+        // SeaweedFS, whose listings need sorting, does not respond to one at all.
+        if !(has_md5 && self.report.capabilities.sorts_listings) {
+            self.test_trailer((!has_md5).then_some(retry)).await?;
+        }
+        if has_md5 {
             self.log("checksum of streamed parts: MD5 in the ETag");
-        } else if matches!(self.test_streamed_part(with_trailer).await, Ok(Some(_))) {
-            self.report.capabilities = with_trailer;
+        } else if self.report.capabilities.trailing_checksums {
             self.log("checksum of streamed parts: CRC32C after the data");
         } else {
             self.log("checksum of streamed parts: no");
@@ -241,10 +245,32 @@ impl<'a> StoreProbe<'a> {
         Ok(())
     }
 
-    async fn test_streamed_part(&mut self, capabilities: Capabilities) -> Result<Option<String>> {
-        let ufs = self.reopen(capabilities)?;
+    /// Tests whether a checksum can follow the data, unless that is documented.
+    async fn test_trailer(&mut self, thorough: Option<&StoreRetryConfig>) -> Result<()> {
+        if self.ufs.describe().endpoint.is_some() {
+            let tested = self.test_streamed_part(true, thorough).await;
+            self.report.capabilities.trailing_checksums = match tested {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error),
+                tested => matches!(tested, Ok(Some(_))),
+            };
+        }
+        Ok(())
+    }
+
+    async fn test_streamed_part(
+        &mut self,
+        trailing_checksums: bool,
+        thorough: Option<&StoreRetryConfig>,
+    ) -> Result<Option<String>> {
+        let ufs = self.reopen(Capabilities {
+            trailing_checksums,
+            ..self.report.capabilities
+        })?;
         let scratch = self.scratch(&*ufs);
-        let tested = scratch.test_streamed_part(&self.request.retry).await;
+        let tested = scratch.test_streamed_part(thorough).await;
+        if thorough.is_none() {
+            return tested;
+        }
         scratch.clean_up(tested).await
     }
 

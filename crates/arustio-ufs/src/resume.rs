@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use arustio_types::Timestamp;
+use arustio_types::{ChecksumAlgorithm, StorageAttributes, Timestamp};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
@@ -68,6 +68,8 @@ pub struct PartInfo {
     pub size: u64,
     /// When the part was stored, by the store's clock.
     pub modified: Timestamp,
+    /// The encryption and the checksum, as far as the store's response shows them.
+    pub storage: StorageAttributes,
 }
 
 /// The data of a streamed part, which must have exactly the declared length.
@@ -80,12 +82,18 @@ pub struct PartInfo {
 pub struct PartBody {
     length: u64,
     source: BoxStream<'static, io::Result<Bytes>>,
+    /// The checksum algorithm with which the upload was started.
+    pub checksum_algorithm: Option<ChecksumAlgorithm>,
 }
 
 impl PartBody {
     /// Creates the body of a part of `length` bytes.
     pub fn new(length: u64, source: BoxStream<'static, io::Result<Bytes>>) -> Self {
-        Self { length, source }
+        Self {
+            length,
+            source,
+            checksum_algorithm: None,
+        }
     }
 
     /// Returns the declared length in bytes.

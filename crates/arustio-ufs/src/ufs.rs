@@ -36,7 +36,7 @@ use crate::upload::{
     AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId, part_copy_unsupported,
 };
 
-pub use crate::write::{ConditionCheck, ObjectTags, Payload, WriteMode, Written};
+pub use crate::write::{ConditionCheck, ObjectTags, Payload, StorageOptions, WriteMode, Written};
 
 /// Maximum number of objects per call to [`UnderFileSystem::delete_batch`]. It equals the size of
 /// an S3 listing page.
@@ -103,6 +103,17 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     /// [`UfsError::Stale`] if the object no longer exists.
     async fn tags(&self, _key: &UfsKey) -> Result<ObjectTags> {
         Ok(ObjectTags::new())
+    }
+
+    /// Replaces the tags of the object `key`, without creating a version. Fails with
+    /// [`UfsError::Unsupported`] unless [`Capabilities::tags`] is set, and with [`UfsError::Stale`] if
+    /// the object no longer exists.
+    async fn set_tags(&self, key: &UfsKey, _tags: &ObjectTags, _deadline: Duration) -> Result<()> {
+        Err(UfsError::Unsupported {
+            at: self.describe().location(key),
+            what: "tagging",
+            instead: "use an S3 store",
+        })
     }
 
     /// Streams an object or a range of it. The body yields exactly the bytes of
@@ -282,6 +293,8 @@ pub struct UfsReadOptions {
     /// bucket is versioned and the credentials may read earlier versions. Otherwise the read fails
     /// with [`UfsError::Stale`]. Its success does not show that the version is current.
     pub noncurrent: bool,
+    /// Whether `range` is all of the `required` version. S3 returns a checksum only without a range.
+    pub is_whole: bool,
 }
 
 /// Clamps the `requested` range to an object of `size` bytes, where `None` means the whole object.
@@ -342,6 +355,8 @@ pub struct UfsWriteOptions {
     pub headers: Option<Arc<ObjectHeaders>>,
     /// If set, the new object gets exactly these tags. Stores without tags ignore it.
     pub tags: Option<ObjectTags>,
+    /// The encryption, storage class and checksum. Only S3 stores apply them.
+    pub storage: StorageOptions,
 }
 
 impl UfsWriteOptions {
@@ -358,6 +373,7 @@ impl UfsWriteOptions {
             kept_encoding: KeptEncoding::Any,
             headers: None,
             tags: None,
+            storage: StorageOptions::default(),
         }
     }
 }
@@ -401,6 +417,9 @@ pub struct DeleteRequest {
     pub key: UfsKey,
     /// If set, the object is deleted only if it has this version.
     pub required: Option<ObjectVersion>,
+    /// Whether a backend that compares versions itself uses a `HEAD` for this object, instead of a
+    /// listing of the batch's key range. That is cheaper for a few or scattered keys.
+    pub check_with_head: bool,
 }
 
 /// The outcome for one object of a [`delete_many`] call.
@@ -507,6 +526,8 @@ pub struct UfsCopyOptions {
     pub headers: Option<Arc<ObjectHeaders>>,
     /// If set, the copy gets these tags instead of the source's.
     pub tags: Option<ObjectTags>,
+    /// The encryption, storage class and checksum. Only S3 stores apply them.
+    pub storage: StorageOptions,
 }
 
 impl UfsCopyOptions {
@@ -526,6 +547,7 @@ impl UfsCopyOptions {
             condition_check: ConditionCheck::WithFallback,
             headers: None,
             tags: None,
+            storage: StorageOptions::default(),
         }
     }
 }

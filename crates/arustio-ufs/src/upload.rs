@@ -13,6 +13,7 @@ use arustio_types::{ObjectHeaders, ObjectVersion, Source, WriteId};
 use async_trait::async_trait;
 
 use crate::error::{KeyLocation, Result, UfsError};
+use crate::write::StorageOptions;
 use crate::write::{ConditionCheck, ObjectTags, Payload, WriteMode, Written};
 
 /// The opaque ID that a store assigns to a multipart upload.
@@ -52,6 +53,10 @@ pub struct UfsUploadOptions {
     pub headers: Option<Arc<ObjectHeaders>>,
     /// If set, the new object gets exactly these tags. Stores without tags ignore it.
     pub tags: Option<ObjectTags>,
+    /// The encryption, storage class and checksum. Only S3 stores apply them. With a checksum
+    /// algorithm, the upload must be [resumed](crate::ResumedUpload), and starting it fails with
+    /// `Unsupported` if the store lacks that algorithm.
+    pub storage: StorageOptions,
     /// The object of which the upload is a copy, for [`Upload::copy_part`]. The new object gets its
     /// tags unless `tags` is set. Set `headers` too: if they equal those of the source, the ones
     /// that [`ObjectHeaders`] cannot represent are also kept.
@@ -73,6 +78,7 @@ impl UfsUploadOptions {
             kept_encoding: KeptEncoding::Any,
             headers: None,
             tags: None,
+            storage: StorageOptions::default(),
             copy_of: None,
             mode: None,
         }

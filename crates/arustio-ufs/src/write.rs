@@ -3,11 +3,31 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_types::{ObjectHeaders, ObjectVersion};
+use arustio_types::{ChecksumAlgorithm, Encryption, ObjectChecksum, ObjectHeaders, ObjectVersion};
 use bytes::Bytes;
 
 /// The tags of an object, by key.
 pub type ObjectTags = BTreeMap<String, String>;
+
+/// How an S3 store should hold a new object. The default leaves that to the mount and the bucket.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StorageOptions {
+    /// The server-side encryption. The write fails with `PermissionDenied` if it is weaker than the
+    /// mount's, or names another key.
+    pub encryption: Option<Encryption>,
+    /// The storage class, such as `STANDARD_IA`.
+    pub class: Option<String>,
+    /// The checksum of all data, which the caller must have verified. The file reports it, and a
+    /// store that supports checksums holds it if the object is written with one request.
+    pub checksum: Option<ObjectChecksum>,
+    /// The algorithm of the checksum that the store computes for a multipart upload, or for a copy
+    /// with one request. It is ignored if the store does not support it.
+    pub checksum_algorithm: Option<ChecksumAlgorithm>,
+    /// Whether the CRC of a multipart upload covers its bytes, instead of its parts' checksums.
+    pub full_object_checksum: bool,
+    /// Whether a copy keeps the KMS key of its source, unless the mount has another one.
+    pub keep_kms_key: bool,
+}
 
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
 #[derive(Clone, Default, derive_more::Debug)]

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use arustio_types::ObjectHeaders;
+use arustio_types::{
+    ChecksumAlgorithm, Encryption, ObjectChecksum, ObjectHeaders, StorageAttributes,
+};
 
 use super::ConvertError;
 use crate::meta::v1 as wire;
@@ -10,7 +12,19 @@ use crate::meta::v1 as wire;
 impl From<&ObjectHeaders> for wire::ObjectHeaders {
     fn from(headers: &ObjectHeaders) -> Self {
         let headers = headers.clone();
+        let storage = headers.storage;
+        let algorithm = storage.checksum.as_ref().map(|it| it.algorithm.name());
         Self {
+            encryption: storage.encryption.map(|it| wire::Encryption {
+                algorithm: it.algorithm,
+                key_id: it.key_id,
+                context: it.context,
+                bucket_key: it.bucket_key,
+            }),
+            checksum_algorithm: algorithm.unwrap_or_default().to_owned(),
+            checksum: storage.checksum.map(|it| it.value).unwrap_or_default(),
+            checksum_unknown: storage.checksum_unknown,
+            tag_count: storage.tag_count,
             content_type: headers.content_type,
             cache_control: headers.cache_control,
             content_disposition: headers.content_disposition,
@@ -25,7 +39,23 @@ impl From<&ObjectHeaders> for wire::ObjectHeaders {
 impl TryFrom<wire::ObjectHeaders> for ObjectHeaders {
     type Error = ConvertError;
     fn try_from(headers: wire::ObjectHeaders) -> Result<Self, ConvertError> {
+        let algorithm = ChecksumAlgorithm::from_name(&headers.checksum_algorithm);
+        let storage = StorageAttributes {
+            encryption: headers.encryption.map(|it| Encryption {
+                algorithm: it.algorithm,
+                key_id: it.key_id,
+                context: it.context,
+                bucket_key: it.bucket_key,
+            }),
+            checksum: algorithm.map(|algorithm| ObjectChecksum {
+                algorithm,
+                value: headers.checksum,
+            }),
+            checksum_unknown: headers.checksum_unknown,
+            tag_count: headers.tag_count,
+        };
         let headers = Self {
+            storage,
             content_type: headers.content_type,
             cache_control: headers.cache_control,
             content_disposition: headers.content_disposition,

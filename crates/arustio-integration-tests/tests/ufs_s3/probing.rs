@@ -192,13 +192,15 @@ async fn u7_a_store_that_rejects_quoted_etags_can_replace_an_object() {
 }
 
 #[tokio::test]
-async fn u7_a_bucket_with_default_retention_gets_only_reads() {
+async fn u7_a_bucket_with_default_retention_gets_no_objects() {
     let server = start(Profile::Minio).await;
     assert!(server.backdoor().report_default_retention("bucket"));
     let report = run_probe(&server, "s3://bucket").await.unwrap();
     assert!(report.to_mount().warning.contains("retains"));
-    // The retention, one listing and STS.
-    assert_eq!(server.stats().snapshot().total().requests, 3);
+    // The retention, one listing, STS, and an upload with one part that is aborted.
+    assert_eq!(server.stats().snapshot().total().requests, 6);
+    assert!(server.backdoor().list("bucket", "").is_empty());
+    assert!(server.backdoor().uploads("bucket").is_empty());
 }
 
 #[tokio::test]
@@ -303,6 +305,7 @@ async fn p3_a_batch_delete_spares_the_data_that_replaces_a_marker() {
     let requests = ["a/", "b/"].map(|key| DeleteRequest {
         key: UfsKey::new(key),
         required: Some(ObjectVersion::new("any")),
+        check_with_head: false,
     });
     let replace = async {
         eventually(async || {

@@ -340,6 +340,15 @@ impl UnderFileSystem for ManagedUfs {
             .await
     }
 
+    async fn set_tags(&self, key: &UfsKey, tags: &ObjectTags, deadline: Duration) -> Result<()> {
+        let set = |deadline| {
+            let done = self.inner.set_tags(key, tags, deadline);
+            self.metrics.count(Operation::Write, done)
+        };
+        let mut retry_state = self.retry.begin(deadline);
+        self.retry_mutation(&mut retry_state, key, set).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let mut retry_state = self.retry.begin_read();
         let noncurrent = options.noncurrent;
@@ -656,6 +665,7 @@ impl ResumableBody {
                 range: Some(self.position..self.end),
                 required: Some(self.version.clone()),
                 noncurrent: self.noncurrent,
+                is_whole: false,
             };
             let reopened = self.ufs.open_body(retry_state, &self.key, rest);
             self.body = reopened.await?.body;

@@ -103,6 +103,11 @@ impl UnderFileSystem for Rooted {
         self.inner.tags(&self.add_prefix(key)).await
     }
 
+    async fn set_tags(&self, key: &UfsKey, tags: &ObjectTags, deadline: Duration) -> Result<()> {
+        let key = self.add_prefix(key);
+        self.inner.set_tags(&key, tags, deadline).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let mut read = self.inner.read(&self.add_prefix(key), options).await?;
         read.entry = self.strip_entry_prefix(read.entry);
@@ -200,6 +205,7 @@ impl UnderFileSystem for Rooted {
         let add_prefix = |request: &DeleteRequest| DeleteRequest {
             key: self.add_prefix(&request.key),
             required: request.required.clone(),
+            check_with_head: request.check_with_head,
         };
         let requests: Vec<_> = requests.iter().map(add_prefix).collect();
         self.inner.delete_batch(&requests, deadline).await

@@ -202,5 +202,6 @@ fn part_info(number: u32, stat: &Stat) -> PartInfo {
         etag: format!("{:x}-{seconds:x}.{nanos:x}-{:x}", stat.st_ino, stat.st_size),
         size: stat.st_size as u64,
         modified: Timestamp::from_millis(seconds.saturating_mul(1000)),
+        storage: Default::default(),
     }
 }

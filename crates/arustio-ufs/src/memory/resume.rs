@@ -54,6 +54,7 @@ impl ResumedUpload for ResumedMemoryUpload {
             etag: format!("{:016x}-{}", self.store.generation, state.counter),
             size,
             modified: self.store.clock.now(),
+            storage: Default::default(),
         };
         let streamed = &mut self.pending(&mut state)?.streamed;
         streamed.insert(number, (part.clone(), chunks.into()));

@@ -33,6 +33,16 @@ pub(super) fn corrupted_part(at: KeyLocation) -> UfsError {
     }
 }
 
+/// Returns whether an S3 error code is about an object's tags, storage class or KMS key. MinIO reports
+/// an unknown key with status 404, which does not mean that the object is missing.
+fn is_about_attribute(code: &str) -> bool {
+    let is_kms = code.starts_with("KMS.") || code.starts_with("kms:");
+    matches!(
+        code,
+        "InvalidTag" | "InvalidStorageClass" | "InvalidEncryptionAlgorithmError"
+    ) || (is_kms && !code.contains("Throttling"))
+}
+
 /// An error response from a store: the HTTP status and the details reported with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{status} {code} {message}")]
@@ -280,6 +290,14 @@ impl RequestContext {
                 | "BlobBeingRehydrated",
                 _,
             ) => UfsError::Archived { at },
+            (code, status @ (400 | 404)) if is_about_attribute(code) => {
+                UfsError::InvalidAttribute {
+                    at,
+                    status,
+                    code: code.into(),
+                    detail,
+                }
+            }
             ("PreconditionFailed", _) | (_, 412 | 304) => self.precondition_error(),
             (_, 404) => UfsError::NotFound { at },
             (

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_types::headers::is_link_mode;
@@ -34,11 +35,12 @@ use super::s3_credentials::CredentialChain;
 use super::s3_dialect::S3_DIALECT;
 use super::s3_digests::DigestPolicy;
 use super::s3_features::UnsupportedFeatures;
-use super::s3_headers::{HeaderCache, WriteHeaders};
+use super::s3_headers::{HeaderCache, WriteHeaders, tag_count, write_tags};
 use super::s3_requests::{BucketClient, S3Request};
 use super::s3_resume::ResumedS3Upload;
 use super::s3_retention::has_default_retention;
 use super::s3_settings::{S3Settings, client_setup};
+use super::s3_storage::{StorageDefaults, attributes, class_in};
 use super::s3_upload::S3Upload;
 use super::s3_vendor::requires_equal_parts;
 use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_region, s3_versions, s3_write};
@@ -64,6 +66,8 @@ pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
 /// The `st_mode` of a symbolic link (0o120777), in decimal.
 pub(super) const LINK_MODE: &str = "41471";
+/// The header that requests an object's checksum.
+const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 /// Maximum size of a single PUT, in bytes.
 const MAX_PUT_BYTES: u64 = 5 << 30;
 /// Minimum size of every part of a multipart upload except the last, in bytes.
@@ -133,6 +137,7 @@ pub(super) struct Shared {
     pub(super) digests: DigestPolicy,
     pub(super) hasher: BodyHasher,
     pub(super) header_cache: HeaderCache,
+    pub(super) storage: StorageDefaults,
     pub(super) description: UfsDescription,
     route: Arc<BucketRoute>,
     /// The source of presigned URLs, and the mount's key prefix, if reads need them.
@@ -174,6 +179,7 @@ impl S3Ufs {
             digests: DigestPolicy::new(&settings.endpoint, proxy.is_some()),
             hasher: BodyHasher::default(),
             header_cache: HeaderCache::default(),
+            storage: StorageDefaults::new(&settings),
             description: UfsDescription {
                 scheme: "s3",
                 root: Arc::from(format!("s3://{}", settings.bucket)),
@@ -218,7 +224,7 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         sorts_listings: false,
         unquoted_if_match: false,
         md5_part_etags: false,
-        trailing_checksums: false,
+        trailing_checksums: !settings.is_third_party && !settings.anonymous,
         max_write: MAX_PUT_BYTES,
         min_part: MIN_PART_BYTES,
         max_part: MAX_PUT_BYTES,
@@ -260,14 +266,29 @@ impl Shared {
         &self,
         key: &UfsKey,
     ) -> Result<Option<(ObjectEntry, HeaderMap)>> {
-        let request = S3Request {
-            method: Method::HEAD,
-            key: Some(key),
-            ..S3Request::default()
+        let send = |with_checksum: bool| {
+            let mode = with_checksum.then(|| (CHECKSUM_MODE_HEADER, "ENABLED".to_owned()));
+            let request = S3Request {
+                method: Method::HEAD,
+                key: Some(key),
+                headers: mode.into_iter().collect(),
+                ..S3Request::default()
+            };
+            with_timeout(READ_DEADLINE, self.client.send(request))
         };
-        match with_timeout(READ_DEADLINE, self.client.send(request)).await {
+        // Amazon S3 decrypts a checksum with the object's KMS key. That needs a permission, and costs
+        // several times as much as the `HEAD`.
+        let is_amazon = self.description.endpoint.is_none();
+        let with_checksum = self.capabilities().trailing_checksums
+            && !(is_amazon && self.client.has_seen_kms.load(Ordering::Relaxed));
+        let mut response = send(with_checksum).await;
+        let is_denied = matches!(&response, Err(Fault::Rejected(error)) if error.status == 403);
+        if is_denied && is_amazon && with_checksum {
+            response = send(false).await;
+        }
+        match response {
             Ok(response) => {
-                let entry = self.entry_from_headers(key, response.headers())?;
+                let entry = self.entry_from_headers(key, response.headers(), false)?;
                 Ok(Some((entry, response.headers().clone())))
             }
             Err(fault) => match self
@@ -293,7 +314,16 @@ impl Shared {
         }
     }
 
-    fn entry_from_headers(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
+    fn entry_from_headers(
+        &self,
+        key: &UfsKey,
+        headers: &HeaderMap,
+        checksum_unknown: bool,
+    ) -> Result<ObjectEntry> {
+        let mut object_headers = s3_metadata::from_http(headers);
+        object_headers.storage = attributes(headers);
+        object_headers.storage.checksum_unknown = checksum_unknown;
+        object_headers.storage.tag_count = tag_count(headers);
         self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
         let size = total_size(headers)
@@ -308,11 +338,12 @@ impl Shared {
             modified: modified.unwrap_or_default(),
             version: ObjectVersion {
                 stamp: WriteStamp::described(modified, write_id),
+                storage_class: class_in(headers),
                 ..version_from_etag(etag, text("x-amz-version-id"))
             },
             write_id,
             link: text(MODE_HEADER).is_some_and(is_link_mode),
-            headers: Some(Arc::new(s3_metadata::from_http(headers))),
+            headers: Some(Arc::new(object_headers)),
             target: None,
             recently_modified: false,
         })
@@ -363,13 +394,13 @@ impl Shared {
             .await
     }
 
-    /// Sends a PUT of an object or a part and returns the resulting version. Resends the request
-    /// with a signed body if the store turns out to require one.
+    /// Sends a PUT of an object or a part and returns the resulting version and the response headers.
+    /// Resends the request with a signed body if the store turns out to require one.
     pub(super) async fn put(
         &self,
         request: S3Request<'_>,
         deadline: Duration,
-    ) -> Result<ObjectVersion, Fault> {
+    ) -> Result<(ObjectVersion, HeaderMap), Fault> {
         with_timeout(deadline, async {
             let md5 = self.hasher.content_md5(&request.body).await;
             loop {
@@ -382,7 +413,10 @@ impl Shared {
                 request.headers.push(("content-md5", md5.clone()));
                 match self.client.send(request).await {
                     Err(fault) if unsigned_body && self.digests.record_if_required(&fault) => {}
-                    response => return version_from_headers(response?.headers()),
+                    response => {
+                        let headers = response?.into_parts().0.headers;
+                        return Ok((version_from_headers(&headers)?, headers));
+                    }
                 }
             }
         })
@@ -446,7 +480,14 @@ impl Shared {
         let range = options.range.as_ref().map(range_header);
         context.range = options.range.as_ref().map(|range| (range.start, range.end));
         let etag = etag.map(|etag| ("if-match", etag));
-        let range = range.map(|range| ("range", range));
+        let has_checksums = self.capabilities().trailing_checksums;
+        // A presigned URL does not cover the header.
+        let with_checksum = has_checksums && options.is_whole && self.read_signer.is_none();
+        let range = if with_checksum {
+            Some((CHECKSUM_MODE_HEADER, "ENABLED".to_owned()))
+        } else {
+            range.map(|range| ("range", range))
+        };
         let query = requested_version_id(options).map(|id| ("versionId", id));
         let request = S3Request {
             method: Method::GET,
@@ -457,7 +498,8 @@ impl Shared {
         };
         let response = self.send_read(key, request, options, &context).await?;
         let (parts, body) = response.into_parts();
-        let entry = self.entry_from_headers(key, &parts.headers)?;
+        let entry =
+            self.entry_from_headers(key, &parts.headers, has_checksums && !with_checksum)?;
         let range = resolve_range(self.location(key), options.range.clone(), entry.size)?;
         if !is_requested_range(&parts.headers, &range, entry.size) {
             return Err(
@@ -490,6 +532,10 @@ impl UnderFileSystem for S3Ufs {
     async fn tags(&self, key: &UfsKey) -> Result<ObjectTags> {
         let source = s3_copy::stat_source(&self.shared, key, None);
         source.await?.tags(&self.shared).await
+    }
+
+    async fn set_tags(&self, key: &UfsKey, tags: &ObjectTags, deadline: Duration) -> Result<()> {
+        write_tags(&self.shared, key, tags, deadline).await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
@@ -562,8 +608,10 @@ impl UnderFileSystem for S3Ufs {
         let deadline_timer = DeadlineTimer::new(options.deadline);
         let explicit = options.headers.as_deref();
         let tags = options.tags.as_ref();
+        let mut storage = options.storage.clone();
         let headers = if let Some(Source { key, version }) = &options.copy_of {
             let source = s3_copy::stat_source(shared, key, Some(version)).await?;
+            storage = (shared.storage).for_copy(&storage, source.encryption.as_ref());
             source.headers_with_tags(shared, explicit, tags).await?
         } else {
             let keep_from = options.keep_headers_of.as_ref();
@@ -573,7 +621,9 @@ impl UnderFileSystem for S3Ufs {
             headers.with_tags(tags)
         };
         let deadline = deadline_timer.check(shared.location(key))?;
-        let mut upload = S3Upload::begin(shared, key, options.write_id, headers, deadline).await?;
+        let write_id = options.write_id;
+        let begin = S3Upload::begin(shared, key, write_id, headers, &storage, deadline);
+        let mut upload = begin.await?;
         upload.copy_of = options.copy_of;
         Ok(Box::new(upload))
     }

@@ -10,19 +10,23 @@
 //! The copy keeps the source's user-visible headers (content type, encoding, user metadata) and
 //! tags, but never its write ID.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
+use arustio_types::{Encryption, ObjectHeaders, ObjectVersion, UfsKey};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{HeaderMap, Method};
 
 use super::fault::Fault;
+use super::http::read_body;
 use super::messages::{quoted_etag, version_from_etag, with_timeout};
 use super::s3::{Shared, WRITE_ID_HEADER};
 use super::s3_headers::{WriteHeaders, kept_by_copy, read_tags, tag_count};
 use super::s3_metadata::{from_http, to_http};
 use super::s3_requests::{Header, S3Request};
+use super::s3_storage::{ALGORITHM_HEADER, attributes};
+use super::s3_upload::{describe, omits_encryption};
 use super::s3_write::{
     delete, map_not_found_to_conflict, precondition_failure, precondition_header, write,
 };
@@ -46,13 +50,14 @@ pub(super) struct SourceObject<'a> {
     key: &'a UfsKey,
     size: u64,
     headers: HeaderMap,
-    has_tags: bool,
+    tag_count: u32,
+    pub(super) encryption: Option<Encryption>,
 }
 
 impl SourceObject<'_> {
     /// Returns the object's tags. Sends no request for an object without any.
     pub(super) async fn tags(&self, shared: &Shared) -> Result<ObjectTags> {
-        if self.has_tags {
+        if self.tag_count > 0 {
             read_tags(shared, self.key).await
         } else {
             Ok(ObjectTags::new())
@@ -74,7 +79,8 @@ impl SourceObject<'_> {
     }
 
     fn headers_of_copy(&self, requested: Option<&ObjectHeaders>) -> WriteHeaders {
-        let changed = requested.filter(|headers| **headers != from_http(&self.headers));
+        let current = from_http(&self.headers);
+        let changed = requested.filter(|it| (*it).clone().without_storage() != current);
         WriteHeaders::new(changed.map_or_else(|| self.headers.clone(), to_http))
     }
 }
@@ -107,6 +113,10 @@ pub(super) async fn copy(
             stat_source(shared, source, use_fallback.then_some(required)).await?,
             None,
         )
+    };
+    let options = UfsCopyOptions {
+        storage: (shared.storage).for_copy(&options.storage, found.encryption.as_ref()),
+        ..options
     };
     let job = CopyJob {
         shared,
@@ -141,7 +151,8 @@ pub(super) async fn stat_source<'a>(
         key,
         size: entry.size,
         headers: kept_by_copy(&headers),
-        has_tags: tag_count(&headers) > 0,
+        tag_count: tag_count(&headers),
+        encryption: attributes(&headers).encryption,
     })
 }
 
@@ -179,7 +190,8 @@ async fn fetch_source<'a>(
         key,
         size: read.entry.size,
         headers: kept_by_copy(&headers),
-        has_tags: tag_count(&headers) > 0,
+        tag_count: tag_count(&headers),
+        encryption: attributes(&headers).encryption,
     };
     let chunks: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(chunks);
@@ -260,7 +272,12 @@ impl CopyJob<'_> {
         let tags = self.options.tags.as_ref();
         headers.extend(tags.map(|_| ("x-amz-tagging-directive", "REPLACE".to_owned())));
         let object_headers = self.source.headers_of_copy(self.options.headers.as_deref());
+        let storage = &self.options.storage;
         let object_headers = object_headers.with_tags(tags);
+        let object_headers = object_headers.with_storage(self.shared, self.target, storage)?;
+        let algorithm = storage.checksum_algorithm;
+        let algorithm = algorithm.filter(|_| self.shared.capabilities().trailing_checksums);
+        headers.extend(algorithm.map(|it| (ALGORITHM_HEADER, it.name().to_owned())));
         // The copy can have the ETag of the object that it replaces, but other headers.
         self.shared.header_cache.remove(self.target);
         let request = S3Request {
@@ -268,16 +285,25 @@ impl CopyJob<'_> {
             key: Some(self.target),
             headers,
             object_headers: object_headers.headers.clone(),
-            apply_encryption: true,
             ..S3Request::default()
         };
         let done = with_timeout(self.remaining_time()?, async {
-            parse::<ETagResponse>(&self.shared.client.request(request).await?)
+            let (response, body) = self.shared.client.send(request).await?.into_parts();
+            let done = parse::<ETagResponse>(&read_body(body).await?)?;
+            let version = version_from_etag(&done.e_tag, None);
+            Ok((version, done.with_headers(response.headers)))
         });
-        match done.await {
-            Ok(done) => Ok(object_headers.written(version_from_etag(&done.e_tag, None))),
-            Err(fault) => Err(self.map_copy_error(fault).await),
+        let (version, response) = match done.await {
+            Ok(done) => done,
+            Err(fault) => return Err(self.map_copy_error(fault).await),
+        };
+        let mut written = object_headers.written(version, &response);
+        if let Some(headers) = written.headers.as_mut().filter(|_| tags.is_none()) {
+            Arc::make_mut(headers).storage.tag_count = self.source.tag_count;
         }
+        let needs_head = omits_encryption(self.shared, &object_headers, &response);
+        let write_id = self.options.write_id;
+        describe(self.shared, self.target, write_id, written, needs_head).await
     }
 
     /// Converts a failed `CopyObject` to an error. After a 404 or 412, it rechecks the source to
@@ -296,7 +322,7 @@ impl CopyJob<'_> {
             UfsError::Archived { .. } => UfsError::Archived {
                 at: self.shared.location(self.source.key),
             },
-            UfsError::PermissionDenied { at, detail, .. } if self.source.has_tags => {
+            UfsError::PermissionDenied { at, detail, .. } if self.source.tag_count > 0 => {
                 let right = TAGGED_COPY_PERMISSIONS;
                 UfsError::PermissionDenied { at, right, detail }
             }
@@ -312,7 +338,10 @@ impl CopyJob<'_> {
         let tags = self.options.tags.as_ref();
         let object_headers = &self.source.headers_with_tags(shared, headers, tags).await?;
         let mode = self.options.mode.clone();
-        let options = UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?);
+        let options = UfsWriteOptions {
+            storage: self.options.storage.clone(),
+            ..UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?)
+        };
         write(shared, self.target, content, &options, object_headers).await
     }
 }

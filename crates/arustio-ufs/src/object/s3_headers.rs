@@ -15,6 +15,7 @@ use arustio_types::headers::{
     CONTENT_METADATA, KeptEncoding, STANDARD_HEADERS, is_link_mode, is_store_directive,
 };
 use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
+use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use lru::LruCache;
@@ -27,9 +28,10 @@ use super::messages::{QUERY_ENCODE_SET, READ_DEADLINE, with_timeout};
 use super::s3::{MODE_HEADER, Shared, WRITE_ID_HEADER};
 use super::s3_metadata::{METADATA_PREFIX, from_http, to_http, to_text};
 use super::s3_requests::S3Request;
-use super::s3_xml::{TaggingResponse, parse};
+use super::s3_storage::{attributes, class_in};
+use super::s3_xml::{TaggingResponse, parse, tagging_document};
 use crate::error::{Result, UfsError};
-use crate::write::{ObjectTags, Written};
+use crate::write::{ObjectTags, Payload, StorageOptions, Written};
 
 /// A header that an edit or a copy carries over, although it is not one of the [`ObjectHeaders`].
 const REDIRECT_HEADER: &str = "x-amz-website-redirect-location";
@@ -89,10 +91,26 @@ impl WriteHeaders {
         self
     }
 
-    /// Returns the result of a write that stored `version` with these headers.
-    pub(super) fn written(&self, version: ObjectVersion) -> Written {
+    /// Adds the encryption and the storage class of `options`, or else those of the mount.
+    pub(super) fn with_storage(
+        mut self,
+        shared: &Shared,
+        key: &UfsKey,
+        options: &StorageOptions,
+    ) -> Result<Self> {
+        let storage = shared.storage.headers(shared.location(key), options)?;
+        self.headers.extend(storage);
+        Ok(self)
+    }
+
+    /// Returns the result of a write that stored `version` with these headers, and got `response`.
+    pub(super) fn written(&self, mut version: ObjectVersion, response: &HeaderMap) -> Written {
+        version.storage_class = class_in(&self.headers);
+        let mut headers = from_http(&self.headers);
+        headers.storage = attributes(response);
+        headers.storage.tag_count = requested_tag_count(&self.headers);
         Written {
-            headers: Some(Arc::new(from_http(&self.headers))),
+            headers: Some(Arc::new(headers)),
             ..Written::acknowledged(version)
         }
     }
@@ -177,10 +195,42 @@ fn kept_by_edit(response: &HeaderMap) -> HeaderMap {
 }
 
 /// Returns the number of tags that a `HEAD` or `GET` response reports.
-pub(super) fn tag_count(response: &HeaderMap) -> usize {
+pub(super) fn tag_count(response: &HeaderMap) -> u32 {
     let count = response.get(TAG_COUNT_HEADER);
     let count = count.and_then(|count| count.to_str().ok()?.parse().ok());
     count.unwrap_or(0)
+}
+
+fn requested_tag_count(request: &HeaderMap) -> u32 {
+    let tags = request.get(TAGS_HEADER);
+    let count = tags.map_or(0, |tags| tags.as_bytes().split(|b| *b == b'&').count());
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// Replaces the tags of `key`. Fails with `Stale` if the object is gone. An empty set is written
+/// too, because deleting it would need another permission.
+pub(super) async fn write_tags(
+    shared: &Shared,
+    key: &UfsKey,
+    tags: &ObjectTags,
+    deadline: Duration,
+) -> Result<()> {
+    let body = Payload::from(Bytes::from(tagging_document(tags)));
+    let request = S3Request {
+        method: Method::PUT,
+        key: Some(key),
+        query: &[("tagging", "")],
+        headers: vec![("content-md5", super::checksum::content_md5(&body))],
+        body,
+        ..S3Request::default()
+    };
+    let sent = with_timeout(deadline, shared.client.send(request)).await;
+    shared.header_cache.remove(key);
+    let context = shared.context(key, true, PreconditionFailure::Stale);
+    match sent.map_err(|fault| context.into_error(fault)) {
+        Err(UfsError::NotFound { at }) => Err(UfsError::Stale { at }),
+        sent => sent.map(drop),
+    }
 }
 
 /// Returns the tags of `key`. Fails with `Stale` if the object is gone.
@@ -256,8 +306,8 @@ impl HeaderCache {
             return;
         };
         let mut cached = entry.headers.headers.clone();
-        let tags = cached.remove(TAGS_HEADER);
-        let cached_tags = tags.map_or(0, |tags| tags.as_bytes().split(|b| *b == b'&').count());
+        let cached_tags = requested_tag_count(&cached);
+        cached.remove(TAGS_HEADER);
         let mut stored = kept_by_edit(response);
         // Stores report a default type for an object that was written without one.
         let is_default = |value: &HeaderValue| value.as_bytes().ends_with(b"/octet-stream");

@@ -218,6 +218,7 @@ impl StorePage {
                 modified,
                 version: ObjectVersion {
                     stamp: WriteStamp::listed(modified),
+                    storage_class: super::s3_storage::class_from_name(&item.storage_class),
                     ..version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None)
                 },
                 write_id: None,

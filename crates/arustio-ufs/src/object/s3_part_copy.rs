@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use arustio_types::{Source, Timestamp, UfsKey};
+use arustio_types::{Source, StorageAttributes, Timestamp, UfsKey};
 use http::Method;
 
 use super::fault::{Fault, PreconditionFailure};
@@ -15,6 +15,7 @@ use super::messages::{parse_http_date, quoted_etag, version_from_etag, with_time
 use super::s3::Shared;
 use super::s3_features::Feature;
 use super::s3_requests::S3Request;
+use super::s3_storage::attributes;
 use super::s3_xml::{ETagResponse, parse};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
@@ -31,6 +32,7 @@ pub(super) struct CopiedPart {
     /// The part's ETag, without quotes.
     pub(super) etag: String,
     modified: Timestamp,
+    storage: StorageAttributes,
 }
 
 /// Returns whether the store rejects a part copy whose source has another version.
@@ -80,6 +82,7 @@ pub(super) async fn copy_detached_part(
         etag: copied.etag,
         size: part.range.end - part.range.start,
         modified: copied.modified,
+        storage: copied.storage,
     })
 }
 
@@ -130,7 +133,8 @@ async fn send(shared: &Shared, request: S3Request<'_>) -> Result<CopiedPart, Fau
     let response = with_timeout(RESPONSE_TIMEOUT, shared.client.send(request)).await?;
     let date = response.headers().get("date");
     let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
-    let body = read_body(response.into_body()).await?;
+    let (response, body) = response.into_parts();
+    let body = read_body(body).await?;
     match parse::<ETagResponse>(&body) {
         Ok(part) => Ok(CopiedPart {
             etag: version_from_etag(&part.e_tag, None)
@@ -138,6 +142,7 @@ async fn send(shared: &Shared, request: S3Request<'_>) -> Result<CopiedPart, Fau
                 .as_str()
                 .to_owned(),
             modified: modified.unwrap_or_default(),
+            storage: attributes(&part.with_headers(response.headers)),
         }),
         // Only an empty body means that the store has taken the request for a plain `UploadPart`.
         Err(Fault::InvalidResponse(what)) if !body.is_empty() => Err(Fault::Interrupted(what)),

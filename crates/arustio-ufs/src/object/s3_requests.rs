@@ -9,8 +9,9 @@
 //! keys still appear in listings (U3).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_types::UfsKey;
+use arustio_types::{Encryption, UfsKey};
 use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use object_store::PutPayload;
@@ -43,7 +44,10 @@ pub(super) struct BucketClient {
     anonymous: bool,
     request_payer: bool,
     decompresses_gzip: bool,
-    encryption: HeaderMap,
+    /// Whether any response has shown server-side encryption.
+    pub(super) has_seen_encryption: AtomicBool,
+    /// Whether any response has shown a KMS key.
+    pub(super) has_seen_kms: AtomicBool,
 }
 
 /// The description of an S3 request before it is built and signed.
@@ -53,12 +57,9 @@ pub(super) struct S3Request<'a> {
     pub(super) key: Option<&'a UfsKey>,
     pub(super) query: &'a [(&'a str, &'a str)],
     pub(super) headers: Vec<Header>,
-    /// Headers to store with the object being written, such as its content type, user metadata and
-    /// tags.
+    /// Headers to store with the object being written, such as its content type, user metadata,
+    /// tags and encryption.
     pub(super) object_headers: HeaderMap,
-    /// Whether to add the mount's server-side encryption headers. Set for requests that create an
-    /// object.
-    pub(super) apply_encryption: bool,
     pub(super) body: Payload,
     /// Whether to exclude the body from the signature (`UNSIGNED-PAYLOAD`).
     pub(super) unsigned_body: bool,
@@ -80,7 +81,8 @@ impl BucketClient {
             anonymous: settings.anonymous,
             request_payer: settings.request_payer,
             decompresses_gzip: decompresses_gzip(&settings.endpoint),
-            encryption: settings.creation_headers(),
+            has_seen_encryption: AtomicBool::new(false),
+            has_seen_kms: AtomicBool::new(false),
         }
     }
 
@@ -94,7 +96,10 @@ impl BucketClient {
             let mut request = self.build(s3_request.clone())?;
             let used = self.sign(&mut request, digest).await?;
             let fault = match self.http.execute(request).await {
-                Ok(response) => return Ok(response),
+                Ok(response) => {
+                    self.observe_encryption(response.headers());
+                    return Ok(response);
+                }
                 Err(error) => Fault::from_error(&error),
             };
             match used.filter(|_| may_renew) {
@@ -171,6 +176,14 @@ impl BucketClient {
         )
     }
 
+    fn observe_encryption(&self, response: &HeaderMap) {
+        if let Some(algorithm) = response.get(Encryption::HEADERS[0]) {
+            self.has_seen_encryption.store(true, Ordering::Relaxed);
+            self.has_seen_kms
+                .fetch_or(algorithm != "AES256", Ordering::Relaxed);
+        }
+    }
+
     fn build(&self, s3_request: S3Request<'_>) -> Result<HttpRequest, Fault> {
         let payload: PutPayload = s3_request.body.chunks().iter().cloned().collect();
         let mut request = HttpRequest::new(HttpRequestBody::from(payload));
@@ -187,9 +200,6 @@ impl BucketClient {
             .parse()
             .map_err(|_| invalid_key("it is too long for a request"))?;
         *request.uri_mut() = url;
-        if s3_request.apply_encryption {
-            request.headers_mut().extend(self.encryption.clone());
-        }
         for (name, value) in s3_request.headers {
             let value = HeaderValue::try_from(value);
             let value = value.map_err(|_| invalid_key("it is not valid in an HTTP header"))?;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use arustio_types::{UfsKey, WriteId};
+use arustio_types::{ChecksumAlgorithm, StorageAttributes, UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
 use http::Method;
@@ -17,13 +17,14 @@ use super::fault::{Fault, PreconditionFailure, corrupted_part};
 use super::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
 use super::s3::{Shared, version_from_headers};
 use super::s3_requests::S3Request;
+use super::s3_storage::attributes;
 use super::s3_trailer;
-use super::s3_upload::{complete, ensure_etag};
+use super::s3_upload::{complete, describe};
 use super::s3_xml::{ListPartsResponse, complete_document, parse, parse_listing_time};
 use super::transfer::StreamedBody;
 use crate::error::{Result, UfsError};
 use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
-use crate::ufs::Written;
+use crate::ufs::{Payload, Written};
 use crate::upload::{CompleteOptions, UploadId};
 
 /// The maximum length of a list of parts, which also bounds its pages. It allows each of S3's 10,000
@@ -88,7 +89,14 @@ impl ResumedS3Upload {
                 let what = "the part numbers are out of order or out of range";
                 return Err(Fault::InvalidResponse(what.to_owned()));
             }
+            // A part can have a checksum that only protected its transfer.
+            let has_algorithm = !page.checksum_algorithm.is_empty();
+            let storage = StorageAttributes {
+                checksum: part.checksum().filter(|_| has_algorithm),
+                ..StorageAttributes::default()
+            };
             parts.push(PartInfo {
+                storage,
                 number: part.part_number,
                 etag: version_from_etag(&part.e_tag, None)
                     .identity
@@ -108,19 +116,26 @@ impl ResumedUpload for ResumedS3Upload {
         let size = body.length();
         let text = number.to_string();
         let whole = body.peek_single_chunk().await;
+        let whole = whole.or_else(|| (size == 0).then(Payload::default));
+        let algorithm = body.checksum_algorithm;
+        let trailer = algorithm.unwrap_or(ChecksumAlgorithm::Crc32c);
         let (mut chunks, failure) = body.into_chunks(self.shared.location(&self.key));
         let capabilities = self.shared.capabilities();
+        // On Amazon S3, Object Lock requires a checksum, and can be enabled after the probe.
+        let is_amazon = self.shared.description.endpoint.is_none();
+        let needs_trailer = algorithm.is_some() || is_amazon || !capabilities.md5_part_etags;
         let mut headers = Vec::new();
         let mut length = size;
         let mut md5 = None;
         if let Some(data) = whole {
             headers.push(("content-md5", self.shared.hasher.content_md5(&data).await));
+            headers.extend(algorithm.map(|it| (it.header(), s3_trailer::checksum(it, &data))));
+        } else if capabilities.trailing_checksums && needs_trailer {
+            headers.extend(s3_trailer::headers(trailer, size));
+            length = s3_trailer::encoded_length(trailer, size);
+            chunks = s3_trailer::encode(trailer, size, chunks);
         } else if capabilities.md5_part_etags {
             chunks = md5.insert(StreamedMd5::default()).observe(chunks);
-        } else if capabilities.trailing_checksums && size > 0 {
-            headers.extend(s3_trailer::headers(size));
-            length = s3_trailer::encoded_length(size);
-            chunks = s3_trailer::encode(size, chunks);
         }
         headers.push(("content-length", length.to_string()));
         let request = S3Request {
@@ -153,7 +168,7 @@ impl ResumedUpload for ResumedS3Upload {
         {
             return Err(corrupted_part(self.shared.location(&self.key)));
         }
-        if length != size && !response.headers().contains_key(s3_trailer::CHECKSUM_HEADER) {
+        if length != size && !response.headers().contains_key(trailer.header()) {
             return Err(UfsError::Unsupported {
                 at: self.shared.location(&self.key),
                 what: "a checksum that follows the data",
@@ -162,7 +177,10 @@ impl ResumedUpload for ResumedS3Upload {
         }
         let date = response.headers().get("date");
         let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+        let mut storage = attributes(response.headers());
+        storage.checksum.take_if(|_| algorithm.is_none());
         Ok(PartInfo {
+            storage,
             number,
             etag: version.identity.as_str().to_owned(),
             size,
@@ -186,8 +204,14 @@ impl ResumedUpload for ResumedS3Upload {
         let size = selected_size(&self.shared.location(&self.key), &stored, parts)?;
         let quoted = parts.iter().map(|(_, etag)| format!("\"{etag}\""));
         let quoted: Vec<_> = quoted.collect();
-        let numbers = parts.iter().map(|(number, _)| *number);
-        let document = complete_document(numbers.zip(quoted.iter().map(String::as_str)));
+        let listed = parts.iter().zip(&quoted).map(|((number, etag), quoted)| {
+            let first = stored.partition_point(|part| part.number < *number);
+            let etag = etag.trim_matches('"');
+            let part = stored[first..].iter().find(|part| part.etag == etag);
+            let checksum = part.and_then(|part| part.storage.checksum.as_ref());
+            (*number, quoted.as_str(), checksum)
+        });
+        let document = complete_document(listed);
         *self.document.lock() = Some(document);
         Ok(size)
     }
@@ -195,7 +219,7 @@ impl ResumedUpload for ResumedS3Upload {
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let document = self.document.lock().clone();
         let document = document.ok_or_else(|| nothing_selected(self.shared.location(&self.key)))?;
-        let written = complete(
+        let (version, _) = complete(
             &self.shared,
             &self.key,
             &self.id,
@@ -204,6 +228,8 @@ impl ResumedUpload for ResumedS3Upload {
             |_| {},
         )
         .await?;
-        ensure_etag(&self.shared, &self.key, self.write_id, written).await
+        // Neither this handle nor the response has the storage class and the tags.
+        let written = Written::acknowledged(version);
+        describe(&self.shared, &self.key, self.write_id, written, true).await
     }
 }

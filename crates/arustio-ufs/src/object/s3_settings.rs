@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use arustio_types::meta::credential::SecretOptions;
-use http::{HeaderMap, HeaderName, HeaderValue};
 use object_store::aws::AwsCredential;
 
 use super::ca_bundle::{CA_BUNDLE_OPTION, mount_roots, parse_roots};
@@ -122,24 +121,6 @@ impl S3Settings {
         let url = self.bucket_url();
         let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
         rest.split('/').next().unwrap_or_default().to_owned()
-    }
-
-    /// Returns the encryption and storage class headers for requests that create an object.
-    pub(super) fn creation_headers(&self) -> HeaderMap {
-        let key_id = self.sse_kms_key_id.as_deref();
-        let sse = self.sse.as_deref().or(key_id.map(|_| "aws:kms"));
-        let pairs = [
-            ("x-amz-server-side-encryption", sse),
-            ("x-amz-server-side-encryption-aws-kms-key-id", key_id),
-            ("x-amz-storage-class", self.storage_class.as_deref()),
-        ];
-        let mut headers = HeaderMap::new();
-        for (name, value) in pairs {
-            if let Some(Ok(value)) = value.map(HeaderValue::from_str) {
-                headers.insert(HeaderName::from_static(name), value);
-            }
-        }
-        headers
     }
 }
 

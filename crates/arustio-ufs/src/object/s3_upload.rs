@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, Source, UfsKey, WriteId};
+use arustio_types::{Encryption, ObjectVersion, Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::Method;
+use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 
 use super::fault::{Fault, PreconditionFailure};
@@ -21,11 +21,12 @@ use super::s3_features::Feature;
 use super::s3_headers::WriteHeaders;
 use super::s3_part_copy::{enforces_source_version, send_part_copy, verify_source};
 use super::s3_requests::{Header, S3Request};
+use super::s3_storage::ALGORITHM_HEADER;
 use super::s3_write::{map_not_found_to_conflict, precondition_failure, precondition_header};
 use super::s3_xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::ufs::{ConditionCheck, Payload, Written};
+use crate::ufs::{ConditionCheck, Payload, StorageOptions, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
 /// Deadline for the background abort of a dropped upload.
@@ -54,23 +55,45 @@ impl S3Upload {
         key: &UfsKey,
         write_id: WriteId,
         object_headers: WriteHeaders,
+        storage: &StorageOptions,
         deadline: Duration,
     ) -> Result<Self> {
+        let object_headers = object_headers.with_storage(shared, key, storage)?;
+        let mut checksum = Vec::new();
+        if let Some(algorithm) = storage.checksum_algorithm {
+            checksum.push((ALGORITHM_HEADER, algorithm.name().to_owned()));
+            if storage.full_object_checksum {
+                checksum.push(("x-amz-checksum-type", "FULL_OBJECT".to_owned()));
+            }
+        }
+        let mut headers = vec![(WRITE_ID_HEADER, write_id.to_string())];
+        headers.extend(checksum.iter().cloned());
         let request = S3Request {
             method: Method::POST,
             key: Some(key),
             query: &[("uploads", "")],
-            headers: vec![(WRITE_ID_HEADER, write_id.to_string())],
+            headers,
             object_headers: object_headers.headers.clone(),
-            apply_encryption: true,
             ..S3Request::default()
         };
         let started = with_timeout(deadline, async {
-            parse::<CreateUploadResponse>(&shared.client.request(request).await?)
+            let (response, body) = shared.client.send(request).await?.into_parts();
+            let started = parse::<CreateUploadResponse>(&read_body(body).await?)?;
+            Ok((started, response.headers))
         });
         let context = shared.context(key, true, PreconditionFailure::Conflict);
-        let started = started.await.map_err(|fault| context.into_error(fault))?;
-        Ok(Self {
+        let lacks_algorithm = || UfsError::Unsupported {
+            at: shared.location(key),
+            what: "this checksum of a multipart upload",
+            instead: "start the upload without it",
+        };
+        let (started, response) = match started.await.map_err(|fault| context.into_error(fault)) {
+            Err(UfsError::InvalidArgument { .. }) if !checksum.is_empty() => {
+                return Err(lacks_algorithm());
+            }
+            started => started?,
+        };
+        let upload = Self {
             shared: Arc::clone(shared),
             key: key.clone(),
             id: UploadId::new(&started.upload_id),
@@ -79,7 +102,14 @@ impl S3Upload {
             copy_of: None,
             part_etags: Mutex::default(),
             abort_on_drop: AtomicBool::new(true),
-        })
+        };
+        let is_confirmed =
+            |(name, value): &Header| response.get(*name).is_some_and(|it| it == value);
+        if !checksum.iter().all(is_confirmed) {
+            upload.abort(AbortOptions { deadline }).await?;
+            return Err(lacks_algorithm());
+        }
+        Ok(upload)
     }
 
     /// Records the ETag of a part that the store has accepted.
@@ -125,7 +155,7 @@ impl S3Upload {
         Ok(complete_document(
             part_etags
                 .iter()
-                .map(|(number, etag)| (*number, etag.as_str())),
+                .map(|(number, etag)| (*number, etag.as_str(), None)),
         ))
     }
 }
@@ -150,7 +180,7 @@ impl Upload for S3Upload {
             .context(&self.key, true, PreconditionFailure::Conflict);
         self.record_part(
             number,
-            quoted_etag(&sent.map_err(|fault| context.into_error(fault))?),
+            quoted_etag(&sent.map_err(|fault| context.into_error(fault))?.0),
         );
         Ok(())
     }
@@ -212,7 +242,7 @@ impl Upload for S3Upload {
         };
         // Do not abort on drop while the completion may be creating the object.
         let set_in_doubt = |in_doubt: bool| self.abort_on_drop.store(!in_doubt, Ordering::SeqCst);
-        let written = complete(
+        let (version, response) = complete(
             &self.shared,
             &self.key,
             &self.id,
@@ -221,11 +251,13 @@ impl Upload for S3Upload {
             set_in_doubt,
         )
         .await?;
-        let written = ensure_etag(&self.shared, &self.key, self.write_id, written).await?;
+        let written = self.headers.written(version, &response);
+        let needs_head = omits_encryption(&self.shared, &self.headers, &response);
+        let written = describe(&self.shared, &self.key, self.write_id, written, needs_head).await?;
         self.shared
             .header_cache
             .insert(&self.key, &written.version, &self.headers);
-        Ok(self.headers.written(written.version))
+        Ok(written)
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
@@ -256,7 +288,8 @@ impl Drop for S3Upload {
 }
 
 /// Completes a multipart upload with the parts in `document`. Calls `set_in_doubt` with `true` before
-/// each request, and with `false` once that request is known to have failed.
+/// each request, and with `false` once that request is known to have failed. Returns the new version
+/// and the response headers.
 pub(super) async fn complete(
     shared: &Shared,
     key: &UfsKey,
@@ -264,7 +297,7 @@ pub(super) async fn complete(
     document: &str,
     options: &CompleteOptions,
     set_in_doubt: impl Fn(bool),
-) -> Result<Written> {
+) -> Result<(ObjectVersion, HeaderMap)> {
     let deadline_timer = DeadlineTimer::new(options.deadline);
     let mode = &options.mode;
     loop {
@@ -304,21 +337,39 @@ pub(super) async fn complete(
     }
 }
 
-/// Returns the result of a completion with its ETag. Ceph RGW reports an empty one, so it is then
-/// read from the object, unless another writer has replaced that already.
-pub(super) async fn ensure_etag(
+/// Returns whether an object can be encrypted although the `response` to its completion or copy does
+/// not show that, as on MinIO.
+pub(super) fn omits_encryption(
+    shared: &Shared,
+    request: &WriteHeaders,
+    response: &HeaderMap,
+) -> bool {
+    let is_likely = request.headers.contains_key(Encryption::HEADERS[0])
+        || shared.client.has_seen_encryption.load(Ordering::Relaxed);
+    is_likely && !response.contains_key(Encryption::HEADERS[0])
+}
+
+/// Returns the result of a completion or a copy, from a `HEAD` if `needs_head` is set or if the ETag is
+/// empty, as with Ceph RGW. Only the latter fails if another writer has replaced the object already.
+pub(super) async fn describe(
     shared: &Shared,
     key: &UfsKey,
     write_id: WriteId,
     written: Written,
+    needs_head: bool,
 ) -> Result<Written> {
-    if !written.version.identity.as_str().is_empty() {
+    let has_etag = !written.version.identity.as_str().is_empty();
+    if has_etag && !needs_head {
         return Ok(written);
     }
     let reason = match shared.head(key).await {
         Ok(Some(entry)) if entry.write_id == Some(write_id) => {
-            return Ok(Written::acknowledged(entry.version));
+            return Ok(Written {
+                headers: entry.headers,
+                ..Written::acknowledged(entry.version)
+            });
         }
+        _ if has_etag => return Ok(written),
         Ok(_) => "the object was replaced or deleted".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -336,7 +387,7 @@ async fn send_completion(
     document: String,
     condition: Option<Header>,
     deadline: Duration,
-) -> Result<Written, Fault> {
+) -> Result<(ObjectVersion, HeaderMap), Fault> {
     let request = S3Request {
         method: Method::POST,
         key: Some(key),
@@ -346,15 +397,11 @@ async fn send_completion(
         ..S3Request::default()
     };
     with_timeout(deadline, async {
-        let response = shared.client.send(request).await?;
-        let version_id = response.headers().get("x-amz-version-id").cloned();
-        let version_id = version_id.as_ref().and_then(|id| id.to_str().ok());
-        let body = read_body(response.into_body()).await?;
-        let done: ETagResponse = parse(&body)?;
-        Ok(Written::acknowledged(version_from_etag(
-            &done.e_tag,
-            version_id,
-        )))
+        let (response, body) = shared.client.send(request).await?.into_parts();
+        let done: ETagResponse = parse(&read_body(body).await?)?;
+        let version_id = response.headers.get("x-amz-version-id");
+        let version = version_from_etag(&done.e_tag, version_id.and_then(|id| id.to_str().ok()));
+        Ok((version, done.with_headers(response.headers)))
     })
     .await
 }

@@ -34,6 +34,8 @@ pub(super) async fn write(
     object_headers: &WriteHeaders,
 ) -> Result<Written> {
     let deadline_timer = DeadlineTimer::new(options.deadline);
+    let object_headers = object_headers.clone();
+    let object_headers = &object_headers.with_storage(shared, key, &options.storage)?;
     let unconditional = WriteMode::Replace;
     let mut mode = &options.mode;
     let mut capabilities = shared.capabilities();
@@ -45,11 +47,13 @@ pub(super) async fn write(
         let mut headers = vec![(WRITE_ID_HEADER, options.write_id.to_string())];
         headers.extend(precondition_header(&capabilities, mode).filter(|_| sent_feature.is_some()));
         headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
+        let checksum = options.storage.checksum.clone();
+        let checksum = checksum.filter(|_| capabilities.trailing_checksums);
+        headers.extend(checksum.map(|it| (it.algorithm.header(), it.value)));
         let request = S3Request {
             key: Some(key),
             headers,
             object_headers: object_headers.headers.clone(),
-            apply_encryption: true,
             body: payload.clone(),
             ..S3Request::default()
         };
@@ -57,9 +61,9 @@ pub(super) async fn write(
             .put(request, deadline_timer.check(shared.location(key))?)
             .await
         {
-            Ok(version) => {
+            Ok((version, response)) => {
                 shared.header_cache.insert(key, &version, object_headers);
-                return Ok(object_headers.written(version));
+                return Ok(object_headers.written(version, &response));
             }
             Err(fault) => fault,
         };

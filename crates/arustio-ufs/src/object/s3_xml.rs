@@ -4,7 +4,7 @@
 //! character that a key may contain, so listings are requested with URL encoding. Keys are decoded
 //! only if the response confirms that encoding.
 
-use arustio_types::{Timestamp, UfsKey};
+use arustio_types::{ChecksumAlgorithm, ObjectChecksum, Timestamp, UfsKey};
 use chrono::DateTime;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -55,6 +55,8 @@ pub(super) struct Contents {
     pub(super) last_modified: String,
     #[serde(rename = "ETag", default)]
     pub(super) e_tag: Option<String>,
+    #[serde(default)]
+    pub(super) storage_class: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -114,18 +116,53 @@ pub(super) struct UploadItem {
 pub(super) struct ListPartsResponse {
     #[serde(default)]
     pub(super) part: Vec<PartItem>,
+    /// Empty unless the upload was started with one.
+    #[serde(default)]
+    pub(super) checksum_algorithm: String,
     #[serde(default)]
     pub(super) is_truncated: bool,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct PartItem {
-    pub(super) part_number: u32,
-    #[serde(rename = "ETag")]
-    pub(super) e_tag: String,
-    pub(super) size: u64,
-    pub(super) last_modified: String,
+/// Defines an element that can have a checksum. The XML parser cannot flatten a nested struct.
+macro_rules! with_checksum {
+    ($(#[$doc:meta])* $name:ident { $($fields:tt)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        pub(super) struct $name {
+            $($fields)*
+            #[serde(rename = "ChecksumCRC32", default)]
+            crc32: String,
+            #[serde(rename = "ChecksumCRC32C", default)]
+            crc32c: String,
+            #[serde(rename = "ChecksumCRC64NVME", default)]
+            crc64nvme: String,
+            #[serde(rename = "ChecksumSHA1", default)]
+            sha1: String,
+            #[serde(rename = "ChecksumSHA256", default)]
+            sha256: String,
+        }
+
+        impl $name {
+            /// Returns the element's checksum, if it has one.
+            pub(super) fn checksum(&self) -> Option<ObjectChecksum> {
+                let values = [&self.crc32, &self.crc32c, &self.crc64nvme, &self.sha1, &self.sha256];
+                let mut pairs = ChecksumAlgorithm::ALL.into_iter().zip(values);
+                let (algorithm, value) = pairs.find(|(_, value)| !value.is_empty())?;
+                Some(ObjectChecksum { algorithm, value: value.clone() })
+            }
+        }
+    };
+}
+
+with_checksum! {
+    PartItem {
+        pub(super) part_number: u32,
+        #[serde(rename = "ETag")]
+        pub(super) e_tag: String,
+        pub(super) size: u64,
+        pub(super) last_modified: String,
+    }
 }
 
 /// The response to `GetObjectTagging`.
@@ -157,12 +194,24 @@ pub(super) struct CreateUploadResponse {
     pub(super) upload_id: String,
 }
 
-/// The response to `CompleteMultipartUpload`, `CopyObject` or `UploadPartCopy`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct ETagResponse {
-    #[serde(rename = "ETag")]
-    pub(super) e_tag: String,
+with_checksum! {
+    /// The response to `CompleteMultipartUpload`, `CopyObject` or `UploadPartCopy`.
+    ETagResponse {
+        #[serde(rename = "ETag")]
+        pub(super) e_tag: String,
+    }
+}
+
+impl ETagResponse {
+    /// Returns the response's `headers` with the checksum from its body, as a `PUT` reports it.
+    pub(super) fn with_headers(&self, mut headers: http::HeaderMap) -> http::HeaderMap {
+        if let Some(checksum) = self.checksum()
+            && let Ok(value) = checksum.value.parse()
+        {
+            headers.insert(checksum.algorithm.header(), value);
+        }
+        headers
+    }
 }
 
 /// The response to `DeleteObjects`, which lists the objects that could not be deleted.
@@ -242,17 +291,39 @@ pub(super) fn parse_listing_time(text: &str) -> Result<Timestamp, Fault> {
     Ok(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
-/// Builds the body of a `CompleteMultipartUpload` request from pairs of part number and ETag.
-pub(super) fn complete_document<'a>(parts: impl Iterator<Item = (u32, &'a str)>) -> String {
+/// Builds the body of a `CompleteMultipartUpload` request from the number, ETag and checksum of each
+/// part.
+pub(super) fn complete_document<'a>(
+    parts: impl Iterator<Item = (u32, &'a str, Option<&'a ObjectChecksum>)>,
+) -> String {
     let mut document = String::from("<CompleteMultipartUpload>");
-    for (number, etag) in parts {
+    for (number, etag, checksum) in parts {
         let etag = quick_xml::escape::escape(etag);
         document.push_str(&format!(
-            "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
+            "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag>"
         ));
+        if let Some(checksum) = checksum {
+            let name = checksum.algorithm.name();
+            let value = quick_xml::escape::escape(&checksum.value);
+            document.push_str(&format!("<Checksum{name}>{value}</Checksum{name}>"));
+        }
+        document.push_str("</Part>");
     }
     document.push_str("</CompleteMultipartUpload>");
     document
+}
+
+/// Builds the body of a `PutObjectTagging` request.
+pub(super) fn tagging_document(tags: &crate::write::ObjectTags) -> String {
+    let mut document = String::from("<Tagging><TagSet>");
+    for (key, value) in tags {
+        let key = quick_xml::escape::escape(key);
+        let value = quick_xml::escape::escape(value);
+        document.push_str(&format!(
+            "<Tag><Key>{key}</Key><Value>{value}</Value></Tag>"
+        ));
+    }
+    document + "</TagSet></Tagging>"
 }
 
 /// Builds the body of a `DeleteObjects` request from keys, each with the ETag that it must have, if

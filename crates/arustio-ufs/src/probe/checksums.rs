@@ -17,11 +17,11 @@ const PART_BYTES: u64 = 3;
 pub(super) const PART_MD5: &str = "900150983cd24fb0d6963f7d28e17f72";
 
 impl Scratch<'_> {
-    /// Writes an object from one streamed part, and returns the part's ETag. Returns `None` if the
-    /// store rejects the part or changes its size.
+    /// Streams one part, and returns its ETag. Returns `None` if the store rejects the part or changes
+    /// its size. Only a `thorough` test retries the part and creates an object from it.
     pub(super) async fn test_streamed_part(
         &self,
-        retry: &StoreRetryConfig,
+        thorough: Option<&StoreRetryConfig>,
     ) -> Result<Option<String>> {
         let key = self.new_key("");
         let write_id = self.write_id();
@@ -35,11 +35,17 @@ impl Scratch<'_> {
             upload.stream_part(1, PartBody::new(PART_BYTES, chunks.boxed()))
         };
         let write = async {
-            let etag = retry.run(send).await?.etag;
+            let etag = match thorough {
+                Some(retry) => retry.run(send).await?.etag,
+                None => send().await?.etag,
+            };
             let size = upload.select_parts(&[(1, etag.clone())]).await?;
-            upload
-                .complete(CompleteOptions::new(WriteMode::Replace, deadline))
-                .await?;
+            if thorough.is_some() {
+                let options = CompleteOptions::new(WriteMode::Replace, deadline);
+                upload.complete(options).await?;
+            } else {
+                started.abort(AbortOptions { deadline }).await?;
+            }
             Result::Ok((size == PART_BYTES).then_some(etag))
         };
         let written: Result<_> = write.await;

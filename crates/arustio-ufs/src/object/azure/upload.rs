@@ -131,6 +131,7 @@ impl StoredUpload {
                 etag: blob.version.identity.as_str().to_owned(),
                 size: blob.size,
                 modified: blob.modified,
+                storage: Default::default(),
             })
         };
         let blobs = list_blobs(&self.container, &prefix).await?;
@@ -385,6 +386,7 @@ impl ResumedUpload for ResumedBlockUpload {
             modified: text("last-modified")
                 .and_then(parse_http_date)
                 .unwrap_or_default(),
+            storage: Default::default(),
         })
     }
 

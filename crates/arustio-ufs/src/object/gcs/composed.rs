@@ -452,5 +452,6 @@ fn part_info(number: u32, part: &Object) -> PartInfo {
         etag: part.generation.to_string(),
         size: part.size,
         modified: part.created,
+        storage: Default::default(),
     }
 }

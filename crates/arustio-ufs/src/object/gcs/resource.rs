@@ -123,6 +123,7 @@ impl Attributes {
             content_language: fields.content_language,
             expires: fields.metadata.remove(EXPIRES_KEY),
             metadata: fields.metadata.into_iter().map(lowercase).collect(),
+            ..ObjectHeaders::default()
         };
         Arc::new(headers.sanitized())
     }

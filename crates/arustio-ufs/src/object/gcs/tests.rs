@@ -204,6 +204,7 @@ async fn r8_only_a_noncurrent_read_selects_its_generation() {
             range: None,
             required: Some(ObjectVersion::new("7")),
             noncurrent,
+            is_whole: false,
         };
         store.read(&UfsKey::new("a"), options).await.unwrap();
         let selects = requests.lock()[index].contains("?generation=7 ");
