@@ -114,12 +114,26 @@ pub(crate) struct OpenedMount {
 }
 
 impl OpenedMount {
-    /// Fails with `Unsupported` if the caller specified `tags` for `path` and the store has none.
-    pub(crate) fn check_tags(&self, path: &FsPath, tags: Option<&ObjectTags>) -> Result<()> {
-        if tags.is_none_or(ObjectTags::is_empty) || self.ufs.capabilities().tags {
+    /// Fails with `Unsupported` if the store cannot hold what the caller has specified for `path`.
+    pub(crate) fn check_attributes(
+        &self,
+        path: &FsPath,
+        tags: Option<&ObjectTags>,
+        storage: &arustio_ufs::StorageOptions,
+    ) -> Result<()> {
+        let what = if self.ufs.describe().scheme == "s3" {
             return Ok(());
-        }
-        let message = "tags are supported only in S3 stores; write the file without them";
+        } else if tags.is_some_and(|tags| !tags.is_empty()) {
+            "tags"
+        } else if storage.encryption.is_some() {
+            "encryption settings"
+        } else if storage.class.as_ref().is_some_and(|it| it != "STANDARD") {
+            "storage classes"
+        } else {
+            return Ok(());
+        };
+        let message =
+            format!("{what} are supported only in S3 stores; write the file without them");
         Err(FsError::on(ErrorKind::Unsupported, path, message))
     }
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, Source, WriteId};
 use arustio_ufs::{
     AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
-    ObjectTags, Result, Support, UfsCopyOptions, UfsError, UfsReadOptions, UfsUploadOptions,
-    UnderFileSystem, Upload, UploadId, WriteMode, Written,
+    ObjectTags, Result, StorageOptions, Support, UfsCopyOptions, UfsError, UfsReadOptions,
+    UfsUploadOptions, UnderFileSystem, Upload, UploadId, WriteMode, Written,
 };
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -43,7 +43,6 @@ const PART_CONCURRENCY: usize = 32;
 #[derive(Debug)]
 pub(crate) struct CopyRequest {
     pub(crate) route: CopyRoute,
-    pub(crate) purpose: CopyPurpose,
     /// The size of the source in bytes, according to the namespace. It only selects the method.
     pub(crate) size: u64,
     pub(crate) write_id: WriteId,
@@ -51,16 +50,7 @@ pub(crate) struct CopyRequest {
     pub(crate) headers: Option<Arc<ObjectHeaders>>,
     /// The tags of the copy, or `None` for those of the source.
     pub(crate) tags: Option<ObjectTags>,
-}
-
-/// The operation that needs a copy. It matters only for a small object in a store that ignores
-/// preconditions on copies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CopyPurpose {
-    /// The store copies the object into an upload with one part.
-    FileCopy,
-    /// The client reads and writes the object, so that the file keeps its ETag.
-    Rename,
+    pub(crate) storage: StorageOptions,
 }
 
 /// The state of a copy in parts. It is reported before the first part, and after parts have finished.
@@ -246,12 +236,7 @@ impl StoreCopy {
                 LargeCopy::ThroughClient
             };
         }
-        select_method(
-            &capabilities,
-            self.request.purpose,
-            size,
-            state.was_too_slow,
-        )
+        select_method(&capabilities, size, state.was_too_slow)
     }
 
     async fn head_source(&self) -> Result<ObjectEntry> {
@@ -272,6 +257,7 @@ impl StoreCopy {
         let options = UfsCopyOptions {
             headers: self.request.headers.clone(),
             tags: self.request.tags.clone(),
+            storage: self.request.storage.clone(),
             ..UfsCopyOptions::new(
                 source.version.clone(),
                 mode,
@@ -390,6 +376,10 @@ impl StoreCopy {
         let options = UfsUploadOptions {
             headers: request.headers.clone().or(source.headers),
             tags: request.tags.clone(),
+            storage: StorageOptions {
+                checksum_algorithm: None,
+                ..request.storage.clone()
+            },
             copy_of: Some(request.route.source.clone()),
             ..UfsUploadOptions::new(request.write_id, SMALL_REQUEST_DEADLINE)
         };
@@ -476,22 +466,13 @@ impl Part<'_> {
 
 /// Returns how to copy an object of `size` bytes. `was_too_slow` means that one request has missed its
 /// deadline.
-fn select_method(
-    capabilities: &Capabilities,
-    purpose: CopyPurpose,
-    size: u64,
-    was_too_slow: bool,
-) -> Method {
+fn select_method(capabilities: &Capabilities, size: u64, was_too_slow: bool) -> Method {
     let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
-    let put_is_safer = capabilities.complete_if != Support::Atomic
-        && [capabilities.create_only, capabilities.replace_if].contains(&Support::Atomic);
-    let rewrites = put_is_safer || purpose == CopyPurpose::Rename;
     let (max_bytes, in_parts) = match capabilities.large_copy {
         LargeCopy::Parts if enforces_both => (SERVER_PART_BYTES, Method::ServerParts),
-        LargeCopy::Parts if rewrites => (MAX_REWRITE_BYTES, Method::ServerParts),
-        // The completion of an upload enforces the precondition on the target.
-        LargeCopy::Parts => (0, Method::ServerParts),
+        // A `PUT`, or the completion of an upload, enforces the precondition on the target.
+        LargeCopy::Parts => (MAX_REWRITE_BYTES, Method::ServerParts),
         LargeCopy::OnlyParts => (MAX_CLIENT_STEP_BYTES, Method::ServerParts),
         LargeCopy::Whole => (u64::MAX, Method::ClientParts),
         LargeCopy::ThroughClient => (MAX_CLIENT_STEP_BYTES, Method::ClientParts),
@@ -535,29 +516,13 @@ mod tests {
     }
 
     #[test]
-    fn w2_a_small_copy_is_not_an_upload_if_only_a_put_enforces_preconditions() {
-        let select = |complete_if| {
-            let store = Capabilities {
-                complete_if,
-                copy_target_if: Support::Checked,
-                large_copy: LargeCopy::Parts,
-                ..Capabilities::full()
-            };
-            select_method(&store, CopyPurpose::FileCopy, 1, false)
-        };
-        assert_eq!(select(Support::Atomic), Method::ServerParts);
-        assert_eq!(select(Support::Checked), Method::OneRequest);
-    }
-
-    #[test]
     fn every_store_copies_in_parts_after_a_missed_deadline() {
         for large_copy in [LargeCopy::Parts, LargeCopy::Whole, LargeCopy::ThroughClient] {
             let store = Capabilities {
                 large_copy,
                 ..Capabilities::full()
             };
-            let select =
-                |size, was_too_slow| select_method(&store, CopyPurpose::Rename, size, was_too_slow);
+            let select = |size, was_too_slow| select_method(&store, size, was_too_slow);
             assert_eq!(select(1, false), Method::OneRequest);
             assert_ne!(select(1, true), Method::OneRequest);
             assert_eq!(select(0, true), Method::OneRequest);

@@ -1,4 +1,4 @@
-//! The checksum algorithms of the S3 API. Checksums are verified on upload, but not stored.
+//! The checksum algorithms of the S3 API. The endpoint verifies all of them.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

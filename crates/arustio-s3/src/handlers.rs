@@ -7,3 +7,4 @@ pub(crate) mod get;
 pub(crate) mod list;
 pub(crate) mod multipart;
 pub(crate) mod put;
+pub(crate) mod tagging;

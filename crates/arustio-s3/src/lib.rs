@@ -11,6 +11,7 @@
 
 mod account;
 mod accounts;
+mod attributes;
 mod auth;
 mod budget;
 mod cached_reads;

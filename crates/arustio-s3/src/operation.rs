@@ -2,7 +2,7 @@
 //!
 //! A request that asks for anything else fails with `NotImplemented`. Ignoring the unknown part
 //! would be unsafe: s3s routes `PUT /bucket/key?renameObject` to `PutObject`, and a client that
-//! requests encryption must not be told that it succeeded.
+//! requests retention must not be told that it succeeded.
 
 use http::HeaderMap;
 use s3s::{S3Result, s3_error};
@@ -41,7 +41,7 @@ const READ_PARAMETERS: &[&str] = &[
     "versions",
 ];
 
-const OPERATIONS: [Operation; 23] = [
+const OPERATIONS: [Operation; 25] = [
     Operation::read("GetObject"),
     Operation::read("HeadObject"),
     Operation::read("GetBucketLocation"),
@@ -61,14 +61,16 @@ const OPERATIONS: [Operation; 23] = [
     Operation::mutation("CreateMultipartUpload", &["uploads"]),
     Operation::mutation("DeleteBucket", &[]),
     Operation::mutation("DeleteObject", &["versionId"]),
+    Operation::mutation("DeleteObjectTagging", &["tagging", "versionId"]),
     Operation::mutation("DeleteObjects", &["delete"]),
     Operation::mutation("PutObject", &[]),
+    Operation::mutation("PutObjectTagging", &["tagging", "versionId"]),
     Operation::mutation("UploadPart", &["partNumber", "uploadId"]),
     Operation::mutation("UploadPartCopy", &["partNumber", "uploadId"]),
 ];
 
 /// The prefixes of the headers that request an unsupported feature, with the values that do not.
-const UNSUPPORTED_HEADERS: [(&str, &[&str]); 15] = [
+const UNSUPPORTED_HEADERS: [(&str, &[&str]); 13] = [
     (
         "x-amz-acl",
         &["private", "bucket-owner-full-control", "bucket-owner-read"],
@@ -81,11 +83,8 @@ const UNSUPPORTED_HEADERS: [(&str, &[&str]); 15] = [
     ("x-amz-mfa", &[]),
     ("x-amz-object-lock-", &["OFF"]),
     ("x-amz-rename-source", &[]),
-    ("x-amz-server-side-encryption", &["false"]),
+    ("x-amz-server-side-encryption-customer-", &[]),
     ("x-amz-source-expected-bucket-owner", &[]),
-    ("x-amz-storage-class", &["STANDARD"]),
-    // The values are those of `x-amz-tagging-directive`.
-    ("x-amz-tagging", &["COPY", "REPLACE"]),
     ("x-amz-website-redirect-location", &[]),
     ("x-amz-write-offset-bytes", &[]),
 ];
@@ -117,10 +116,7 @@ impl Operation {
             let is_unsupported = |(prefix, harmless): &(&str, &[&str])| {
                 name.as_str().starts_with(prefix) && !harmless.iter().any(|text| value == text)
             };
-            // A copy needs these two to keep or replace the tags of its source.
-            let sets_tags = name == "x-amz-tagging"
-                && matches!(self.name, "CopyObject" | "CreateMultipartUpload");
-            if !value.is_empty() && !sets_tags && UNSUPPORTED_HEADERS.iter().any(is_unsupported) {
+            if !value.is_empty() && UNSUPPORTED_HEADERS.iter().any(is_unsupported) {
                 return Err(s3_error!(
                     NotImplemented,
                     "Arustio does not implement what the header {name} requests; remove the header"
@@ -134,7 +130,7 @@ impl Operation {
     pub(crate) fn has_xml_body(self) -> bool {
         matches!(
             self.name,
-            "CompleteMultipartUpload" | "CreateBucket" | "DeleteObjects"
+            "CompleteMultipartUpload" | "CreateBucket" | "DeleteObjects" | "PutObjectTagging"
         )
     }
 

@@ -7,7 +7,7 @@ use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
 use crate::context::{Context, Exchange};
-use crate::handlers::{bucket, copy, delete, get, list, multipart, put};
+use crate::handlers::{bucket, copy, delete, get, list, multipart, put, tagging};
 use crate::screen::anonymous;
 
 /// The implementation of the S3 operations.
@@ -21,6 +21,7 @@ fn split<T>(mut request: S3Request<T>) -> S3Result<(Context, T)> {
     let context = Context {
         account: Arc::clone(account),
         headers: request.headers,
+        uri: request.uri,
         secret: credentials.secret_key,
         exchange,
     };
@@ -69,7 +70,6 @@ operations! {
     copy::upload_part_copy(context, UploadPartCopyInput) -> UploadPartCopyOutput;
     delete::delete_object(context, DeleteObjectInput) -> DeleteObjectOutput;
     delete::delete_objects(context, DeleteObjectsInput) -> DeleteObjectsOutput;
-    get::get_object_tagging(context, GetObjectTaggingInput) -> GetObjectTaggingOutput;
     list::list_object_versions(context, ListObjectVersionsInput)
         -> ListObjectVersionsOutput;
     list::list_objects(context, ListObjectsInput) -> ListObjectsOutput;
@@ -85,4 +85,7 @@ operations! {
     multipart::list_parts(context, ListPartsInput) -> ListPartsOutput;
     multipart::upload_part(context, UploadPartInput) -> UploadPartOutput;
     put::put_object(context, PutObjectInput) -> PutObjectOutput;
+    tagging::delete_object_tagging(context, DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
+    tagging::get_object_tagging(context, GetObjectTaggingInput) -> GetObjectTaggingOutput;
+    tagging::put_object_tagging(context, PutObjectTaggingInput) -> PutObjectTaggingOutput;
 }

@@ -1,11 +1,13 @@
 //! The methods of [`Client`] that treat directories as an object store does.
 
-use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
+use arustio_types::{ErrorKind, FsPath};
 
 use super::Client;
 use crate::error::Result;
+use crate::fs::{CreateOptions, FileSystem as _, FileWriter, RenameOptions, StatOptions};
+use crate::write::checked_headers;
 
 /// # Directory markers
 ///
@@ -47,6 +49,41 @@ impl Client {
         written
             .await
             .map_err(|error| error.at(path).during("write the marker of"))
+    }
+
+    /// Writes a marker like [`write_marker`](Self::write_marker), and gives it the headers, tags and
+    /// storage options in `options`, also if it exists. Those cost a second `PUT`.
+    ///
+    /// # Errors
+    /// Also returns `InvalidArgument` for invalid headers, and `Unsupported` if the store cannot hold
+    /// them. If the store rejects them, the marker exists without them.
+    pub async fn write_marker_with(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        options: CreateOptions,
+    ) -> Result<FileStatus> {
+        let written = self.change(path, |it, path| async move {
+            if let Some(headers) = &options.headers {
+                checked_headers(&path, headers)?;
+            }
+            Box::pin(it.namespace.write_marker_with(&path, mode, &options)).await
+        });
+        written
+            .await
+            .map_err(|error| error.at(path).during("write the marker of"))
+    }
+
+    /// Returns the status of a directory with the headers of its marker, which cost a `HEAD`. They
+    /// are `None` if the store has none, or if the caller has only a read grant.
+    ///
+    /// # Errors
+    /// Fails if the store does.
+    pub async fn with_marker_headers(&self, dir: FileStatus) -> Result<FileStatus> {
+        self.query(&dir.path.clone(), |it, _| async move {
+            it.namespace.with_marker_headers(dir).await
+        })
+        .await
     }
 
     /// Returns whether `path` is absent from both the namespace and the store.
@@ -99,6 +136,54 @@ impl Client {
             .map_err(|error| error.at(path).during("delete the marker of"))
     }
 
+    /// Renames like [`rename`](Self::rename), but leaves the keys that a copy and a delete in the
+    /// store would. Missing parents of `to` are created without markers, and the parents of `from`
+    /// are [pruned](Self::prune_dirs).
+    ///
+    /// # Errors
+    /// Fails like [`rename`](Self::rename).
+    pub async fn rename_without_markers(&self, from: &FsPath, to: &FsPath) -> Result<()> {
+        let rename = || self.rename_with(from, to, RenameOptions::new().replace(true));
+        // A write under `from` would block the rename, which rejects such a target anyway.
+        match to.parent().filter(|_| !to.starts_with(from)) {
+            Some(parent) => {
+                let renamed = match self.stat(&parent, StatOptions::new()).await {
+                    Ok(_) => rename().await,
+                    Err(error) => Err(error),
+                };
+                match renamed {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        self.stat(from, StatOptions::new().current(true)).await?;
+                        let placeholder = self.hold_directory(&parent).await?;
+                        let renamed = rename().await;
+                        if let Err(error) = placeholder.abort().await {
+                            tracing::debug!(%error, "cannot abort the placeholder of a rename yet");
+                        }
+                        renamed?
+                    }
+                    renamed => renamed?,
+                }
+            }
+            None => rename().await?,
+        };
+        let root = FsPath::root();
+        let parent = from.parent().unwrap_or_else(FsPath::root);
+        if let Err(error) = self.prune_dirs(&parent, &root).await {
+            // The rename has succeeded, and a sync removes such directories too (U2).
+            tracing::debug!(%error, "cannot remove the empty directories of a renamed path");
+        }
+        Ok(())
+    }
+
+    /// Starts a write in `dir` that must be aborted. Until then, the directory and its ancestors
+    /// exist even without entries or markers.
+    async fn hold_directory(&self, dir: &FsPath) -> Result<Box<dyn FileWriter>> {
+        let random = self.services.namespace.entropy.write_id().get();
+        let path = dir.join(&format!(".rename-{random:x}"))?;
+        self.create_with(&path, CreateOptions::new().parents(true))
+            .await
+    }
+
     /// Removes the directory `path` and then its ancestors below `top`, while they are empty and
     /// have no marker. In a `file://` store, all empty ones are removed. If `top` is then empty, it
     /// gets a marker, so that a sync does not remove it.
@@ -112,7 +197,7 @@ impl Client {
         let dir = path.clone();
         // It can remove any directory below `top`.
         let pruned = self.change(top, |it, top| async move {
-            it.namespace.prune_dirs(&dir, &top).await
+            it.namespace.prune_dirs([dir].into(), &top, &[]).await
         });
         pruned.await.map_err(|error| error.at(path).during("prune"))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::upload::UploadRecord;
 use arustio_types::{FsPath, ObjectHeaders, Timestamp};
-use arustio_ufs::{ObjectTags, PartInfo};
+use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -95,8 +95,9 @@ pub trait MultipartControl: Send + Sync {
     ) -> Result<Vec<UploadInfo>>;
 
     /// Joins `parts`, given by number and ETag in ascending order, and publishes the file
-    /// atomically. Other parts are discarded. The file gets the headers of the upload, not those in
-    /// `options`.
+    /// atomically. Other parts are discarded. The file gets the headers, tags, encryption and
+    /// storage class of the upload, not those in `options`, and a new id. It is cached if this client
+    /// has sent exactly these parts, numbered from 1, and all except the last have the same size.
     ///
     /// For at least 15 minutes after a completion, calling this again with the same `parts` returns
     /// the same result, whatever the options. With other parts, it returns `NotFound`.
@@ -126,6 +127,9 @@ pub struct UploadOptions {
     pub headers: ObjectHeaders,
     /// The tags of the object. With any, the upload fails with `Unsupported` outside S3 stores.
     pub tags: ObjectTags,
+    /// The encryption, storage class and checksum of the object. An encryption, or another class than
+    /// `STANDARD`, fails with `Unsupported` outside S3 stores.
+    pub storage: StorageOptions,
     /// The time after which the upload is aborted unless it has been completed. Default: 7 days.
     /// Longer times than 30 days are shortened to that.
     pub expires_in: Duration,
@@ -138,6 +142,7 @@ impl Default for UploadOptions {
         Self {
             headers: ObjectHeaders::default(),
             tags: ObjectTags::new(),
+            storage: StorageOptions::default(),
             expires_in: Duration::from_secs(7 * 24 * 60 * 60),
             tag: String::new(),
         }
@@ -147,6 +152,7 @@ impl Default for UploadOptions {
 setters!(UploadOptions {
     headers: ObjectHeaders,
     tags: ObjectTags,
+    storage: StorageOptions,
     expires_in: Duration,
     tag: impl Into<String>,
 });

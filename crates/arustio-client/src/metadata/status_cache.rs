@@ -225,7 +225,11 @@ pub(crate) fn header_bytes(headers: &ObjectHeaders) -> usize {
     let standard = headers.standard().into_iter().flatten().map(String::len);
     let metadata = headers.metadata.iter();
     let metadata = metadata.map(|(key, value)| key.len() + value.len() + ENTRY_OVERHEAD_BYTES);
-    size_of::<ObjectHeaders>() + standard.chain(metadata).sum::<usize>()
+    let encryption = headers.storage.encryption.iter();
+    let encryption = encryption.flat_map(|it| it.to_headers().map(|(_, value)| value.len()));
+    let checksum = headers.storage.checksum.iter().map(|it| it.value.len());
+    let texts = standard.chain(metadata).chain(encryption).chain(checksum);
+    size_of::<ObjectHeaders>() + texts.sum::<usize>()
 }
 
 fn entry_bytes(status: &FileStatus) -> usize {

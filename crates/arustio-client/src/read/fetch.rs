@@ -281,8 +281,16 @@ impl Fetcher {
         let content = &self.content;
         let (object, read) = loop {
             let object = content.object();
-            let options = object.read_options(Some(range.clone()));
+            let mut options = object.read_options(Some(range.clone()));
+            options.is_whole = range == (0..content.length());
             Counters::add(&self.counters.ufs_requests, 1);
+            let ufs_sync = &self.read_path.ufs_sync;
+            if let Some(read) =
+                ufs_sync.take_unread_response(content.mounted.id(), &object.source.key, &range)
+                && content.accept_response(&object, &read.entry)
+            {
+                break (object, read);
+            }
             match content.mounted.ufs.read(&object.source.key, options).await {
                 Ok(read)
                     if read.range == range && content.accept_response(&object, &read.entry) =>

@@ -80,6 +80,7 @@ impl StoredObject {
             range,
             required: Some(self.source.version.clone()),
             noncurrent: self.noncurrent,
+            is_whole: false,
         }
     }
 }

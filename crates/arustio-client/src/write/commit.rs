@@ -185,6 +185,17 @@ impl PendingWrite {
         };
         // If the store has no headers, the intent has those of the caller or of the edited file.
         let has_default_headers = self.headers.is_none() && !self.is_edit;
+        let mut headers = written
+            .headers
+            .or_else(|| self.rewrite.as_ref()?.kept_headers())
+            .or_else(|| has_default_headers.then(Arc::default));
+        if let Some(checksum) = &self.storage.checksum
+            && let Some(known) = headers.as_deref().or(self.headers.as_deref())
+        {
+            let mut known = known.clone();
+            known.storage.checksum = Some(checksum.clone());
+            headers = Some(Arc::new(known.sanitized()));
+        }
         let commit = Command::CommitWrite(CommitWrite {
             intent: self.grant.intent,
             length,
@@ -193,10 +204,7 @@ impl PendingWrite {
             in_doubt: in_doubt.map(time_until_expiry),
             target: self.target.clone(),
             attributes: attributes.clone(),
-            headers: written
-                .headers
-                .or_else(|| self.rewrite.as_ref()?.kept_headers())
-                .or_else(|| has_default_headers.then(Arc::default)),
+            headers: headers.clone(),
         });
         match self
             .write_path
@@ -214,7 +222,9 @@ impl PendingWrite {
                 let replaced = self.replaced.iter();
                 replaced.for_each(|file| self.write_path.cache.mark_obsolete(file));
                 let namespace = &self.write_path.namespace;
-                namespace.ensure_attributes(status, attributes).await
+                let mut status = namespace.ensure_attributes(status, attributes).await?;
+                status.headers = headers;
+                Ok(status)
             }
             Outcome::Superseded => Err(self.lease_lost_error()),
             Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),

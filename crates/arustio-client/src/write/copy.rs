@@ -21,7 +21,7 @@ use crate::fs::FileCopyOptions;
 use crate::mounts::OpenedMount;
 use crate::mounts::copy_route::CopyRoute;
 use crate::runtime::store_retry::StoreRetry;
-use crate::store_copy::{CopyProgress, CopyPurpose, CopyRequest, StoreCopy};
+use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// How many times a copy is staged: for one request, in parts, and again if its upload was aborted.
 const MAX_STAGINGS: usize = 3;
@@ -63,11 +63,11 @@ impl WriteCopy {
     ) -> Self {
         let request = CopyRequest {
             route: source.route,
-            purpose: CopyPurpose::FileCopy,
             size: source.size,
             write_id: write.write_id,
             headers: write.headers.clone().filter(|_| !source.keep_headers),
             tags: source.tags,
+            storage: write.storage.clone(),
         };
         let retry = write.write_path.effects.store_retry();
         Self {

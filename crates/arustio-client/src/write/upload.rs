@@ -160,6 +160,11 @@ impl PendingWrite {
                 kept_encoding: self.kept_encoding(),
                 headers: self.headers.clone(),
                 tags: self.tags.get().cloned(),
+                storage: arustio_ufs::StorageOptions {
+                    // Only the parts of a recorded upload have checksums.
+                    checksum_algorithm: None,
+                    ..self.storage.clone()
+                },
                 mode: Some(self.mode()),
                 ..UfsUploadOptions::new(self.write_id, deadline)
             };
