@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_client::{
     CacheControl as _, Client, ErrorKind, FileSystem as _, ListOptions, LoadEvent, LoadOptions,
-    MountControl as _, MountRequest, OpenOptions, StatOptions,
+    MountControl as _, MountRequest, OpenOptions, StatOptions, SyncOptions,
 };
 use arustio_fake_s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -43,6 +43,32 @@ async fn hub_mount_is_read_only_and_stays_on_its_commit_until_it_is_updated() {
 
     fs.update_mount(model.option("commit", "")).await.unwrap();
     assert_eq!(read(&fs, "/m/f").await, "second");
+}
+
+#[tokio::test]
+async fn u3_site_without_head_is_listed_except_for_a_denied_file() {
+    let cluster = TestCluster::start().await;
+    let web = FakeWebServer::start().await.unwrap();
+    web.put("/files.txt", "denied\nfirst\nlast");
+    web.put("/first", "1");
+    web.put("/last", "22");
+    web.state().head_override = Some("403".to_owned());
+    web.state().overrides = [("/denied".to_owned(), "403".to_owned())].into();
+    let fs = cluster.client().await;
+    let site = request(&web, "/m", "https://example.com/files.txt");
+    fs.mount(site).await.unwrap();
+    assert_eq!(list_tree(&fs).await, ["/m/first", "/m/last"]);
+    assert_eq!(read(&fs, "/m/last").await, "22");
+
+    // A server that denies every file does not empty the namespace.
+    for name in ["/first", "/last"] {
+        let denied = "403".to_owned();
+        web.state().overrides.insert(name.to_owned(), denied);
+    }
+    let error = fs.sync(&p("/m"), SyncOptions::new()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+    let known = fs.list(&p("/m"), ListOptions::new().stale_ok(true));
+    assert_eq!(known.try_collect::<Vec<_>>().await.unwrap().len(), 2);
 }
 
 /// Returns the number of requests to `hub` whose URL contains `part`.

@@ -549,7 +549,12 @@ mod tests {
     #[test]
     fn the_storage_class_is_validated_and_sent_with_new_objects() {
         let class = |name| settings(&[("storage_class", name)], &[]);
-        let headers = class("standard_ia").unwrap().creation_headers();
+        let defaults =
+            crate::object::s3_storage::StorageDefaults::new(&class("standard_ia").unwrap());
+        let at = crate::error::KeyLocation::new(&"s3://b".into(), &arustio_types::UfsKey::new("k"));
+        let headers = defaults
+            .headers(at, &crate::StorageOptions::default())
+            .unwrap();
         assert_eq!(headers["x-amz-storage-class"], "STANDARD_IA");
         assert!(class("GLACIER").is_err() && class("a b").is_err());
     }

@@ -34,6 +34,8 @@ pub struct WebServerState {
     /// Responses that replace the normal one, by a substring of the URL. Each is a status code
     /// followed by header lines.
     pub overrides: BTreeMap<String, String>,
+    /// If set, the response to every `HEAD` request, in the format of `overrides`.
+    pub head_override: Option<String>,
     /// The request and response headers to drop, such as `range` or `etag`.
     pub ignored_headers: Vec<&'static str>,
     /// The number of upcoming requests that fail with status 429.
@@ -151,6 +153,9 @@ impl WebServerState {
             self.throttled_requests -= 1;
             let delay = self.retry_after_seconds;
             return empty(&delay.map_or("429".to_owned(), |it| format!("429\nretry-after: {it}")));
+        }
+        if let Some(head) = self.head_override.as_ref().filter(|_| is_head) {
+            return empty(head);
         }
         let mut overrides = self.overrides.iter();
         if let Some((_, head)) = overrides.find(|(part, _)| target.contains(*part)) {

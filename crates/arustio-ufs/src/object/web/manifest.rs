@@ -3,9 +3,13 @@
 //! The URI is that of the manifest, a text file with one path per line, relative to the manifest's
 //! directory. Sizes and versions come from the server: a listing sends a `HEAD` request for each
 //! file, and a read checks the `ETag` of its response.
+//!
+//! A listing omits a file only if the server's response is definite and concerns that file. Any other
+//! failure fails the listing, because the namespace removes the files that a listing omits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::{ErrorKind, UfsKey};
 use async_trait::async_trait;
@@ -76,6 +80,7 @@ impl UfsProvider for HttpsProvider {
             manifest_url,
             manifest: Mutex::default(),
             head_permits: Semaphore::new(HEAD_CONCURRENCY),
+            rejects_head: AtomicBool::new(false),
         }))))
     }
 }
@@ -96,6 +101,8 @@ struct Site {
     /// The most recently downloaded manifest.
     manifest: Mutex<Option<Arc<Manifest>>>,
     head_permits: Semaphore,
+    /// Whether a `GET` has succeeded where a `HEAD` had not. Only `GET` is used from then on.
+    rejects_head: AtomicBool,
 }
 
 impl Site {
@@ -160,9 +167,67 @@ impl Site {
     /// Returns the metadata of the file `key` from the server, without checking the manifest.
     async fn stat(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
         let _permit = self.head_permits.acquire().await;
-        let response = self.request(Method::HEAD, key, HeaderMap::new()).await?;
-        let entry = response.map(|response| self.entry(key, response.headers()));
-        entry.transpose()
+        // A server rejects `HEAD` in many ways, and so does a URL that is signed only for `GET`.
+        if !self.rejects_head.load(Ordering::Relaxed) {
+            match self.request(Method::HEAD, key, HeaderMap::new()).await {
+                Ok(Some(response)) => {
+                    if let Ok(entry) = self.entry(key, response.headers()) {
+                        return Ok(Some(entry));
+                    }
+                }
+                Err(
+                    error @ (UfsError::Busy { .. }
+                    | UfsError::RateLimited { .. }
+                    | UfsError::Timeout { .. }
+                    | UfsError::Unreachable { .. }),
+                ) => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        let entry = self.stat_with_get(key).await?;
+        self.rejects_head
+            .fetch_or(entry.is_some(), Ordering::Relaxed);
+        Ok(entry)
+    }
+
+    /// Returns the metadata of the file `key` from a request for its first byte.
+    async fn stat_with_get(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
+        let first_byte = optional_headers([(header::RANGE, Some(range_header(&(0..1))))]);
+        let mut response = self.request(Method::GET, key, first_byte).await?;
+        let status = response.as_ref().map(HttpResponse::status);
+        if status == Some(StatusCode::RANGE_NOT_SATISFIABLE) {
+            // The file is empty, and this response need not have its ETag.
+            response = self.request(Method::GET, key, HeaderMap::new()).await?;
+        }
+        let Some(response) = response else {
+            return Ok(None);
+        };
+        let entry = self.entry(key, response.headers())?;
+        if response.status() == StatusCode::PARTIAL_CONTENT {
+            // The connection can be reused only after the body has been read.
+            let _ = self
+                .fetcher
+                .buffer(&self.file_location(key), response)
+                .await;
+        }
+        Ok(Some(entry))
+    }
+
+    /// Returns whether the server still serves one of a few files: `readable`, or one from the
+    /// start, the middle or the end of `manifest`. If not, a failure is not that of a single file.
+    async fn serves_any(&self, manifest: &Manifest, readable: Option<&UfsKey>) -> Result<bool> {
+        let mut keys = manifest.files.keys();
+        let middle = keys.clone().nth(keys.len() / 2);
+        let samples = [keys.next(), middle, keys.next_back()];
+        let keys = Vec::from_iter([readable].into_iter().chain(samples).flatten());
+        for key in keys {
+            match self.stat(key).await {
+                Ok(Some(_)) => return Ok(true),
+                Err(error) if !is_definite(&error) => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Ok(false)
     }
 
     fn entry(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
@@ -197,7 +262,7 @@ impl Site {
             405 => UfsError::Unsupported {
                 at: at.clone(),
                 what: "the request method",
-                instead: "allow GET and HEAD on the server",
+                instead: "allow GET on the server",
             },
             _ => self.fetcher.error(at, response),
         }
@@ -260,18 +325,42 @@ impl FileSource for Site {
         let limit = limit.min(LIST_PAGE_SIZE);
         let (found, mut page) = options.select_page(&manifest.files, after, limit);
         let keys: Vec<UfsKey> = found.into_iter().map(|(key, ())| key.clone()).collect();
-        let entries = try_join_all(keys.iter().map(|key| self.stat(key))).await?;
-        for (key, entry) in keys.iter().zip(entries) {
-            match entry {
-                Some(entry) => page.entries.push(entry),
-                None => page.skipped.push(Skipped {
-                    name: key.to_string(),
-                    reason: "it is in the manifest, but not on the server",
-                }),
+        let stats = keys.iter().map(|key| async move {
+            match self.stat(key).await {
+                Err(error) if !is_definite(&error) => Err(error),
+                result => Ok(result),
             }
+        });
+        let mut first_error = None;
+        for (key, result) in keys.iter().zip(try_join_all(stats).await?) {
+            let reason = match result {
+                Ok(Some(entry)) => {
+                    page.entries.push(entry);
+                    continue;
+                }
+                Ok(None) => "it is in the manifest, but not on the server",
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    "it is in the manifest, but the server rejects requests for it, or sends no \
+                     strong ETag or no size"
+                }
+            };
+            let name = key.to_string();
+            page.skipped.push(Skipped { name, reason });
+        }
+        let readable = page.entries.last().map(|entry| &entry.key);
+        if let Some(error) = first_error
+            && !self.serves_any(&manifest, readable).await?
+        {
+            return Err(error);
         }
         Ok(page)
     }
+}
+
+/// Returns whether `error` is a response that a retry would not change.
+fn is_definite(error: &UfsError) -> bool {
+    !error.is_transient() || matches!(error, UfsError::InvalidResponse { .. })
 }
 
 /// Returns the paths in a manifest, or the number of its first invalid line.

@@ -418,7 +418,7 @@ async fn rejected_requests_and_unusable_responses_are_explained() {
     let server = server().await;
     for (uri, response, expected) in [
         (SITE, "403", "the files must be public"),
-        (SITE, "405", "allow GET and HEAD"),
+        (SITE, "405", "allow GET on"),
         (SITE, "200\netag: W/\"weak\"", "enable ETags"),
         (
             SITE,
@@ -462,6 +462,62 @@ async fn listing_follows_the_manifest_across_pages_and_skips_missing_files() {
     let listed = list(&*ufs, UfsListOptions::all("")).await.unwrap();
     assert_eq!(listed, ["with space?#%"]);
     assert_eq!(read(&*ufs, &listed[0], None).await.unwrap(), b"odd");
+}
+
+#[tokio::test]
+async fn u3_listing_skips_and_reports_a_file_that_cannot_be_read() {
+    let server = server().await;
+    let ufs = open(&request(&server, SITE, &[]));
+    let redirect_loop = "302\nlocation: /data/a";
+    for response in ["401", "403", "451", "200\netag: W/\"a\"", redirect_loop] {
+        server.state().overrides = [("/data/a".to_owned(), response.to_owned())].into();
+        let pages = ufs.list(UfsListOptions::all(""));
+        let pages: Vec<ListPage> = pages.try_collect().await.unwrap();
+        assert_eq!(pages[0].entries.len(), FILES.len() - 1, "{response}");
+        assert_eq!(pages[0].skipped[0].name, "a");
+        // A page can consist of that file.
+        let listed = list(&*ufs, UfsListOptions::all("a")).await;
+        assert!(listed.unwrap().is_empty());
+        assert!(ufs.head(&UfsKey::new("a")).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn listing_fails_instead_of_omitting_a_file_that_may_still_be_readable() {
+    let server = server().await;
+    let ufs = open(&request(&server, SITE, &[]));
+    for status in ["408", "429", "500", "502", "503"] {
+        server.state().overrides = [("/data/z".to_owned(), status.to_owned())].into();
+        let error = list(&*ufs, UfsListOptions::all("")).await.unwrap_err();
+        assert!(error.is_transient(), "{status}: {error}");
+    }
+    // A firewall that blocks this client denies every file.
+    let denied = FILES.map(|(path, _)| (format!("/data/{path}"), "403".to_owned()));
+    server.state().overrides = denied.into();
+    let listed = list(&*ufs, UfsListOptions::level("dir/")).await;
+    assert_fails(listed, &["the files must be public"]);
+}
+
+#[tokio::test]
+async fn server_that_rejects_head_is_listed_with_one_byte_per_file() {
+    let server = server().await;
+    for response in ["400", "403", "404", "405", "500", "501", "200"] {
+        server.state().head_override = Some(response.to_owned());
+        let ufs = open(&request(&server, SITE, &[]));
+        for (path, content) in FILES {
+            let entry = ufs.head(&UfsKey::new(path)).await.unwrap().unwrap();
+            assert_eq!(entry.size, content.len() as u64, "{response}");
+            let whole = read_version(&*ufs, path, None, Some(entry.version)).await;
+            assert_eq!(whole.unwrap(), content);
+        }
+        server.state().requests.clear();
+        server.state().bytes_sent = 0;
+        let all = list(&*ufs, UfsListOptions::all("")).await.unwrap();
+        assert_eq!(all, FILES.map(|(path, _)| path));
+        // The manifest takes one request, and the empty file two.
+        assert_eq!(server.state().requests.len(), FILES.len() + 2);
+        assert_eq!(server.state().bytes_sent, FILES.len() - 1);
+    }
 }
 
 #[tokio::test]
