@@ -5,6 +5,7 @@
 
 pub(crate) mod builder;
 mod copy;
+mod delete;
 mod explain;
 mod files;
 mod fuse_support;
@@ -47,12 +48,12 @@ use crate::effects::pending::RecoveryScanState;
 use crate::error::{FsError, Result};
 use crate::fs::identity::CallerIdentity;
 use crate::fs::{
-    CacheControl, Copied, CreateOptions, DeleteOptions, DeleteSummary, FileCopyOptions,
-    FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder, ListOptions,
-    LoadEvent, LoadOptions, MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest,
-    OpenOptions, PathConfView, PendingItem, PendingReport, PinOptions, RecoveryControl,
-    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
-    UnmountSummary, Usage, UsageOptions,
+    CacheControl, Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
+    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder,
+    ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck, MountControl, MountOutcome,
+    MountRequest, OpenOptions, PathConfView, PendingItem, PendingReport, PinOptions,
+    RecoveryControl, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
+    SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
@@ -285,7 +286,13 @@ impl FileSystem for Client {
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
         let status = self.query(path, |it, path| async move {
-            Ok(it.namespace.stat_with(&path, &options).await?.status)
+            let found = if options.follow_links {
+                let options = options.resolve_link(true);
+                it.namespace.stat_following(&path, &options).await
+            } else {
+                it.namespace.stat_with(&path, &options).await
+            };
+            Ok(found?.status)
         });
         let status = status.instrument(timing::operation("stat", path)).await;
         status.map_err(|error| error.at(path).during("stat"))
@@ -359,6 +366,14 @@ impl FileSystem for Client {
         });
         let removed = removed.instrument(timing::operation("delete", path)).await;
         removed.map_err(|error| error.at(path).during("remove"))
+    }
+
+    async fn delete_files(
+        &self,
+        targets: Vec<DeleteTarget>,
+        prune_below: Option<&FsPath>,
+    ) -> Vec<Result<DeleteOutcome>> {
+        self.delete_targets(targets, prune_below).await
     }
 
     async fn update_attributes(

@@ -31,6 +31,7 @@ struct Inner {
     message: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
     busy: bool,
+    link_loop: bool,
     /// Whether the change to the namespace was already applied when the operation failed.
     applied: bool,
 }
@@ -46,6 +47,7 @@ impl FsError {
             message: message.into(),
             source: None,
             busy: false,
+            link_loop: false,
             applied: false,
         }))
     }
@@ -55,6 +57,14 @@ impl FsError {
     pub fn busy(message: impl Into<String>) -> Self {
         let mut error = Self::new(ErrorKind::Conflict, message);
         error.0.busy = true;
+        error
+    }
+
+    /// Creates the `InvalidPath` error for a path whose symbolic links do not end.
+    pub(crate) fn link_loop(path: &FsPath) -> Self {
+        let message = "too many levels of symbolic links; they probably form a loop";
+        let mut error = Self::on(ErrorKind::InvalidPath, path, message);
+        error.0.link_loop = true;
         error
     }
 
@@ -156,6 +166,11 @@ impl FsError {
         self.0.busy
     }
 
+    /// Returns `true` if this `InvalidPath` error is caused by a loop of symbolic links.
+    pub fn is_link_loop(&self) -> bool {
+        self.0.link_loop
+    }
+
     /// Marks an error that occurred after the namespace accepted the change, so that the operation
     /// is not started again.
     #[must_use]
@@ -167,6 +182,13 @@ impl FsError {
     /// Returns the store's error, if that is the cause.
     pub(crate) fn store_error(&self) -> Option<&UfsError> {
         self.source()?.downcast_ref()
+    }
+
+    /// Returns the HTTP status and the S3 error code, if the store has rejected a request because of
+    /// an object's tags, encryption or storage class.
+    #[doc(hidden)]
+    pub fn s3_error(&self) -> Option<(u16, &str)> {
+        self.store_error()?.s3_error()
     }
 
     /// Returns whether the client has already retried the store for as long as it should.

@@ -10,6 +10,7 @@
 
 mod control;
 mod copy;
+mod delete;
 mod explanation;
 pub(crate) mod fuse_support;
 pub(crate) mod identity;
@@ -32,15 +33,16 @@ use futures::stream::BoxStream;
 
 pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use copy::{Copied, CopyCallback, FileCopyOptions};
+pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use explanation::{CachedRange, Explanation, ReadCost};
 pub use location::{FileLocation, NodeShare};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
-    LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove,
-    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
-    ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
-    UnmountSummary, Usage, UsageOptions, WriteStats,
+    CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, KeyRequest, LeaseHolder, ListOptions,
+    LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest,
+    ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions,
+    Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
+    SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };
 pub use shard::Shard;
 
@@ -78,7 +80,8 @@ use crate::error::Result;
 pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Opens a file for reading. The reader is pinned to one version of the file.
     ///
-    /// Symbolic links are never followed, in any path component. Reading a link returns its target.
+    /// Symbolic links are followed only with [`OpenOptions::follow_links`]. Otherwise reading a link
+    /// returns its target.
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
@@ -219,6 +222,23 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// entries and [`DeleteOptions::recursive`] is not set. Deleting a mount point, or a tree that
     /// contains one, is rejected.
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary>;
+
+    /// Deletes files and directory markers as an object store deletes keys, and returns the result
+    /// of each target in order. A target that fails or waits affects no other. In S3, 1,000
+    /// neighboring files take six requests (guarantee P9).
+    ///
+    /// With `prune_below`, this also removes the directories under that path which are left without
+    /// entries or markers, as [`Client::prune_dirs`](crate::Client::prune_dirs) does. If the future
+    /// is dropped, any of the targets may have been deleted.
+    ///
+    /// # Errors
+    /// A target fails with `InvalidArgument` if a directory hides its object (guarantee U3), and
+    /// otherwise like [`delete`](Self::delete). A missing target is not an error.
+    async fn delete_files(
+        &self,
+        targets: Vec<DeleteTarget>,
+        prune_below: Option<&FsPath>,
+    ) -> Vec<Result<DeleteOutcome>>;
 
     /// Changes the mode, owner, group or modification time of `path`. Attributes that are not set
     /// in `change` keep their values.

@@ -4,11 +4,15 @@
 //! returns ([`crate::effects`]). It must run as a [change](ClientTasks::change), which is not
 //! interrupted between the two.
 
+mod attributes;
+mod batch_delete;
 pub(crate) mod commands;
+pub(crate) mod links;
 pub(crate) mod list;
 mod markers;
 mod mount;
 mod pins;
+mod prune;
 mod stat;
 mod usage;
 
@@ -21,13 +25,14 @@ use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Quer
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, SessionId};
 use arustio_ufs::probe::check_delete_permission;
 use futures::TryStreamExt as _;
+use tokio::time::Instant;
 
 use crate::cache::BlockCache;
 use crate::effects::{EffectRunner, SMALL_REQUEST_DEADLINE};
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
-    DeleteOptions, DeleteSummary, MkdirOptions, ObjectsMove, RenameOptions, RenameSummary,
-    SyncOptions, SyncSummary,
+    DeleteOptions, DeleteSummary, KeyRequest, MkdirOptions, ObjectsMove, RenameOptions,
+    RenameSummary, SyncOptions, SyncSummary,
 };
 use crate::metadata::status_cache::StatusCache;
 use crate::metadata::{MetadataClient, unexpected};
@@ -111,7 +116,7 @@ impl NamespaceOps {
         sync_policy: SyncPolicy,
         guards: &[Guard],
     ) -> Result<FileStatus> {
-        self.lookup(path, sync_policy, guards, false).await
+        self.lookup(path, sync_policy, guards, false, None).await
     }
 
     /// Implements [`stat_guarded`](Self::stat_guarded). If `headers` is set, the status of a file
@@ -122,6 +127,7 @@ impl NamespaceOps {
         sync_policy: SyncPolicy,
         guards: &[Guard],
         headers: bool,
+        key_request: Option<KeyRequest>,
     ) -> Result<FileStatus> {
         let unguarded = |error: FsError| error.unguarded(guards);
         if sync_policy == SyncPolicy::StaleOk {
@@ -151,6 +157,7 @@ impl NamespaceOps {
         // The missing path that another task or client has synced since the namespace was queried.
         let mut synced_by_peer = None;
         let mut blocker_checked = false;
+        let mut by_key_at: Option<Instant> = None;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
             let response = match self.metadata.query_status(path, guards, headers).await {
                 Err(error)
@@ -164,7 +171,13 @@ impl NamespaceOps {
             };
             match response {
                 QueryResponse::Status(status) => {
-                    if refreshed {
+                    // A lookup by key checks the file together with its missing ancestors.
+                    let is_checked =
+                        by_key_at.is_some_and(|at| UfsSync::synced_within(&status, at.elapsed()));
+                    if by_key_at.is_some() {
+                        self.ufs_sync.expect_scattered_files();
+                    }
+                    if refreshed || is_checked {
                         return Ok(status);
                     }
                     let is_outdated = if force {
@@ -182,10 +195,20 @@ impl NamespaceOps {
                 }
                 QueryResponse::Absent(absent) => {
                     let missing = absent.dir.join(&absent.name)?;
+                    by_key_at = key_request.map(|_| Instant::now());
                     let outcome = if force && !refreshed {
-                        self.ufs_sync.sync_missing(&absent, true).await.map(Some)
+                        let sync = match key_request {
+                            Some(request) => {
+                                self.ufs_sync.sync_by_key(path, &absent, request, true)
+                            }
+                            None => self.ufs_sync.sync_missing(&absent, true),
+                        };
+                        sync.await.map(Some)
                     } else {
-                        self.ufs_sync.revalidate_missing(&absent, is_strict).await
+                        let by_key = key_request.map(|request| (path, request));
+                        self.ufs_sync
+                            .revalidate_missing(&absent, by_key, is_strict)
+                            .await
                     };
                     match outcome.map_err(unguarded)?.ok_or_else(|| not_found(path))? {
                         SyncOutcome::Updated => {}
@@ -223,7 +246,7 @@ impl NamespaceOps {
         guards: &[Guard],
     ) -> Result<FileStatus> {
         for _ in 0..MAX_HEAD_CHECKS {
-            let status = self.lookup(path, sync_policy, guards, true).await?;
+            let status = self.lookup(path, sync_policy, guards, true, None).await?;
             if status.is_dir() || status.headers.is_some() {
                 return Ok(status);
             }
@@ -529,6 +552,7 @@ impl NamespaceOps {
             recursive: options.recursive,
             arustio_only: options.arustio_only,
             proofs,
+            version: options.version.clone(),
         };
         let removed = match self.commands.execute(depth, &build_command).await {
             Err(error)

@@ -44,6 +44,15 @@ use crate::namespace::NamespaceOps;
 use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 
+/// What a read does with a symbolic link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LinkPolicy {
+    /// Reads the link itself, which contains its target.
+    Keep,
+    /// Reads the file that the link leads to (N15).
+    Follow,
+}
+
 /// Opens files and reads their data from block nodes or from the store.
 #[derive(Debug)]
 pub(crate) struct ReadPath {

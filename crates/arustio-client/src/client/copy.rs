@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{ErrorKind, FsPath, ObjectHeaders};
-use arustio_ufs::ObjectTags;
+use arustio_types::{ContentMd5, Encryption, ErrorKind, FsPath, ObjectHeaders};
+use arustio_ufs::{ObjectTags, StorageOptions};
 use futures::TryStreamExt as _;
 
 use super::Client;
@@ -48,6 +48,19 @@ impl Client {
         let status = status.clone();
         self.call(|it| async move { it.write.source_tags(&status).await })
             .await
+    }
+
+    /// Replaces the tags of a file or a directory marker, without rewriting its object.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` for any tags outside S3 stores, `InvalidArgument` if the store rejects
+    /// them, and `Conflict` if the path is renamed concurrently.
+    #[doc(hidden)]
+    pub async fn set_object_tags(&self, path: &FsPath, tags: ObjectTags) -> Result<()> {
+        let set = self.change(path, |it, path| async move {
+            Box::pin(it.namespace.set_tags(&path, &tags)).await
+        });
+        set.await.map_err(|error| error.at(path).during("tag"))
     }
 
     pub(super) async fn copy_file(
@@ -106,6 +119,7 @@ impl Client {
         } else {
             // A caller may delete the source next, so cached metadata is not good enough.
             let current = StatOptions::new().refresh(true).resolve_headers(true);
+            let current = current.follow_links(options.follow_links);
             Arc::new(self.stat(from, current).await?)
         };
         if source.is_dir() {
@@ -159,12 +173,16 @@ impl FileCopy<'_> {
         // A source without headers leaves the content type to the extension. An edit would take the
         // headers of the file that it replaces instead.
         let kept = source.headers.as_deref().cloned().unwrap_or_default();
+        let kept = kept.without_storage();
         let is_explicit = kept != ObjectHeaders::default() || precondition.version().is_some();
         let mut create = CreateOptions::new()
             .precondition(precondition)
             .parents(options.parents)
             .guards(options.guards.clone())
             .length(source.size)
+            .md5(known_md5(source))
+            .tags(options.tags.clone())
+            .storage(with_checksum_of(source, options.storage.clone()))
             .mode(source.mode & 0o777)
             .headers(options.headers.clone().or(is_explicit.then_some(kept)));
         if options.replace_mode {
@@ -182,8 +200,6 @@ impl FileCopy<'_> {
     /// Gives `writer` the data and the tags of `source`.
     async fn fill(&mut self, writer: &mut Writer, source: &Arc<FileStatus>) -> Result<ReadStats> {
         let mounted = writer.mounted()?;
-        let tags = self.options.tags.clone();
-        mounted.check_tags(self.to, tags.as_ref())?;
         let write = &self.client.services.write;
         let key = writer.key()?;
         if !self.must_stream
@@ -194,11 +210,8 @@ impl FileCopy<'_> {
             writer.copy_from(object, Arc::clone(&self.progress)).await?;
             return Ok(ReadStats::default());
         }
-        if mounted.ufs.capabilities().tags {
-            writer.set_tags(match tags {
-                Some(tags) => tags,
-                None => self.client.object_tags(source).await?,
-            });
+        if mounted.ufs.capabilities().tags && self.options.tags.is_none() {
+            writer.set_tags(self.client.object_tags(source).await?);
         }
         let streams = &mounted.copy_limits.streams;
         let _permit = streams.acquire(source.size.min(STREAM_BUFFER_BYTES)).await;
@@ -211,6 +224,26 @@ impl FileCopy<'_> {
         }
         Ok(reader.stats())
     }
+}
+
+/// Returns the MD5 of `file` if its ETag shows that. With SSE-KMS, the ETag only has that form.
+fn known_md5(file: &FileStatus) -> Option<ContentMd5> {
+    let encryption = file.headers.as_ref()?.storage.encryption.as_ref();
+    let etag = file
+        .etag()
+        .filter(|_| !encryption.is_some_and(Encryption::is_kms))?;
+    etag.parse().ok()
+}
+
+/// Returns `storage` with the checksum of `file`, unless it selects another algorithm. A checksum of
+/// parts does not apply to a copy, which has other parts.
+fn with_checksum_of(file: &FileStatus, mut storage: StorageOptions) -> StorageOptions {
+    let headers = file.headers.as_deref();
+    let checksum = headers.and_then(|it| it.storage.checksum.clone());
+    let algorithm = storage.checksum_algorithm;
+    storage.checksum = checksum
+        .filter(|it| !it.is_composite() && algorithm.is_none_or(|wanted| wanted == it.algorithm));
+    storage
 }
 
 /// Returns a sink that passes each increase of the total to `callback`. An attempt that starts again

@@ -20,6 +20,7 @@ use crate::fs::{
     CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, ListOptions,
     MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
+use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
 
 /// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
@@ -97,18 +98,27 @@ impl Client {
             }));
         }
         let mut slots: Vec<_> = results.iter_mut().filter(|result| result.is_ok()).collect();
-        let mut files = self.read_unordered(valid_paths);
+        let mut files = self.read_batched(valid_paths, LinkPolicy::Keep);
         while let Some((position, contents)) = files.next().await {
             *slots[position] = contents.map(Vec::from);
         }
         results
     }
 
-    /// Reads files like [`read_many`](Self::read_many), and returns each one with its position in
-    /// `paths` as soon as its batch is complete. The Python package uses this to avoid a copy.
+    /// Reads files like [`read_many`](Self::read_many), but follows symbolic links, and returns each
+    /// file with its position in `paths` as soon as its batch is complete. The Python package uses
+    /// this to avoid a copy.
     #[doc(hidden)]
     pub fn read_unordered(&self, paths: Vec<FsPath>) -> BoxStream<'static, (usize, Result<Bytes>)> {
-        let batches = Arc::clone(&self.services.read).read_batches(paths.clone());
+        self.read_batched(paths, LinkPolicy::Follow)
+    }
+
+    fn read_batched(
+        &self,
+        paths: Vec<FsPath>,
+        links: LinkPolicy,
+    ) -> BoxStream<'static, (usize, Result<Bytes>)> {
+        let batches = Arc::clone(&self.services.read).read_batches(paths.clone(), links);
         let files = batches.flat_map(|(start, results)| stream::iter((start..).zip(results)));
         let with_context = move |(position, contents): (usize, Result<Bytes>)| {
             let contents = contents.map_err(|error| error.at(&paths[position]).during("read"));

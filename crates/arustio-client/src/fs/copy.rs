@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arustio_types::ObjectHeaders;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_ufs::ObjectTags;
+use arustio_ufs::{ObjectTags, StorageOptions};
 
 use super::options::{Precondition, ReadStats};
 use crate::setters;
@@ -28,6 +28,9 @@ pub struct FileCopyOptions {
     pub keep_modified: bool,
     /// Gives the copy the owner and group of its source, if that has any. Default: `false`.
     pub keep_owner: bool,
+    /// Copies the file that a symbolic link leads to instead of the link, as
+    /// [`StatOptions::follow_links`](crate::StatOptions::follow_links) finds it. Default: `false`.
+    pub follow_links: bool,
     /// Paths that must still resolve to given file ids when the write starts. The copy fails with
     /// `Moved` if one does not.
     pub guards: Vec<Guard>,
@@ -35,6 +38,8 @@ pub struct FileCopyOptions {
     pub headers: Option<ObjectHeaders>,
     /// The tags of the copy. The default, `None`, keeps the source's.
     pub tags: Option<ObjectTags>,
+    /// The encryption and storage class of the copy. It never inherits those of the source.
+    pub storage: StorageOptions,
     /// Copies exactly the version in this status, which must come from a `stat` with
     /// [`resolve_headers`](crate::StatOptions::resolve_headers). The copy fails with `Stale` if that
     /// version no longer exists. The default, `None`, checks the store for the current version.
@@ -51,9 +56,11 @@ setters!(FileCopyOptions {
     parents: bool,
     keep_modified: bool,
     keep_owner: bool,
+    follow_links: bool,
     guards: Vec<Guard>,
     headers: impl Into<Option<ObjectHeaders>>,
     tags: impl Into<Option<ObjectTags>>,
+    storage: StorageOptions,
     version: impl Into<Option<Arc<FileStatus>>>,
     progress: impl Into<Option<CopyCallback>>,
 });

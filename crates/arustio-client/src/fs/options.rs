@@ -11,9 +11,11 @@ use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{BlockSize, ContentId, ErrorKind, FileId, FsPath, ObjectHeaders};
+use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
 
 use super::shard::Shard;
+use arustio_ufs::{ObjectTags, StorageOptions};
+
 use crate::error::FsError;
 use crate::setters;
 
@@ -40,12 +42,20 @@ pub struct OpenOptions {
     /// `HEAD`. An empty read only confirms the version. With `current`, a fully cached file is
     /// confirmed too. Default: `false`.
     pub revalidate: bool,
+    /// Looks up the path as [`StatOptions::key_request`] specifies. Default: `None`.
+    pub key_request: Option<KeyRequest>,
+    /// Follows symbolic links, as [`StatOptions::follow_links`] does. A link that is known only from
+    /// a listing is recognized by the first read, so read before you request the reader's status.
+    /// It has no effect with `version`. Default: `false`.
+    pub follow_links: bool,
 }
 
 setters!(OpenOptions {
+    follow_links: bool,
     current: bool,
     revalidate: bool,
     resolve_headers: bool,
+    key_request: impl Into<Option<KeyRequest>>,
     stale_ok: bool,
     version: impl Into<Option<Arc<FileStatus>>>,
 });
@@ -90,6 +100,9 @@ pub struct CreateOptions {
     ///
     /// In every other case, including `None`, the file gets a fresh id.
     pub id: Option<FileId>,
+    /// The MD5 of the data, which becomes the file's [ETag](FileStatus::etag) unless the store
+    /// returns one of that form. It is not verified. Default: `None`.
+    pub md5: Option<ContentMd5>,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
@@ -100,6 +113,12 @@ pub struct CreateOptions {
     /// With `None`, an edit keeps the old headers. Any other write to S3 gets a content type from
     /// the file's extension.
     pub headers: Option<ObjectHeaders>,
+    /// The tags of the object. With any, the call fails with `Unsupported` outside S3 stores. With
+    /// `None`, only an edit that keeps the headers has tags.
+    pub tags: Option<ObjectTags>,
+    /// The encryption, storage class and checksum of the object. An encryption, or another class than
+    /// `STANDARD`, fails with `Unsupported` outside S3 stores.
+    pub storage: StorageOptions,
 }
 
 setters!(CreateOptions {
@@ -113,7 +132,10 @@ setters!(CreateOptions {
     mode: impl Into<Option<u32>>,
     attributes: AttributeChange,
     id: impl Into<Option<FileId>>,
+    md5: impl Into<Option<ContentMd5>>,
     headers: impl Into<Option<ObjectHeaders>>,
+    tags: impl Into<Option<ObjectTags>>,
+    storage: StorageOptions,
     guards: Vec<Guard>,
 });
 
@@ -170,6 +192,10 @@ pub struct StatOptions {
     /// `maybe_link` is still set only if the store no longer has the listed version and a write to
     /// the path is pending.
     pub resolve_link: bool,
+    /// Follows symbolic links in every component, and returns the status and the path of the entry
+    /// that they lead to (guarantee N15). Fails with `PermissionDenied` if a link leads out of its
+    /// mount, and with `InvalidPath` for a [loop](FsError::is_link_loop). Implies `resolve_link`.
+    pub follow_links: bool,
     /// Sets [`FileStatus::headers`] if the path is a file. For an object that is known only from a
     /// listing, this takes one `HEAD` request, which is sent even with `stale_ok` and whose result
     /// all clients share (guarantee S8).
@@ -179,6 +205,10 @@ pub struct StatOptions {
     /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
     /// sample of the directory has no link, or if the store is down.
     pub defer_to_read: bool,
+    /// Checks a path that the namespace lacks with this one request for its key, instead of a `HEAD`
+    /// and a `LIST` for each unknown component. A directory that is only in the store may then be
+    /// reported as missing, so set it only if the path must be a file.
+    pub key_request: Option<KeyRequest>,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
@@ -187,12 +217,24 @@ pub struct StatOptions {
 setters!(StatOptions {
     current: bool,
     defer_to_read: bool,
+    key_request: impl Into<Option<KeyRequest>>,
     stale_ok: bool,
     refresh: bool,
     resolve_link: bool,
+    follow_links: bool,
     resolve_headers: bool,
     guards: Vec<Guard>,
 });
+
+/// The request with which a lookup finds a file in its store; see [`StatOptions::key_request`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyRequest {
+    /// A `HEAD`.
+    Head,
+    /// A `GET`, whose body serves a read of the whole file that this client starts immediately.
+    /// A `HEAD` is sent instead unless the file is likely to be small.
+    Get,
+}
 
 /// Options for [`FileSystem::list`](crate::FileSystem::list). The default lists all direct entries
 /// of the directory.
@@ -351,6 +393,8 @@ pub struct DeleteOptions {
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
+    /// The version that the file must have. The request fails with `Moved` if it has another.
+    pub(crate) version: Option<arustio_types::ObjectVersion>,
 }
 
 setters!(DeleteOptions {

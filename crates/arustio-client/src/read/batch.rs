@@ -26,8 +26,10 @@ use tracing::Instrument as _;
 use super::reader::read_to_end;
 use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
+use crate::fs::StatOptions;
 use crate::namespace::SyncPolicy;
-use crate::read::ReadPath;
+use crate::namespace::links::may_involve_link;
+use crate::read::{LinkPolicy, ReadPath};
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::MountCounters;
 
@@ -51,6 +53,7 @@ impl ReadPath {
     pub(crate) fn read_batches(
         self: Arc<Self>,
         paths: Vec<FsPath>,
+        links: LinkPolicy,
     ) -> BoxStream<'static, (usize, Vec<Result<Bytes>>)> {
         let starts = (0..paths.len()).step_by(MAX_BATCH_BLOCKS);
         let metadata_error = Arc::new(OnceLock::new());
@@ -60,7 +63,8 @@ impl ReadPath {
             let read_path = Arc::clone(&self);
             let metadata_error = Arc::clone(&metadata_error);
             let paths = Arc::clone(&batch);
-            let read = async move { Ok(read_path.read_batch(&paths, &metadata_error).await) };
+            let read =
+                async move { Ok(read_path.read_batch(&paths, links, &metadata_error).await) };
             let read = Box::pin(read.instrument(timing::operation("read_many", &batch[0])));
             let tasks = self.tasks.clone();
             async move {
@@ -79,9 +83,13 @@ impl ReadPath {
     async fn read_batch(
         self: &Arc<Self>,
         paths: &[FsPath],
+        links: LinkPolicy,
         metadata_error: &OnceLock<FsError>,
     ) -> Vec<Result<Bytes>> {
         let mut statuses = self.stat_batch_cached(paths, metadata_error).await;
+        if links == LinkPolicy::Follow {
+            self.follow_known_links(paths, &mut statuses).await;
+        }
         self.audit_opens(&mut statuses, metadata_error).await;
         let cached = self.read_cached_files(&statuses).await;
         self.prepare_store_reads(&statuses, &cached).await;
@@ -90,13 +98,16 @@ impl ReadPath {
         let mut large_reads = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
             match (status, cached) {
-                (Ok(_), Some(bytes)) => results.push((position, Ok(bytes))),
-                (Ok(status), None) => {
+                (Ok(status), Some(bytes)) if links == LinkPolicy::Keep || !status.maybe_link => {
+                    results.push((position, Ok(bytes)));
+                }
+                (Ok(status), _) => {
                     let reads = match only_block(&status) {
                         Some(_) => &mut small_reads,
                         None => &mut large_reads,
                     };
-                    reads.push(async move { (position, Box::pin(self.read_single(status)).await) });
+                    let read = self.read_single(status, links);
+                    reads.push(Box::pin(async move { (position, read.await) }));
                 }
                 (Err(error), _) => results.push((position, Err(error))),
             }
@@ -107,6 +118,21 @@ impl ReadPath {
         );
         results.extend(small.into_iter().chain(large));
         in_order(results)
+    }
+
+    /// Replaces the result of each path that has a symbolic link with that of its target. Afterward,
+    /// `maybe_link` is set only for the files that a single read has to check.
+    async fn follow_known_links(&self, paths: &[FsPath], statuses: &mut [Result<FileStatus>]) {
+        let mut lookups = Vec::new();
+        for (path, result) in paths.iter().zip(statuses) {
+            if may_involve_link(result.as_ref()) {
+                let lookup = self.namespace.follow_links(path, &StatOptions::new());
+                lookups.push(async move { *result = lookup.await.map(|found| found.status) });
+            } else if let Ok(status) = result {
+                self.ufs_sync.complete_from_reads(status, false);
+            }
+        }
+        join_all(lookups).await;
     }
 
     /// Records the files on mounts with `audit_opens` in the audit log, which takes one RPC.
@@ -293,8 +319,8 @@ impl ReadPath {
         batch.positions.into_iter().zip(contents).collect()
     }
 
-    async fn read_single(self: &Arc<Self>, status: FileStatus) -> Result<Bytes> {
-        let reader = self.open_status(status).await?;
+    async fn read_single(self: &Arc<Self>, status: FileStatus, links: LinkPolicy) -> Result<Bytes> {
+        let reader = self.open_status(status, links).await?;
         read_to_end(&reader).await.map(Bytes::from)
     }
 }

@@ -21,7 +21,7 @@ use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
 use crate::namespace::SyncPolicy;
-use crate::read::ReadPath;
+use crate::read::{LinkPolicy, ReadPath};
 use crate::ufs_sync::UfsSync;
 
 /// The sizes of the files that `read_to_end` reads on demand, so that each takes one store request
@@ -40,6 +40,7 @@ impl ReadPath {
         let lookup = StatOptions::new()
             .stale_ok(options.stale_ok)
             .current(options.current)
+            .key_request(options.key_request)
             .resolve_headers(options.resolve_headers);
         let started = Instant::now();
         let mut has_requested_headers = false;
@@ -50,7 +51,11 @@ impl ReadPath {
             }
             Some(version) => FileStatus::clone(&version),
             None => {
-                let found = self.namespace.stat_with(path, &lookup).await?;
+                let found = if options.follow_links {
+                    self.namespace.stat_following(path, &lookup).await?
+                } else {
+                    self.namespace.stat_with(path, &lookup).await?
+                };
                 has_requested_headers = found.has_requested_headers;
                 found.status
             }
@@ -73,6 +78,7 @@ impl ReadPath {
         let mut pinned = Pinned::new(content);
         pinned.revalidates = options.revalidate;
         pinned.trusts_cache = !options.current;
+        pinned.follows_links = options.follow_links && !has_explicit_version;
         if has_explicit_version {
             // A caller that specifies a version must never get another one.
             pinned.switches_left = 0;
@@ -113,8 +119,13 @@ impl ReadPath {
 
     /// Opens the version of a file that `status` describes. The first read switches to the current
     /// version if this one no longer exists.
-    pub(super) async fn open_status(self: &Arc<Self>, status: FileStatus) -> Result<Reader> {
-        let pinned = Pinned::new(OpenContent::new(self, status).await?);
+    pub(super) async fn open_status(
+        self: &Arc<Self>,
+        status: FileStatus,
+        links: LinkPolicy,
+    ) -> Result<Reader> {
+        let mut pinned = Pinned::new(OpenContent::new(self, status).await?);
+        pinned.follows_links = links == LinkPolicy::Follow;
         Ok(self.reader(pinned))
     }
 
@@ -160,6 +171,8 @@ struct Pinned {
     revalidates: bool,
     /// Whether a fully cached version needs no such confirmation.
     trusts_cache: bool,
+    /// Whether the handle switches to the target if its file turns out to be a symbolic link.
+    follows_links: bool,
     /// How many more times the handle may switch to a newer version before it is revealed.
     switches_left: u32,
     /// Whether the store has reported that it has no noncurrent version with the content.
@@ -173,6 +186,7 @@ impl Pinned {
             revealed: false,
             revalidates: false,
             trusts_cache: true,
+            follows_links: false,
             switches_left: MAX_VERSION_SWITCHES,
             is_lost: false,
         }
@@ -191,9 +205,13 @@ impl Handle {
 
     /// Returns whether `length` bytes that `fetcher` has read may be returned to the caller, and if
     /// so fixes the handle to that version permanently. Returns `false` if a concurrent read has
-    /// since reopened the handle. Fails with `Stale` if the version fails its revalidation.
+    /// since reopened the handle. Fails with `Stale` if the version fails its revalidation, or is a
+    /// symbolic link that the handle has to follow.
     pub(crate) async fn commit_version(&self, fetcher: &Fetcher, length: usize) -> Result<bool> {
         let content = &fetcher.content;
+        if content.status.maybe_link && self.is_link_to_follow(&content.status).await? {
+            return Err(content.stale_error());
+        }
         let needs_check = {
             let pinned = self.pinned.lock();
             pinned.revalidates && !pinned.revealed && !content.is_confirmed()
@@ -216,6 +234,26 @@ impl Handle {
         let is_current = Arc::ptr_eq(&pinned.content, content);
         pinned.revealed |= is_current;
         Ok(is_current)
+    }
+
+    /// Returns whether the handle has to follow `file`, which was known only from a listing when it
+    /// was opened. Checking after the read spares a regular file a `HEAD`.
+    async fn is_link_to_follow(&self, file: &FileStatus) -> Result<bool> {
+        {
+            let pinned = self.pinned.lock();
+            if !pinned.follows_links || pinned.revealed {
+                return Ok(false);
+            }
+        }
+        let mut file = file.clone();
+        let read_path = &self.read_path;
+        read_path.ufs_sync.complete_from_reads(&mut file, false);
+        if !file.maybe_link {
+            return Ok(false);
+        }
+        let namespace = Arc::clone(&read_path.namespace);
+        let check = async move { namespace.turns_out_to_be_link(&file).await };
+        read_path.tasks.call(Box::pin(check)).await
     }
 
     /// Handles a failed read of `content`. Returns `true` if the read should be retried with a new
@@ -269,11 +307,17 @@ impl Handle {
         let namespace = &self.read_path.namespace;
         let path = &stale.path;
         let policy = SyncPolicy::IfExpired;
-        let status = if stale.headers.is_some() {
+        let has_headers = stale.headers.is_some();
+        let mut status = if has_headers {
             namespace.stat_with_headers(path, policy, &[]).await?
         } else {
             namespace.stat(path, policy).await?
         };
+        if status.is_link() && self.pinned.lock().follows_links {
+            let options = StatOptions::new().resolve_headers(has_headers);
+            status = namespace.follow_links(path, &options).await?.status;
+            self.read_path.audit_open(&status).await?;
+        }
         OpenContent::new(&self.read_path, status).await
     }
 

@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
-    Precondition, Result, StatOptions,
+    CacheControl as _, Client, CreateOptions, ErrorKind, FileCopyOptions, FileSystem as _,
+    ListOptions, LoadOptions, MountControl as _, MountRequest, OpenOptions, Precondition, Result,
+    StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::{Command, FileStatus};
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook};
 
@@ -102,6 +103,116 @@ async fn invalid_link_operations_are_rejected() {
         .unwrap();
     assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), "b");
     assert_fails(fs.read_link(&p("/data")).await, ErrorKind::InvalidArgument);
+}
+
+/// Reads `path` through a handle that follows links.
+async fn follow(fs: &Client, path: &str) -> Result<String> {
+    let options = OpenOptions::new().follow_links(true);
+    let file = fs.open_with(&p(path), options).await?;
+    let chunks: Vec<_> = file.stream(0..u64::MAX).try_collect().await?;
+    Ok(String::from_utf8(chunks.concat()).unwrap())
+}
+
+/// Reads `path` in a batch that follows links.
+async fn follow_in_batch(fs: &Client, path: &str) -> Result<String> {
+    let (_, bytes) = fs.read_unordered(vec![p(path)]).next().await.unwrap();
+    Ok(String::from_utf8(bytes?.to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn n15_links_are_followed_in_every_component_whatever_the_namespace_knows() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write_new("/data/run/9/model", "weights").await.unwrap();
+    for (target, path) in [
+        ("9/", "/data/run/latest"),
+        ("./run/latest/model", "/data/best"),
+        ("/data/best", "/data/run/absolute"),
+        // `..` is the parent of the link's target, not of the link.
+        ("run/latest", "/data/deep"),
+        ("deep/../9/model", "/data/up"),
+    ] {
+        link(&fs, target, path).await.unwrap();
+    }
+    for path in ["run/latest/model", "best", "run/absolute", "up"] {
+        let path = &format!("/data/{path}");
+        let status = fs
+            .stat(&p(path), StatOptions::new().follow_links(true))
+            .await;
+        assert_eq!(status.unwrap().path, p("/data/run/9/model"));
+        assert_eq!(follow(&fs, path).await.unwrap(), "weights");
+        assert_eq!(follow_in_batch(&fs, path).await.unwrap(), "weights");
+    }
+    for path in ["/data/run/latest/model", "/data/up"] {
+        let (_server, unlisted) = cluster.fresh_namespace().await;
+        assert_eq!(follow(&unlisted, path).await.unwrap(), "weights");
+        let (_server, listed) = cluster.fresh_namespace().await;
+        listed.sync_all("/data").await;
+        assert_eq!(follow(&listed, path).await.unwrap(), "weights");
+        let (_server, listed) = cluster.fresh_namespace().await;
+        listed.sync_all("/data").await;
+        assert_eq!(follow_in_batch(&listed, path).await.unwrap(), "weights");
+    }
+
+    let options = FileCopyOptions::new().follow_links(true);
+    let copy = p("/data/copy");
+    fs.copy_with(&p("/data/up"), &copy, options).await.unwrap();
+    assert_eq!(cluster.object("copy").as_deref(), Some("weights"));
+}
+
+#[tokio::test]
+async fn n15_a_link_never_leaves_its_mount_and_a_loop_ends() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    let mut stores = Vec::new();
+    for mount in ["/data/nested", "/data2"] {
+        let store = tempfile::TempDir::new().unwrap();
+        std::fs::write(store.path().join("f"), "secret").unwrap();
+        let uri = format!("file://{}", store.path().display());
+        fs.mount(MountRequest::new(p(mount), uri)).await.unwrap();
+        stores.push(store);
+    }
+    fs.write_new("/data/f", "x").await.unwrap();
+    for (target, kind) in [
+        ("../data2/f", ErrorKind::PermissionDenied),
+        ("../data2/missing", ErrorKind::PermissionDenied),
+        ("/data2/f", ErrorKind::PermissionDenied),
+        ("/data/../data2/f", ErrorKind::PermissionDenied),
+        ("nested/f", ErrorKind::PermissionDenied),
+        ("missing", ErrorKind::NotFound),
+        ("f/below", ErrorKind::NotADirectory),
+        (".", ErrorKind::IsADirectory),
+        ("l", ErrorKind::InvalidPath),
+        ("l/l", ErrorKind::InvalidPath),
+    ] {
+        link(&fs, target, "/data/l").await.unwrap();
+        for result in [
+            follow(&fs, "/data/l").await,
+            follow_in_batch(&fs, "/data/l").await,
+        ] {
+            let error = assert_fails(result, kind);
+            assert_eq!(error.is_link_loop(), kind == ErrorKind::InvalidPath);
+        }
+        fs.rm("/data/l").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn n15_following_links_costs_a_regular_file_no_request() {
+    let cluster = listed_directory().await;
+    let fs = cluster.client().await;
+    for number in 1..10 {
+        follow(&fs, &format!("/data/00{number}")).await.unwrap();
+        let path = format!("/data/01{number}");
+        follow_in_batch(&fs, &path).await.unwrap();
+    }
+    let requests = cluster.s3.stats().snapshot();
+    assert_eq!(requests.requests(S3Operation::GetObject), 18);
+    assert_eq!(requests.requests(S3Operation::HeadObject), 0);
+
+    // A load can cache a link without the namespace learning that it is one.
+    let load = fs.load(vec![p("/data/100"), p("/data/200")], LoadOptions::new());
+    load.try_collect::<Vec<_>>().await.unwrap();
+    assert_fails(follow(&fs, "/data/100").await, ErrorKind::NotFound);
+    assert_fails(follow_in_batch(&fs, "/data/200").await, ErrorKind::NotFound);
 }
 
 const LISTED_FILES: usize = 600;

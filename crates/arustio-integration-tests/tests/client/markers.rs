@@ -62,6 +62,29 @@ async fn u10_only_the_marker_key_is_written_and_deleted() {
 }
 
 #[tokio::test]
+async fn u10_a_rename_without_markers_leaves_only_the_keys_of_files() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let rename = async |from: &str, to: &str| {
+        with_timeout(fs.rename_without_markers(&p(from), &p(to))).await
+    };
+    fs.write_new("/data/a/b/f", "bytes").await.unwrap();
+    cluster.s3.stats().reset();
+    rename("/data/a/b/f", "/data/c/d/f").await.unwrap();
+    rename("/data/c/d", "/data/e/g/h").await.unwrap();
+    assert_eq!(cluster.keys(), ["e/g/h/f"]);
+    let requests = cluster.s3.stats().snapshot();
+    assert_eq!(requests.requests(S3Operation::PutObject), 0);
+
+    rename("/data/missing", "/data/new/f").await.unwrap_err();
+    rename("/data/e", "/data/e/new/e").await.unwrap_err();
+    let _store = mount_local(&fs).await;
+    rename("/data/e", "/local/new/e").await.unwrap_err();
+    assert_eq!(fs.names("/data").await.len(), 1);
+    assert!(fs.names("/local").await.is_empty());
+    assert!(fs.pending_ops().await.is_empty());
+}
+
+#[tokio::test]
 async fn u10_a_marker_that_the_store_does_not_delete_is_an_error_and_stays_visible() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_marker(&p("/data/d"), Overwrite).await.unwrap();

@@ -1,0 +1,163 @@
+//! Follows symbolic links for the callers that request it (N15).
+//!
+//! Every step is an ordinary lookup with the caller's identity, and none leaves the mount of the
+//! first link. A user who can write a link therefore cannot make another user read a different mount.
+
+use arustio_types::meta::FileStatus;
+use arustio_types::{ErrorKind, FsPath, MountId};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+use super::NamespaceOps;
+use super::stat::FoundStatus;
+use crate::error::{FsError, Result};
+use crate::fs::StatOptions;
+use crate::ufs_sync::tree::is_not_found;
+
+/// The maximum number of links that one lookup follows. It equals the limit of Linux.
+const MAX_LINKS: usize = 40;
+
+/// Returns whether following links could change the result of a lookup that did not follow them.
+pub(crate) fn may_involve_link(result: Result<&FileStatus, &FsError>) -> bool {
+    match result {
+        Ok(status) => status.is_link(),
+        Err(error) => error.kind() == ErrorKind::NotADirectory,
+    }
+}
+
+impl NamespaceOps {
+    /// Returns the status of the entry that `path` leads to. Unless `options` resolve links, a link
+    /// at `path` itself that is known only from a listing is returned as a file.
+    pub(crate) async fn stat_following(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+    ) -> Result<FoundStatus> {
+        let mut found = self.stat_with(path, options).await;
+        let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
+        if options.key_request.is_some() && found.as_ref().is_err_and(is_missing) {
+            // The request for the whole key does not show a link above it.
+            let by_component = options.clone().key_request(None);
+            found = self.stat_with(path, &by_component).await;
+        }
+        if may_involve_link(found.as_ref().map(|found| &found.status)) {
+            return self.follow_links(path, options).await;
+        }
+        found
+    }
+
+    /// Looks up `path`, which is or is under an entry that is not a directory, and follows the
+    /// links in it.
+    pub(crate) fn follow_links<'a>(
+        &'a self,
+        path: &'a FsPath,
+        options: &StatOptions,
+    ) -> BoxFuture<'a, Result<FoundStatus>> {
+        let options = options.clone().resolve_link(true).defer_to_read(false);
+        let options = options.key_request(None);
+        Box::pin(async move {
+            // The components that are left, with the next one last.
+            let mut names = Vec::new();
+            let mut found = self.find_leaf(path, &options, &mut names).await?;
+            let Some(mount) = found.status.mount else {
+                return self.stat_with(path, &options).await;
+            };
+            let mut links = 0;
+            loop {
+                let entry = &found.status;
+                let dir = if let Some(target) = &entry.target {
+                    links += 1;
+                    if links > MAX_LINKS {
+                        return Err(FsError::link_loop(path));
+                    }
+                    let (dir, rest) = self.start_of_target(path, entry, target, mount).await?;
+                    let components = rest.rsplit('/').filter(|name| !matches!(*name, "" | "."));
+                    names.extend(components.map(str::to_owned));
+                    dir
+                } else if names.is_empty() {
+                    return Ok(found);
+                } else if entry.is_dir() {
+                    entry.path.clone()
+                } else {
+                    let message = "it is a file, so no path under it exists";
+                    return Err(FsError::on(ErrorKind::NotADirectory, &entry.path, message));
+                };
+                let next = match names.pop().as_deref() {
+                    None => dir,
+                    Some("..") if dir == self.mount_point(mount).await? => {
+                        return Err(leaves_mount(path));
+                    }
+                    Some("..") => dir.parent().ok_or_else(|| leaves_mount(path))?,
+                    Some(name) => dir.join(name)?,
+                };
+                found = self.stat_with(&next, &options).await?;
+                if found.status.mount != Some(mount) {
+                    return Err(leaves_mount(path));
+                }
+            }
+        })
+    }
+
+    /// Returns whether `file`, which was known only from a listing, is a symbolic link. That takes
+    /// no store request if any client has read it from the store. During an outage it counts as a
+    /// regular file, so that cached data stays readable (R10).
+    pub(crate) async fn turns_out_to_be_link(&self, file: &FileStatus) -> Result<bool> {
+        let Some(mount) = file.mount else {
+            return Ok(false);
+        };
+        let options = StatOptions::new().resolve_link(true);
+        let stat = || self.stat_with(&file.path, &options).boxed();
+        match self.ufs_sync.unless_outage(mount, &file.path, stat).await {
+            Ok(found) => Ok(found.is_some_and(|found| found.status.is_link())),
+            Err(error) if error.is_outage() || is_not_found(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the entry at `path`, or the file above it. Pushes the components under that file.
+    async fn find_leaf(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+        names: &mut Vec<String>,
+    ) -> Result<FoundStatus> {
+        let mut path = path.clone();
+        loop {
+            match (self.stat_with(&path, options).await, path.parent()) {
+                (Err(error), Some(parent)) if error.kind() == ErrorKind::NotADirectory => {
+                    names.extend(path.name().map(str::to_owned));
+                    path = parent;
+                }
+                (found, _) => return found,
+            }
+        }
+    }
+
+    /// Returns the directory in which the `target` of `link` starts, and the target relative to it.
+    /// An absolute target is a path in the namespace. Errors name `requested`.
+    async fn start_of_target<'t>(
+        &self,
+        requested: &FsPath,
+        link: &FileStatus,
+        target: &'t str,
+        mount: MountId,
+    ) -> Result<(FsPath, &'t str)> {
+        if !target.starts_with('/') {
+            return Ok((link.path.parent().unwrap_or_else(FsPath::root), target));
+        }
+        let top = self.mount_point(mount).await?;
+        let rest = target.strip_prefix(top.as_str().trim_end_matches('/'));
+        let rest = rest.filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        Ok((top, rest.ok_or_else(|| leaves_mount(requested))?))
+    }
+
+    async fn mount_point(&self, mount: MountId) -> Result<FsPath> {
+        Ok(self.mounts.mounted(mount).await?.entry.spec.path.clone())
+    }
+}
+
+fn leaves_mount(path: &FsPath) -> FsError {
+    let message = "a symbolic link leads out of its mount, and is not followed; use the path of \
+                   its target instead";
+    FsError::on(ErrorKind::PermissionDenied, path, message)
+}
