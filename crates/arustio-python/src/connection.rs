@@ -7,13 +7,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_client::internal::user_settings::Overrides;
+use arustio_client::types::meta::command::CreateMode;
 use arustio_client::{
-    Builder, Bytes, CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions,
-    ErrorKind, FileCopyOptions, FileSystem as _, FsError, FsPath, ListOptions, LoadEvent,
-    LoadOptions, MkdirOptions, MountControl as _, MountRequest, OpenOptions, Precondition,
-    Principal, RenameOptions, UsageOptions,
+    Builder, Bytes, CacheControl as _, Client, ClientConfig, DeleteOptions, DeleteOutcome,
+    DeleteTarget, ErrorKind, FileSystem as _, FsError, FsPath, KeyRequest, ListOptions, LoadEvent,
+    LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
+    RenameOptions, StatOptions, SyncOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use pyo3::IntoPyObjectExt as _;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -24,9 +26,11 @@ use tokio::time::timeout;
 use crate::buffer::{Chunk, Destination};
 use crate::convert::{Info, info, parse};
 use crate::error::os_error;
-use crate::read::{Body, MAX_QUEUED_CHUNKS, Reader, collect, open_for_range, read_range};
+use crate::read::{
+    Body, MAX_QUEUED_CHUNKS, Reader, collect, open_for_range, read_options, read_range,
+};
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
-use crate::write::{Unfinished, Writer, append, write_file};
+use crate::write::{ObjectOptions, Unfinished, Writer, append, write_file};
 
 /// The most concurrent reads of `read_ranges`, and writes of `write_files`. It is enough to saturate
 /// a CPU core with small requests to a store with 30 ms of latency.
@@ -231,6 +235,19 @@ impl Connection {
         })
     }
 
+    fn download(&self, py: Python<'_>, path: &str) -> PyResult<(u64, Rows)> {
+        let runtime = self.runtime;
+        let options = read_options(KeyRequest::Get).current(true).revalidate(true);
+        let (range, chunks) = self.call(py, path, |fs, path| async move {
+            let file = fs.open_with(&path, options).await?;
+            read_range(&*file, 0, None).await
+        })?;
+        let rows = self.rows(MAX_QUEUED_CHUNKS, move |_| {
+            chunks.map_ok(move |bytes| Row::Chunk(Chunk { runtime, bytes }))
+        });
+        Ok((range.end, rows?))
+    }
+
     fn read_into(
         &self,
         py: Python<'_>,
@@ -301,9 +318,13 @@ impl Connection {
                     let file = files.entry(path).or_insert_with_key(|path: &String| {
                         let client = client.clone();
                         let path = path.clone();
-                        async move { client.open(path).await.map(Arc::new) }
-                            .boxed()
-                            .shared()
+                        async move {
+                            let options = read_options(KeyRequest::Head);
+                            let file = client.open_with(&FsPath::new(&path)?, options).await;
+                            file.map(Arc::new)
+                        }
+                        .boxed()
+                        .shared()
                     });
                     let file = file.clone();
                     async move {
@@ -322,15 +343,17 @@ impl Connection {
         path: &str,
         mode: char,
         length: Option<u64>,
+        object: Option<ObjectOptions>,
     ) -> PyResult<(Writer, u64)> {
         let runtime = self.runtime;
-        let options = CreateOptions::new()
-            .parents(true)
+        let object = object.unwrap_or_default();
+        let options = object
+            .for_create()
             .precondition(Precondition::overwrite_if(mode == 'w'))
             .length(length);
         let (file, position) = self.call(py, path, |fs, path| async move {
             let (file, position) = match mode {
-                'a' => append(&fs, &path).await?,
+                'a' => append(&fs, &path, &object).await?,
                 _ => (fs.create_with(&path, options).await?, 0),
             };
             Ok((Unfinished::new(runtime, file), position))
@@ -343,15 +366,19 @@ impl Connection {
         py: Python<'_>,
         files: Vec<(String, PyBackedBytes)>,
         overwrite: bool,
+        object: Option<ObjectOptions>,
     ) -> PyResult<()> {
+        let options = object.unwrap_or_default().for_create();
+        let options = options.precondition(Precondition::overwrite_if(overwrite));
         let mut writes = Vec::new();
         for (path, data) in &files {
             let client = self.client()?;
             let path = parse(path)?;
             let data = Bytes::copy_from_slice(data);
+            let options = options.clone();
             writes.push(
                 async move {
-                    let written = write_file(&client, &path, data, overwrite).await;
+                    let written = write_file(&client, &path, data, options).await;
                     written.map_err(|error| (path, error))
                 }
                 .boxed(),
@@ -366,19 +393,40 @@ impl Connection {
         written.map_err(|(path, error)| os_error(&error, Some(path.as_str())))
     }
 
-    fn stat(&self, py: Python<'_>, path: &str) -> PyResult<Info> {
+    fn stat(&self, py: Python<'_>, path: &str, follow_links: bool) -> PyResult<Info> {
+        let options = StatOptions::new()
+            .resolve_link(true)
+            .follow_links(follow_links);
         self.call(py, path, |fs, path| async move {
-            Ok(info(&fs.metadata(path).await?))
+            // One `HEAD` finds a file at any depth, but no directory.
+            let by_key = options.clone().key_request(KeyRequest::Head);
+            let status = match fs.stat(&path, by_key).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => fs.stat(&path, options).await,
+                status => status,
+            };
+            Ok(info(&status?))
         })
     }
 
-    fn refresh(&self, py: Python<'_>, path: &str) -> PyResult<()> {
-        let options = OpenOptions::new().current(true).revalidate(true);
+    fn is_directory(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
         self.call(py, path, |fs, path| async move {
-            match fs.open_with(&path, options).await {
-                Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(()),
-                reader => reader?.read_at(0, 0).await.map(drop),
+            Ok(fs.stat(&path, StatOptions::new()).await?.is_dir())
+        })
+    }
+
+    fn is_in_mount(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
+        self.call(py, path, |fs, path| async move {
+            Ok(fs.stat(&path, StatOptions::new()).await?.mount.is_some())
+        })
+    }
+
+    fn refresh(&self, py: Python<'_>, path: &str, with_entries: bool) -> PyResult<()> {
+        self.call(py, path, |fs, path| async move {
+            if with_entries {
+                return fs.sync(&path, SyncOptions::new()).await.map(drop);
             }
+            let status = fs.stat(&path, StatOptions::new().refresh(true)).await;
+            status.map(drop)
         })
     }
 
@@ -412,21 +460,41 @@ impl Connection {
         })
     }
 
+    fn rename_without_markers(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
+        let fs = self.client()?;
+        let source = parse(source)?;
+        let target = parse(target)?;
+        self.runtime.run(py, None, async move {
+            Box::pin(fs.rename_without_markers(&source, &target)).await
+        })
+    }
+
+    fn write_marker(&self, py: Python<'_>, path: &str) -> PyResult<()> {
+        self.call(py, path, |fs, path| async move {
+            let written = fs.write_marker(&path, CreateMode::Overwrite).await;
+            written.map(drop)
+        })
+    }
+
     fn copy(
         &self,
         py: Python<'_>,
         source: &str,
         target: &str,
         cancellation: &Cancellation,
+        follow_links: bool,
+        object: Option<ObjectOptions>,
     ) -> PyResult<()> {
         let fs = self.client()?;
         let source = parse(source)?;
         let target = parse(target)?;
         let is_canceled = Arc::clone(&cancellation.0);
         self.runtime.run(py, None, async move {
-            let options = FileCopyOptions::new()
+            let options = object
+                .unwrap_or_default()
+                .for_copy()
                 .precondition(Precondition::Any)
-                .parents(true);
+                .follow_links(follow_links);
             let mut copy = fs.copy_with(&source, &target, options);
             while !is_canceled.load(Ordering::Relaxed) {
                 if let Ok(copied) = timeout(CANCELLATION_CHECK_INTERVAL, &mut copy).await {
@@ -441,6 +509,45 @@ impl Connection {
         let options = DeleteOptions::new().recursive(recursive).keep_parent(true);
         self.call(py, path, |fs, path| async move {
             fs.delete(&path, options).await?.check_complete(&path)
+        })
+    }
+
+    /// Deletes files as an object store deletes keys. A path that ends in a slash names the marker
+    /// of a directory. Returns for each path whether it existed, or its exception.
+    fn remove_files<'py>(
+        &self,
+        py: Python<'py>,
+        paths: Vec<String>,
+    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+        let mut targets = Vec::new();
+        for path in &paths {
+            targets.push(if path.ends_with('/') {
+                DeleteTarget::marker(parse(path)?)
+            } else {
+                DeleteTarget::file(parse(path)?)
+            });
+        }
+        let fs = self.client()?;
+        let delete = async move { Ok(fs.delete_files(targets, Some(&FsPath::root())).await) };
+        let outcomes = self.runtime.run(py, None, delete)?;
+        let convert = |(outcome, path): (Result<DeleteOutcome, FsError>, &String)| match outcome {
+            Ok(outcome) => (outcome == DeleteOutcome::Deleted).into_bound_py_any(py),
+            Err(error) => os_error(&error, Some(path)).into_bound_py_any(py),
+        };
+        outcomes.into_iter().zip(&paths).map(convert).collect()
+    }
+
+    /// Deletes a tree without writing a marker for its parent, and prunes the directories above it.
+    fn remove_tree(&self, py: Python<'_>, path: &str) -> PyResult<()> {
+        self.call(py, path, |fs, path| async move {
+            let deleted = fs
+                .delete(&path, DeleteOptions::new().recursive(true))
+                .await?;
+            let root = FsPath::root();
+            let parent = path.parent().unwrap_or_else(FsPath::root);
+            // The tree has been deleted, and a sync removes empty directories too.
+            let _ = fs.prune_dirs(&parent, &root).await;
+            deleted.check_complete(&path)
         })
     }
 

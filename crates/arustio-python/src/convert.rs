@@ -6,7 +6,7 @@ use pyo3::PyResult;
 use crate::error::os_error;
 
 /// The fields of Python's `FileInfo`.
-pub(crate) type Info = (String, u64, bool, bool, f64, Option<String>);
+pub(crate) type Info = (String, u64, bool, bool, f64, Option<String>, Option<String>);
 
 pub(crate) fn info(status: &FileStatus) -> Info {
     (
@@ -16,6 +16,7 @@ pub(crate) fn info(status: &FileStatus) -> Info {
         status.is_link(),
         status.modified.millis() as f64 / 1000.0,
         status.content_id().map(|id| id.to_string()),
+        status.etag().filter(|_| !status.is_dir()),
     )
 }
 

@@ -41,6 +41,7 @@ pub(crate) fn os_error(error: &FsError, subject: Option<&str>) -> PyErr {
         ErrorKind::NotADirectory => libc::ENOTDIR,
         ErrorKind::IsADirectory => libc::EISDIR,
         ErrorKind::NotEmpty => libc::ENOTEMPTY,
+        ErrorKind::InvalidPath if error.is_link_loop() => libc::ELOOP,
         ErrorKind::InvalidPath | ErrorKind::InvalidArgument => libc::EINVAL,
         ErrorKind::Unsupported => libc::ENOTSUP,
         ErrorKind::ReadOnly => libc::EROFS,

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use arustio_client::{
-    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, FsPath, OpenOptions,
+    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, FsPath, KeyRequest,
+    OpenOptions,
 };
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
@@ -148,8 +149,19 @@ pub(crate) async fn open_for_range(
     offset: i64,
     length: Option<u64>,
 ) -> Result<Box<dyn FileReader>, FsError> {
-    let options = OpenOptions::new().revalidate(offset == 0 && length.is_none());
+    let is_whole = offset == 0 && length.is_none();
+    let request = if is_whole {
+        KeyRequest::Get
+    } else {
+        KeyRequest::Head
+    };
+    let options = read_options(request).revalidate(is_whole);
     client.open_with(path, options).await
+}
+
+/// Returns the options of every read. It follows links, and finds an unknown file with `request`.
+pub(crate) fn read_options(request: KeyRequest) -> OpenOptions {
+    OpenOptions::new().follow_links(true).key_request(request)
 }
 
 /// Starts to read a range, and returns its offsets and its chunks, of which the first has arrived.
@@ -266,7 +278,9 @@ impl Reader {
     ) -> PyResult<Self> {
         let parsed = parse(path)?;
         let is_final = version.is_some();
-        let options = OpenOptions::new().version(version).revalidate(!is_final);
+        let options = read_options(KeyRequest::Head)
+            .version(version)
+            .revalidate(!is_final);
         let (status, file) = runtime.run(py, Some(path), async move {
             let file = client.open_with(&parsed, options).await?;
             let status = if is_final {

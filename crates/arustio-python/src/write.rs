@@ -1,8 +1,12 @@
 //! Writes files. Only [`Writer::commit`] publishes, and only if every earlier write succeeded.
 
+use std::collections::BTreeMap;
+
+use arustio_client::types::headers::STANDARD_HEADERS;
 use arustio_client::{
-    Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, FileWriter, FsError, FsPath,
-    OpenOptions, Precondition,
+    Bytes, Client, CreateOptions, Encryption, ErrorKind, FileCopyOptions, FileSystem as _,
+    FileWriter, FsError, FsPath, ObjectHeaders, ObjectTags, OpenOptions, Precondition,
+    StorageOptions,
 };
 use futures::TryStreamExt as _;
 use pyo3::buffer::PyBuffer;
@@ -16,16 +20,80 @@ use crate::runtime::{GilCell, Runtime};
 /// The most bytes that are copied out of the caller's buffer at a time. It is the default part size.
 const MAX_COPY_BYTES: usize = 8 << 20;
 
+/// What a caller specifies about the object that it writes. `_s3_options.py` creates it.
+#[derive(Clone, Default, FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct ObjectOptions {
+    /// The values of standard headers, by lowercase name.
+    headers: BTreeMap<String, String>,
+    metadata: Option<BTreeMap<String, String>>,
+    tags: Option<ObjectTags>,
+    encryption: Option<String>,
+    key_id: Option<String>,
+    context: Option<String>,
+    bucket_key: Option<bool>,
+    storage_class: Option<String>,
+}
+
+impl ObjectOptions {
+    /// Returns the options of a write that also creates missing parents.
+    pub(crate) fn for_create(&self) -> CreateOptions {
+        CreateOptions::new()
+            .parents(true)
+            .headers(self.apply_to(None))
+            .tags(self.tags.clone())
+            .storage(self.storage())
+    }
+
+    /// Returns the options of a copy that also creates missing parents.
+    pub(crate) fn for_copy(&self) -> FileCopyOptions {
+        FileCopyOptions::new()
+            .parents(true)
+            .headers(self.apply_to(None))
+            .tags(self.tags.clone())
+            .storage(self.storage())
+    }
+
+    fn sets_headers(&self) -> bool {
+        !self.headers.is_empty() || self.metadata.is_some()
+    }
+
+    /// Returns `old` with the specified headers, or `None` if none are specified.
+    fn apply_to(&self, old: Option<&ObjectHeaders>) -> Option<ObjectHeaders> {
+        if !self.sets_headers() {
+            return None;
+        }
+        let mut headers = old.cloned().unwrap_or_default().without_storage();
+        for (name, slot) in STANDARD_HEADERS.into_iter().zip(headers.standard_mut()) {
+            *slot = self.headers.get(name).cloned().or(slot.take());
+        }
+        if let Some(metadata) = &self.metadata {
+            headers.metadata.clone_from(metadata);
+        }
+        Some(headers)
+    }
+
+    fn storage(&self) -> StorageOptions {
+        StorageOptions {
+            encryption: self.encryption.clone().map(|algorithm| Encryption {
+                algorithm,
+                key_id: self.key_id.clone(),
+                context: self.context.clone(),
+                bucket_key: self.bucket_key,
+            }),
+            class: self.storage_class.clone(),
+            ..StorageOptions::default()
+        }
+    }
+}
+
 /// Writes a whole file, and creates its missing parents.
 pub(crate) async fn write_file(
     client: &Client,
     path: &FsPath,
     data: Bytes,
-    overwrite: bool,
+    options: CreateOptions,
 ) -> Result<(), FsError> {
-    let options = CreateOptions::new()
-        .parents(true)
-        .precondition(Precondition::overwrite_if(overwrite));
     let mut file = client
         .create_with(path, options.length(data.len() as u64))
         .await?;
@@ -34,16 +102,19 @@ pub(crate) async fn write_file(
 }
 
 /// Starts a new version of a file with the bytes of the current one, and returns their length. The
-/// commit fails if another client changes or creates the file first.
+/// commit fails if another client changes or creates the file first. A symbolic link is followed.
 pub(crate) async fn append(
     client: &Client,
     path: &FsPath,
+    object: &ObjectOptions,
 ) -> Result<(Box<dyn FileWriter>, u64), FsError> {
-    let options = CreateOptions::new().parents(true);
-    let old = match client
-        .open_with(path, OpenOptions::new().current(true).revalidate(true))
-        .await
-    {
+    let mut options = object.for_create();
+    let current = OpenOptions::new()
+        .current(true)
+        .revalidate(true)
+        .follow_links(true)
+        .resolve_headers(object.sets_headers());
+    let old = match client.open_with(path, current).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             return Ok((client.create_with(path, options).await?, 0));
         }
@@ -53,8 +124,13 @@ pub(crate) async fn append(
     // The version is final only after the first chunk.
     let mut next = chunks.try_next().await?;
     let status = old.status();
+    options.headers = object.apply_to(status.headers.as_deref());
+    if options.headers.is_some() && options.tags.is_none() {
+        // An edit keeps the old tags only together with the old headers.
+        options.tags = Some(client.object_tags(&status).await?);
+    }
     let options = options.precondition(Precondition::version_of(&status));
-    let mut file = client.create_with(path, options).await?;
+    let mut file = client.create_with(&status.path, options).await?;
     while let Some(chunk) = next {
         file.write_unchanged(chunk).await?;
         next = chunks.try_next().await?;

@@ -107,6 +107,20 @@ class FakeS3:
             stats["requests"] for name, stats in operations.items() if operation in (None, name)
         )
 
+    def list_keys(self) -> list[str]:
+        """Returns the keys in the bucket, including directory markers."""
+        listing = self.s3fs().call_s3("list_objects_v2", Bucket=self.bucket)
+        return [entry["Key"] for entry in listing.get("Contents", [])]
+
+    def s3fs(self) -> Any:
+        """Returns a file system that accesses the bucket directly, and caches nothing."""
+        import s3fs
+
+        credentials = {"key": self.access_key, "secret": self.secret_key}
+        return s3fs.S3FileSystem(
+            endpoint_url=self.endpoint, use_listings_cache=False, **credentials
+        )
+
     def reset(self) -> None:
         """Sets the request counters to zero."""
         self._request("POST", "/reset")

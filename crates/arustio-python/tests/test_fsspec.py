@@ -240,7 +240,7 @@ def test_a_mapper_behaves_like_a_dictionary(url):
     assert dict(mapper) == {"a/b": b"1", "c": b"2"}
     assert mapper.getitems(["c", "c/below", "d"], on_error="omit") == {"c": b"2"}
     with pytest.raises(KeyError):
-        del mapper["d"]
+        mapper["d"]
 
 
 def test_keys_change_with_the_contents(fs, root, bucket):
@@ -294,7 +294,7 @@ def test_a_path_below_a_file_is_missing(fs, root):
     for path in f"{root}/missing", f"{root}/file/below":
         assert not (fs.exists(path) or fs.isdir(path) or fs.isfile(path))
         assert fs.find(path) == fs.glob(f"{path}/*") == []
-        for method in fs.info, fs.ls, fs.cat, fs.open, fs.rm:
+        for method in fs.info, fs.ls, fs.cat, fs.open:
             with pytest.raises(FileNotFoundError):
                 method(path)
 
@@ -515,8 +515,8 @@ def test_rm_discards_a_file_that_is_being_written(fs, root):
             file.write(b"partial")
             fs.rm(f"{root}/{name}")
         with pytest.raises(FileNotFoundError):
-            fs.rm(f"{root}/{name}")
-    assert fs.ls(root) == []
+            fs.rm(f"{root}/{name}", recursive=True)
+    assert fs.find(root) == []
 
 
 @pytest.mark.parametrize("ending", ["pass", "raise KeyError"])
@@ -679,19 +679,29 @@ def test_a_rejected_mv_changes_nothing(fs, root):
 def test_rm_removes_only_what_is_specified(fs, root):
     names = ["a.txt", "b.csv", "c", "dir/d", "dir/sub/e", "tree/f/g"]
     fs.pipe({f"{root}/{name}": b"" for name in names})
-    with pytest.raises(IsADirectoryError):
-        fs.rm(f"{root}/dir")
-    with pytest.raises(OSError) as raised:
-        fs.rmdir(f"{root}/dir")
-    assert raised.value.errno == errno.ENOTEMPTY
-    with pytest.raises(NotADirectoryError):
-        fs.rmdir(f"{root}/c")
-    with pytest.raises(FileNotFoundError):
-        fs.rm([f"{root}/missing", f"{root}/c"])
+    fs.rm(f"{root}/dir")
+    for name in "dir", "c":
+        with pytest.raises(FileExistsError):
+            fs.rmdir(f"{root}/{name}")
+    fs.rm([f"{root}/missing", f"{root}/c"])
     fs.rm(f"{root}/*.txt")
     fs.rm(f"{root}/dir", recursive=True, maxdepth=1)
     fs.rm(f"{root}/tree/**", recursive=True)
     assert list(contents(fs, root)) == ["b.csv", "dir/sub/e"]
+
+
+@pytest.mark.parametrize("recursive", [False, True])
+def test_rm_of_many_files_takes_a_few_requests_and_writes_no_marker(fs, bucket, recursive):
+    files = {f"{bucket.path}/table/k={number % 10}/{number}": b"x" for number in range(300)}
+    fs.pipe(files | {f"{bucket.path}/tree/deep/file": b"x"})
+    bucket.reset()
+    fs.rm(list(files), recursive=recursive)
+    # Two listings, and a DeleteObjects for every 256 keys.
+    assert bucket.requests() == 4
+    assert not fs.exists(f"{bucket.path}/table")
+    fs.rm(f"{bucket.path}/tree/deep", recursive=True)
+    assert fs.ls(bucket.path) == []
+    assert bucket.requests("PutObject") == 0
 
 
 def test_warm_reads_and_existing_directories_need_no_store_request(fs, bucket):

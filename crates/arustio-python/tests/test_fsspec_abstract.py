@@ -14,6 +14,10 @@ class Fixtures(abstract.AbstractFixtures):
     def fs_path(self, root):
         return root
 
+    @pytest.fixture
+    def supports_empty_directories(self):
+        return False
+
 
 class TestCopy(abstract.AbstractCopyTests, Fixtures):
     pass

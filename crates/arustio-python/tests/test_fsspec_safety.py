@@ -137,8 +137,8 @@ def test_another_protocol_is_rejected(fs):
             method("s3://bucket/key")
 
 
-@pytest.mark.parametrize("option", ["ServerSideEncryption", "Metadata", "acl", "version_id"])
-def test_s3_request_options_are_rejected(fs, root, tmp_path, option):
+@pytest.mark.parametrize("option", ["SSECustomerKey", "ObjectLockMode", "acl", "version_id"])
+def test_unsupported_s3_request_options_are_rejected(fs, root, tmp_path, option):
     old, new = f"{root}/old", f"{root}/new"
     fs.pipe(old, b"old", **{option: None})
     for method, *arguments in [
@@ -168,12 +168,13 @@ def test_mv_of_a_list_does_not_skip_the_files_of_a_directory(fs, root):
     assert contents(fs, root) == {"new/file": b"data"}
 
 
-def test_mv_does_not_merge_directories(fs, root):
-    files = {"dir/dir/a": b"a", "source/dir/b": b"b"}
+def test_mv_rejects_a_merge_that_would_lose_a_file(fs, root):
+    files = {"dir/a": b"outer", "dir/dir/a": b"a", "source/dir/a": b"s", "source/dir/b": b"b"}
     fs.pipe({f"{root}/{name}": data for name, data in files.items()})
-    for source in "dir/", "source/dir":
-        with pytest.raises(FileExistsError):
-            fs.mv(f"{root}/{source}", root, recursive=True)
+    with pytest.raises(ValueError, match="use two calls"):
+        fs.mv(f"{root}/dir/", root, recursive=True)
+    with pytest.raises(ValueError, match="same target"):
+        fs.mv([f"{root}/source/dir", f"{root}/dir/dir/a"], [f"{root}/dir", f"{root}/dir/a"])
     with pytest.raises(ValueError, match="maxdepth"):
         fs.mv(f"{root}/source", f"{root}/dir", recursive=True, maxdepth=2)
     with pytest.raises(ValueError, match="use two calls"):
@@ -262,15 +263,6 @@ def test_mv_moves_the_entries_of_a_directory_into_its_mount_point(fs, root, real
     fs.mv(f"{root}/real/source/", f"{root}/real", recursive=True)
     assert (real / "dir/a").read_bytes() == b"a"
     assert not fs.exists(f"{root}/real/source")
-
-
-def test_mv_of_an_empty_directory_recreates_a_target_that_was_removed_in_the_store(fs, root, real):
-    for name in "source", "target":
-        fs.mkdir(f"{root}/real/{name}")
-    fs.find(f"{root}/real")
-    (real / "target").rmdir()
-    fs.mv([f"{root}/real/source"], [f"{root}/real/target"], recursive=True)
-    assert [path.name for path in real.glob("[!.]*")] == ["target"]
 
 
 def test_a_pickle_omits_the_token_of_the_environment(server, monkeypatch):

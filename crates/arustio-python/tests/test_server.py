@@ -85,7 +85,6 @@ def test_a_write_outside_all_mounts_is_rejected_by_default(tmp_path: Path) -> No
         url = f"arustio://{server.address}/bucket/key"
         with pytest.raises(OSError, match="mount"), fsspec.open(url, "wb") as file:
             file.write(b"x")
-        client.remove("/bucket")  # fsspec creates the parent before it opens a file.
         client.mount("/", f"file://{tmp_path}")
         client.write("/a", b"x")
 

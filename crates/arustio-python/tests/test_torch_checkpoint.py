@@ -66,7 +66,7 @@ def test_failed_distributed_save_publishes_nothing(client, root, url):
     state = {"first": b"x" * 20_000_000, "second": b"y"}
     with pytest.raises(dcp.CheckpointException, match="cannot resolve this"):
         dcp.save(state, checkpoint_id=f"{url}/step-1", planner=FailingPlanner())
-    assert client.ls(f"{root}/step-1") == []
+    assert [entry for entry in client.find(root) if "/step-1/" in entry.path] == []
 
 
 def test_distributed_save_replaces_a_checkpoint_on_the_default_server(default_server, root):

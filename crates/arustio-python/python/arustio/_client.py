@@ -105,7 +105,8 @@ class Client:
 
     A path is an absolute `str` or `os.PathLike`, or a URL. `arustio://bucket/key` is
     `/bucket/key`, and so is `arustio://host:port/bucket/key` if that is one of `addresses`.
-    Symbolic links are never followed.
+    Reading, appending and copying follow symbolic links within their mount. A link that leads out
+    of it raises `PermissionError`, and a loop `OSError` with ELOOP. Other calls act on the link.
 
     Every method releases the GIL while it waits, and Ctrl-C interrupts it. An interrupted change
     may or may not take effect, but never leaves a partial file.
@@ -374,11 +375,14 @@ class Client:
             IsADirectoryError: The path is a directory.
             TypeError: `data` is not bytes-like. Encode a str first.
         """
-        name, view = self._path(path), byte_view(data)
+        self._write(self._path(path), data, overwrite, None)
+
+    def _write(self, name: str, data: Buffer, overwrite: bool, options: Any) -> None:
+        view = byte_view(data)
         if len(view) <= _MAX_SMALL_FILE_BYTES:
-            self._connect().write_files([(name, _snapshot(data, view))], overwrite)
+            self._connect().write_files([(name, _snapshot(data, view))], overwrite, options)
         else:
-            with self._create(name, "w" if overwrite else "x", len(view)) as file:
+            with self._create(name, "w" if overwrite else "x", len(view), options) as file:
                 file.write(view)
 
     def write_many(self, items: Iterable[tuple[StrPath, Buffer]] | Mapping[Any, Buffer]) -> None:
@@ -406,17 +410,19 @@ class Client:
             # Let a generator resize the buffer that it has yielded.
             view.release()
             if batch_bytes >= _MAX_BATCH_BYTES or len(batch) >= _MAX_BATCH_FILES:
-                self._connect().write_files(list(batch.items()), True)
+                self._connect().write_files(list(batch.items()), True, None)
                 batch, batch_bytes = {}, 0
-        self._connect().write_files(list(batch.items()), True)
+        self._connect().write_files(list(batch.items()), True, None)
 
-    def stat(self, path: StrPath) -> FileInfo:
+    def stat(self, path: StrPath, *, follow_symlinks: bool = False) -> FileInfo:
         """Returns the status of a file, directory or symbolic link.
+
+        With `follow_symlinks`, it returns the status and the path of the entry that links lead to.
 
         Raises:
             FileNotFoundError: The path does not exist.
         """
-        return FileInfo._make(self._connect().stat(self._path(path)))
+        return FileInfo._make(self._connect().stat(self._path(path), follow_symlinks))
 
     def exists(self, path: StrPath) -> bool:
         """Returns whether the path exists. It raises an error if that cannot be determined."""
@@ -503,7 +509,7 @@ class Client:
             FileNotFoundError: `src` does not exist.
             IsADirectoryError: Either path is a directory.
         """
-        self._connect().copy(self._path(src), self._path(dst), _native.Cancellation())
+        self._connect().copy(self._path(src), self._path(dst), _native.Cancellation(), True, None)
 
     def remove(self, path: StrPath, *, recursive: bool = False) -> None:
         """Deletes a file or an empty directory, or a whole tree if `recursive` is true.
@@ -648,9 +654,11 @@ class Client:
             for writer in writers:
                 steps.callback(writer._abandon)
 
-    def _create(self, path: str, kind: str, length: int | None = None) -> BinaryWriter:
+    def _create(
+        self, path: str, kind: str, length: int | None = None, options: Any = None
+    ) -> BinaryWriter:
         connection = self._connect()
-        native, position = connection.create(path, kind, length)
+        native, position = connection.create(path, kind, length, options)
         writer = BinaryWriter(self, native, path, kind + "b", position)
         with _lock:
             self._writers.add(writer)

@@ -15,10 +15,11 @@ class FileInfo(NamedTuple):
         path: The absolute path.
         size: The size in bytes, or 0 for a directory.
         is_dir: Whether it is a directory.
-        is_symlink: Whether it is a symbolic link. Links are never followed. A listing reports a
-            link that was written directly to the store as a file, until `stat` has seen it.
+        is_symlink: Whether it is a symbolic link. A listing reports a link that was written
+            directly to the store as a file, until `stat` or a read has seen it.
         mtime: The modification time, in seconds since the Unix epoch.
         content_id: A string that changes whenever the contents do, or None for a directory.
+        etag: The ETag that the S3 endpoint reports, without quotes, or None for a directory.
     """
 
     path: str
@@ -27,6 +28,7 @@ class FileInfo(NamedTuple):
     is_symlink: bool
     mtime: float
     content_id: str | None
+    etag: str | None
 
     @property
     def name(self) -> str:

@@ -4,8 +4,9 @@ A path is a URL without `arustio://`, as in s3fs, and results keep the form of t
 `host:port/data/x` still names its server after a library has stripped the protocol and added it
 again. `/data/x` and `data/x` are on the file system's own server.
 
-The file system is synchronous, because fsspec's event loop does not survive a fork. It caches no
-listings.
+As in s3fs, a directory exists only while it has files or a marker, and only `touch("dir/")` writes
+a marker. The methods block, because fsspec's event loop does not survive a fork, and the coroutines
+run them in threads. No listings are cached.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import traceback
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from glob import has_magic
 from typing import Any
@@ -37,23 +38,17 @@ from fsspec.core import OpenFile, get_compression
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 from fsspec.transaction import Transaction
-from fsspec.utils import other_paths, stringify_path
+from fsspec.utils import isfilelike, other_paths, stringify_path
 
 import arustio
 from arustio._client import _SERVER_PREFIX, _exit_hooks
+from arustio._coroutines import Coroutines
 from arustio._native import Cancellation
+from arustio._s3_options import IGNORED_OPTIONS, copy_options, request_options, to_native
 
 __all__ = ["ArustioFileSystem"]
 
 _PROTOCOL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
-
-# Options that libraries and code written for s3fs pass, and that have no meaning here.
-_IGNORED_OPTIONS = frozenset(
-    {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths"}
-    | {"block_size", "default_block_size", "default_cache_type", "default_fill_cache"}
-    | {"anon", "key", "secret", "profile", "endpoint_url", "use_ssl", "requester_pays"}
-    | {"client_kwargs", "config_kwargs", "max_concurrency"}
-)
 
 # The number of files that `get`, `put`, `copy`, `mv` and `rm` process concurrently. It hides the
 # latency of a store, and limits the upload buffers (64 MiB each at most) and local descriptors.
@@ -62,8 +57,14 @@ _MAX_CONCURRENT_FILES = 32
 # How long Ctrl-C waits for each canceled copy to stop, in seconds. That normally takes 50 ms.
 _CANCELLATION_TIMEOUT = 1.0
 
+# A file can have any mtime, but `datetime` ends with the year 9999.
+_MAX_TIMESTAMP = 253402300799
+
 # In an object store, a path below a file is simply missing.
 _MISSING = (FileNotFoundError, NotADirectoryError)
+
+# The errors of a link whose target is missing, is in another mount, or is not reached.
+_LINK_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ELOOP, errno.EINVAL)
 
 # These exceptions end an iteration or a generator, and do not mean that a write has failed.
 _NORMAL_ENDS = (StopIteration, StopAsyncIteration, GeneratorExit)
@@ -105,7 +106,7 @@ class _Transaction(Transaction):
         self.fs._superseded.clear()
 
 
-class ArustioFileSystem(AbstractFileSystem):
+class ArustioFileSystem(Coroutines, AbstractFileSystem):
     """An fsspec file system for `arustio:///path` and `arustio://host:port/path`.
 
     It connects on first use. Errors are `OSError` subclasses, as in `arustio.Client`.
@@ -115,6 +116,9 @@ class ArustioFileSystem(AbstractFileSystem):
             `arustio.connect`, with the environment at the time of this call.
         host: Together with `port`, another way to specify one address.
         port: See `host`.
+        asynchronous: Declares that the coroutines, such as `_cat_file`, will be used. They and the
+            blocking methods work in either case.
+        s3_additional_kwargs: S3 request options for every write, as in `open`.
         **options: Passed to `arustio.connect`, such as `token` or `token_file`. The store options
             of s3fs, such as `key` and `endpoint_url`, are ignored, because the mount has them.
     """
@@ -131,14 +135,21 @@ class ArustioFileSystem(AbstractFileSystem):
         *,
         host: str | None = None,
         port: int = 7411,
+        asynchronous: bool = False,
+        s3_additional_kwargs: dict[str, Any] | None = None,
         **options: Any,
     ) -> None:
         super().__init__()
+        # As a class attribute, this would make all threads share one instance and its transaction.
+        self.async_impl = True
+        self.asynchronous = asynchronous
+        self._write_options = request_options(s3_additional_kwargs or {})
+        request_options({"version_aware": options.pop("version_aware", False)})
         self._initial_environment = variables = self._environment
         server = server or (f"{host}:{port}" if host else variables.get("ARUSTIO_SERVER"))
         self._server = server if isinstance(server, str | None) else ",".join(server)
-        self._options = {k: v for k, v in options.items() if k not in _IGNORED_OPTIONS}
-        if options.get("key"):
+        self._options = {k: v for k, v in options.items() if k not in IGNORED_OPTIONS}
+        if options.get("key") or options.get("username"):
             # Next to an AWS access key, `token` is an AWS session token.
             self._options.pop("token", None)
         self._has_credentials = bool(self._options.get("token") or self._options.get("token_file"))
@@ -154,6 +165,8 @@ class ArustioFileSystem(AbstractFileSystem):
         )
         # The paths whose uncommitted file was discarded for a later write that is not complete.
         self._superseded: set[tuple[arustio.Client, str]] = set()
+        # The URL of the latest `mkdir`, which `ls` accepts although the directory does not exist.
+        self._new_directory: str | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The receiving process may have another ARUSTIO_SERVER.
@@ -190,12 +203,16 @@ class ArustioFileSystem(AbstractFileSystem):
             name = f"{self._server}/{name.lstrip('/')}"
         return f"arustio://{name}"
 
-    def info(self, path: str, **kwargs: Any) -> dict[str, Any]:
-        """Returns `name`, `type`, `size` (bytes), `mtime` (seconds), `etag` and `islink`."""
-        _reject_s3_options(kwargs)
-        client, absolute = self._resolve(path)
-        with _as_missing():
-            return _details(self._strip_protocol(path), client.stat(absolute))
+    def info(self, path: str, refresh: bool = False, **kwargs: Any) -> dict[str, Any]:
+        """Returns `name`, `type`, `size` (bytes), `mtime` (seconds), `etag` and `islink`.
+
+        As in s3fs, a file also has `ETag` and `LastModified`. A symbolic link is described by its
+        target, if it can be followed. With `refresh`, the store is queried.
+        """
+        request_options(kwargs)
+        if refresh:
+            self._refresh(path, with_entries=False)
+        return _details(self._strip_protocol(path), self._stat(path))
 
     # The inherited `exists`, `isdir` and `isfile` return False if the server is unreachable.
     def exists(self, path: str, **kwargs: Any) -> bool:
@@ -210,24 +227,50 @@ class ArustioFileSystem(AbstractFileSystem):
         """Returns whether the path is a file."""
         return self._type(path) == "file"
 
-    def modified(self, path: str) -> datetime:
-        """Returns the modification time, in UTC."""
-        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+    def modified(self, path: str, **kwargs: Any) -> datetime:
+        """Returns the modification time of a file, in UTC."""
+        info = self.info(path, **kwargs)
+        if info["type"] == "directory":
+            raise _error(errno.EISDIR, path)
+        return datetime.fromtimestamp(info["mtime"], UTC)
 
     def ukey(self, path: str) -> str:
         """Returns a hash that changes whenever the file's contents do."""
         info = self.info(path)
         return hashlib.sha256(str(info["etag"] or info).encode()).hexdigest()
 
-    def checksum(self, path: str) -> int:
-        """Returns `ukey` as a number. Files with equal contents can have different values."""
-        return int(self.ukey(path), 16)
+    def checksum(self, path: str, refresh: bool = False) -> int:
+        """Returns the ETag as a number, as s3fs does. Equal contents can have different values."""
+        digest = self.info(path, refresh).get("ETag", "").strip('"').partition("-")[0]
+        return int(digest if re.fullmatch("[0-9a-f]{32}", digest) else self.ukey(path), 16)
 
-    def ls(self, path: str, detail: bool = False, **kwargs: Any) -> list[Any]:
+    def ls(
+        self, path: str, detail: bool = False, refresh: bool = False, **kwargs: Any
+    ) -> list[Any]:
         """Returns the entries of a directory, or the file itself, as paths or as in `info`."""
-        info = self.info(path)
-        entries = [info] if info["type"] == "file" else list(self._list(path, recursive=False))
+        request_options(kwargs)
+        name = self._strip_protocol(path)
+        try:
+            if refresh:
+                self._refresh(path, with_entries=True)
+            entry = self._stat(path)
+        except FileNotFoundError:
+            # DuckDB lists the directory that it has just created.
+            if path == self._new_directory:
+                return []
+            raise
+        entries = list(self._list(name, entry.path)) if entry.is_dir else [_details(name, entry)]
         return entries if detail else [entry["name"] for entry in entries]
+
+    def walk(self, path: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        """Walks like `AbstractFileSystem.walk`. As in s3fs, a missing path yields no entries."""
+        is_empty = True
+        for level in super().walk(path, *args, **kwargs):
+            is_empty = False
+            yield level
+        if is_empty:
+            kind = dict if kwargs.get("detail") else list
+            yield self._strip_protocol(path), kind(), kind()
 
     def find(
         self,
@@ -243,16 +286,20 @@ class ArustioFileSystem(AbstractFileSystem):
         With `prefix`, it returns only the paths that start with it, relative to `path`.
         """
         _check_depth(maxdepth)
+        top, entries = self._strip_protocol(path), []
         try:
-            entries = [self.info(path)]
+            entry = self._stat(path)
         except FileNotFoundError:
-            entries = []
-        if entries and entries[0]["type"] == "directory":
-            entries += self._list(path, recursive=True) if maxdepth is None else []
-            entries += self._list_levels(path, maxdepth) if maxdepth else []
+            pass
+        else:
+            entries.append(_details(top, entry))
+            if entry.is_dir and maxdepth is None:
+                entries += self._list(top, entry.path, recursive=True)
+            elif entry.is_dir and maxdepth:
+                entries += self._list_levels(top, entry.path, maxdepth)
         found = {e["name"]: e for e in entries if e["name"] and (withdirs or e["type"] == "file")}
         if prefix:
-            start = f"{self._strip_protocol(path)}/{prefix}".lstrip("/")
+            start = f"{top}/{prefix}".lstrip("/")
             found = {name: e for name, e in found.items() if name.lstrip("/").startswith(start)}
         return dict(sorted(found.items())) if detail else sorted(found)
 
@@ -277,61 +324,80 @@ class ArustioFileSystem(AbstractFileSystem):
         return _expand(self, path, recursive, maxdepth)
 
     def mkdir(self, path: str, create_parents: bool = True, **kwargs: Any) -> None:
-        """Creates a directory. Raises `FileExistsError` if the path exists."""
-        _reject_s3_options(kwargs)
+        """Creates nothing, as in s3fs: a directory appears with its first file.
+
+        Raises:
+            FileExistsError: The path is an existing top-level entry, which stands for a bucket.
+            FileNotFoundError: The first component does not exist, and the root is not a mount.
+        """
+        request_options(kwargs)
         client, absolute = self._resolve(path)
-        client.mkdir(absolute, parents=create_parents)
+        top = "/" + absolute.split("/")[1]
+        if client.exists(top):
+            if absolute == top:
+                raise _error(errno.EEXIST, path)
+        elif not client._connect().is_in_mount("/"):
+            raise FileNotFoundError(errno.ENOENT, "no store is mounted there; mount one first", top)
+        self._new_directory = path if _PROTOCOL.match(stringify_path(path)) else None
 
     def makedirs(self, path: str, exist_ok: bool = False) -> None:
-        """Creates a directory and its missing parents."""
-        # fsspec calls this before every write, and `Client.mkdir` always queries the store.
-        if not (exist_ok and self.isdir(path)):
-            client, absolute = self._resolve(path)
-            client.mkdir(absolute, parents=True, exist_ok=exist_ok)
+        """Creates nothing, like `mkdir`."""
+        with contextlib.suppress(*([FileExistsError] if exist_ok else [])):
+            self.mkdir(path)
 
     def rmdir(self, path: str) -> None:
-        """Removes an empty directory."""
-        if self.isfile(path):
-            raise _error(errno.ENOTDIR, path)
-        self._remove(path)
+        """Always fails, as it does in s3fs for every path but an empty bucket."""
+        if not self.exists(path):
+            raise _error(errno.ENOENT, path)
+        message = "a directory disappears with its last file; use rm with recursive=True"
+        raise FileExistsError(errno.EEXIST, message, path)
+
+    def touch(self, path: str, truncate: bool = True, **kwargs: Any) -> None:
+        """Writes an empty file, or the marker of a directory if the path ends with a slash."""
+        if not truncate and self.exists(path):
+            raise ValueError(f"cannot touch {path} without truncating it, because it exists")
+        self.pipe_file(path, b"", **kwargs)
 
     def rm_file(self, path: str) -> None:
-        """Removes a file."""
-        if self.isdir(path):
-            raise _error(errno.EISDIR, path)
-        self._remove(path)
+        """Removes a file if it exists. A path that ends in a slash names a directory's marker."""
+        is_marker = stringify_path(path).endswith("/")
+        _raise_first(self._remove_files([path], markers=is_marker).values())
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """Removes a path, a pattern or a list of them. A whole directory disappears atomically.
 
+        As in s3fs, missing paths are skipped, and so are directories unless `recursive` is true. A
+        directory that is left without entries or a marker disappears too.
+
         Raises:
-            FileNotFoundError: A path is missing. The others are still removed.
-            IsADirectoryError: A path is a directory, and `recursive` is false. The directories
-                that a pattern matches are skipped instead.
+            FileNotFoundError: No path exists, and `recursive` is true or all are patterns.
+            OSError: A path cannot be removed. The other files are still removed.
         """
         if recursive and maxdepth is not None:
-            paths = self.expand_path(path, recursive=True, maxdepth=maxdepth)
-            directories = set(filter(self.isdir, paths))
-            _run_concurrently(self.rm_file, [(p,) for p in paths if p not in directories])
-            self._remove_empty(directories)
+            results = self._remove_files(self.expand_path(path, recursive=True, maxdepth=maxdepth))
+            _raise_first(results.values())
+            for name in sorted((p for p, existed in results.items() if not existed), reverse=True):
+                if self._is_directory(name) and not self.ls(name):
+                    self.rm_file(f"{name}/")
             return
         matches = set(self.expand_path(path))
         paths = [p for p in matches if not recursive or matches.isdisjoint(_ancestors(p))]
-        named = set(self._strip_protocol(_as_list(path)))
-        missing: list[OSError] = []
+        results = dict.fromkeys(paths, False)
+        if not (recursive and len(paths) == 1 and self._is_directory(paths[0])):
+            results = self._remove_files(paths)
 
-        def remove(path: str) -> None:
-            try:
-                self._remove(path, recursive=True) if recursive else self.rm_file(path)
-            except FileNotFoundError as error:
-                missing.append(error)
-            except IsADirectoryError:
-                if path in named:
-                    raise
+        def remove_tree(path: str) -> None:
+            if self._is_directory(path):
+                client, absolute = self._resolve(path)
+                with contextlib.suppress(FileNotFoundError), _as_missing():
+                    client._connect().remove_tree(absolute)
+                results[path] = True
 
-        _run_concurrently(remove, [(p,) for p in paths])
-        if missing:
-            raise missing[0]
+        if recursive:
+            _run_concurrently(remove_tree, [(p,) for p in paths if results[p] is not True])
+        _raise_first(results.values())
+        if recursive and not any(results.values()):
+            raise _error(errno.ENOENT, path)
 
     def mv(
         self,
@@ -343,40 +409,49 @@ class ArustioFileSystem(AbstractFileSystem):
     ) -> None:
         """Renames files or directories within one mount, each atomically.
 
-        If `path2` is a directory, they are moved into it. Files are replaced, but directories are
-        not merged. A pattern matches directories only with `recursive`.
+        If `path2` is a directory, they are moved into it. Files are replaced. A directory is merged
+        with an existing one entry by entry. Directories are moved only with `recursive`.
 
         Raises:
-            FileExistsError: A source and its target are both directories.
             OSError: With `EXDEV` if a source and its target are in different mounts or on different
                 servers, or if a source is or contains a mount point.
         """
-        _reject_s3_options(kwargs)
+        if request_options(kwargs):
+            raise ValueError(f"mv cannot apply the S3 options {sorted(kwargs)}; use copy and rm")
         if maxdepth is not None:
             raise ValueError("mv moves whole directories; use a pattern instead of maxdepth")
         path1, path2 = stringify_path(path1), stringify_path(path2)
-        emptied = None
         if not isinstance(path1, str):
             sources = _as_list(path1)
             targets = self._paths_in(path2, sources) if isinstance(path2, str) else path2
         elif not isinstance(path2, str):
             sources, targets = self.expand_path(path1), path2
         elif _is_pattern(self, path1):
-            matches = {path for path in self.expand_path(path1) if recursive or self.isfile(path)}
+            matches = {
+                path
+                for path in self.expand_path(path1)
+                if recursive or not self._is_directory(path)
+            }
             sources = sorted(path for path in matches if matches.isdisjoint(_ancestors(path)))
             names = [self._resolve(path)[1] for path in sources]
             targets = names and other_paths(names, self._strip_protocol(path2), len(names) == 1)
         elif self._identity(path1) == self._identity(path2):
-            sources, targets = [path1], [path2]
-        elif path1.endswith("/") and self.isdir(path1) and self.isdir(path2):
-            sources, emptied = self.ls(path1), path1
-            targets = self._paths_in(path2, sources)
-        elif not path1.endswith("/") and (path2.endswith("/") or self.isdir(path2)):
+            return
+        elif not recursive and self._is_directory(path1):
+            message = f"{path1} was not moved, because it is a directory; pass recursive=True"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+            return
+        elif not path1.endswith("/") and (path2.endswith("/") or self._is_directory(path2)):
             sources, targets = [path1], self._paths_in(path2, [path1])
         else:
             sources, targets = [path1], [path2]
 
+        merged: list[str] = []
         pairs = _plan(self, sources, self, targets, False, None)
+        pairs = [move for pair in pairs for move in self._merge(*pair, merged)]
+        if merged:
+            # Entries of different directories can have one target.
+            pairs = _plan(self, [s for s, _ in pairs], self, [t for _, t in pairs], False, None)
         identities = [(self._identity(source), self._identity(target)) for source, target in pairs]
         moved = {source for source, target in identities if source != target}
         for source, target in identities:
@@ -384,19 +459,19 @@ class ArustioFileSystem(AbstractFileSystem):
             if not moved.isdisjoint([target, *above]):
                 raise ValueError("a path is at or under another one that is moved; use two calls")
         _run_concurrently(self._rename, pairs)
-        if emptied is not None:
-            self._remove_empty({emptied})
+        _raise_first(self._remove_files(merged, markers=True).values())
 
     def cp_file(self, path1: str, path2: str, **kwargs: Any) -> None:
-        """Copies a file as `arustio.Client.copy` does, or creates a directory.
+        """Copies a file as `arustio.Client.copy` does.
 
         In a transaction or between servers, only the data is copied, through this process.
         """
-        _reject_s3_options(kwargs)
-        if self.isdir(path1):
-            self.makedirs(path2, exist_ok=True)
-        else:
-            self._copy_file(path1, path2, autocommit=not self._intrans)
+        try:
+            self._copy_file(path1, path2, kwargs, follow_links=True)
+        except (IsADirectoryError, NotADirectoryError) as error:
+            if self.isfile(path1):
+                raise
+            raise _as_not_found(error, path1) from error
 
     def copy(
         self,
@@ -408,13 +483,22 @@ class ArustioFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         """Copies files concurrently. With `on_error="ignore"`, missing sources are skipped."""
-        _reject_s3_options(kwargs)
+        copy_options(kwargs)
 
         def copy_file(source: str, target: str) -> None:
-            with contextlib.suppress(*([FileNotFoundError] if on_error == "ignore" else [])):
-                self.cp_file(source, target)
+            try:
+                self.cp_file(source, target, **kwargs)
+            except OSError as error:
+                may_be_nested = recursive and error.errno in _LINK_ERRNOS and self.exists(source)
+                if may_be_nested and self._is_link_without_file(source):
+                    # As in `cp -r`, a link that does not lead to a file is copied as a link.
+                    self._copy_file(source, target, kwargs, follow_links=False)
+                elif may_be_nested and self.isdir(source):
+                    pass  # An empty directory has no key.
+                elif on_error != "ignore" or not isinstance(error, FileNotFoundError):
+                    raise
 
-        pairs = _plan(self, path1, self, path2, recursive, maxdepth)
+        pairs = _without_parents(_plan(self, path1, self, path2, recursive, maxdepth))
         sources = {self._identity(source) for source, _ in pairs}
         if any(self._identity(target) in sources for _, target in pairs):
             # A concurrent copy could replace a source before it has been read.
@@ -431,12 +515,39 @@ class ArustioFileSystem(AbstractFileSystem):
         """Uploads files concurrently. The arguments are those of `AbstractFileSystem.put`."""
         self._transfer("put", lpath, rpath, recursive, *args, **kw)
 
-    def get_file(self, rpath: str, *args: Any, **kwargs: Any) -> None:
+    def get_file(
+        self,
+        rpath: str,
+        lpath: Any = None,
+        callback: Any = DEFAULT_CALLBACK,
+        outfile: Any = None,
+        **kwargs: Any,
+    ) -> None:
         """Downloads the version that the store has now, because the caller may remove it next."""
+        request_options(kwargs)
         client, absolute = self._resolve(rpath)
-        with _as_missing():
-            client._connect().refresh(absolute)
-        super().get_file(rpath, *args, **kwargs)
+        outfile = lpath if outfile is None and isfilelike(lpath) else outfile
+        try:
+            with _as_missing():
+                size, batches = client._connect().download(absolute)
+        except IsADirectoryError:
+            if self._stat(rpath).is_symlink:
+                message = "it is a symbolic link to a directory; download it with its own `get`"
+                raise IsADirectoryError(errno.EISDIR, message, rpath) from None
+            if outfile is not None:
+                raise
+            os.makedirs(lpath, exist_ok=True)
+            return
+        callback.set_size(size)
+        with contextlib.ExitStack() as stack:
+            if outfile is None:
+                lpath = LocalFileSystem._strip_protocol(lpath)
+                os.makedirs(os.path.dirname(lpath), exist_ok=True)
+                outfile = stack.enter_context(open(lpath, "wb"))
+            for chunk in client._views(batches):
+                _check_interrupt()
+                outfile.write(chunk)
+                callback.relative_update(len(chunk))
 
     def put_file(
         self,
@@ -447,11 +558,10 @@ class ArustioFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         """Uploads a file. With `mode="create"`, it raises `FileExistsError` if `rpath` exists."""
-        _reject_s3_options(kwargs)
+        options = request_options(kwargs)
         if os.path.isdir(lpath):
-            self.makedirs(rpath, exist_ok=True)
             return
-        with open(lpath, "rb") as source, self.open(rpath, _open_mode(mode)) as target:
+        with open(lpath, "rb") as source, self.open(rpath, _open_mode(mode), **options) as target:
             callback.set_size(os.fstat(source.fileno()).st_size)
             while chunk := source.read(self.blocksize):
                 callback.relative_update(target.write(chunk))
@@ -460,20 +570,22 @@ class ArustioFileSystem(AbstractFileSystem):
         self, path: str, start: int | None = None, end: int | None = None, **kwargs: Any
     ) -> bytes:
         """Returns the bytes `[start:end]` of a file, with the rules of a Python slice."""
-        _reject_s3_options(kwargs)
-        if (span := _offset_and_length(start, end)) is None:
+        request_options(kwargs)
+        client, absolute = self._resolve(path)
+        try:
+            if span := _offset_and_length(start, end):
+                return client.read(absolute, *span)
             with _Reader(self, path) as file:
                 return bytes(file._fetch_range(*slice(start, end).indices(file.size)[:2]))
-        client, absolute = self._resolve(path)
-        with _as_missing():
-            return client.read(absolute, *span)
+        except (IsADirectoryError, NotADirectoryError) as error:
+            raise _as_not_found(error, path) from error
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kw: Any) -> Any:
         """Returns the contents of one file, or a dictionary for several, which are read in batches.
 
         `on_error` is "raise", "omit", or "return" to get the exception in place of the contents.
         """
-        _reject_s3_options(kw)
+        request_options(kw)
         start, end = kw.pop("start", None), kw.pop("end", None)
         paths = self.expand_path(path, recursive=recursive, **kw) if path != [] else []
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
@@ -482,7 +594,9 @@ class ArustioFileSystem(AbstractFileSystem):
         for name, result in zip(paths, self.cat_ranges(paths, start, end), strict=True):
             if not isinstance(result, Exception):
                 found[name] = result
-            elif isinstance(result, IsADirectoryError) and (recursive or isinstance(path, str)):
+            elif isinstance(result.__cause__, IsADirectoryError) and (
+                recursive or isinstance(path, str)
+            ):
                 continue  # The caller did not name this directory.
             elif on_error == "raise":
                 raise result
@@ -503,7 +617,7 @@ class ArustioFileSystem(AbstractFileSystem):
 
         `starts` and `ends` are lists, or one value for all paths. `max_gap` is ignored.
         """
-        _reject_s3_options(kwargs)
+        request_options(kwargs)
         if not isinstance(paths, list):
             raise TypeError(f"paths must be a list, not {type(paths).__name__}")
         bounds = [b if hasattr(b, "__iter__") else [b] * len(paths) for b in (starts, ends)]
@@ -524,24 +638,34 @@ class ArustioFileSystem(AbstractFileSystem):
             else:
                 read = client.read_ranges(batch.values(), return_exceptions=True)
             for index, result in zip(batch, read, strict=True):
-                missing = isinstance(result, NotADirectoryError)
-                results[index] = _error(errno.ENOENT, paths[index]) if missing else result
+                if isinstance(result, IsADirectoryError | NotADirectoryError):
+                    result = _as_not_found(result, paths[index])
+                results[index] = result
         for result in results:
             if on_error != "return" and isinstance(result, Exception):
                 raise result
         return results
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:
-        """Writes a file. With `mode="create"`, it raises `FileExistsError` if the path exists."""
-        _reject_s3_options(kwargs)
+        """Writes a file. With `mode="create"`, it raises `FileExistsError` if the path exists.
+
+        If the path ends with a slash, it writes the marker of a directory, which has no data.
+        """
+        if stringify_path(path).endswith("/"):
+            if len(value) or mode == "create" or request_options(kwargs):
+                raise ValueError(f"{path} is a directory's marker, which takes no data or options")
+            client, absolute = self._resolve(path)
+            client._connect().write_marker(absolute)
+            return
+        options = self._write_options | request_options(kwargs)
         # Ctrl-C can stop a worker's file, but not its call of `Client.write`.
         is_large = hasattr(_worker, "files") and memoryview(value).nbytes > self.blocksize
         if self._intrans or is_large:
-            with self.open(path, _open_mode(mode)) as file:
+            with self.open(path, _open_mode(mode), **options) as file:
                 file.write(value)
         else:
             client, absolute = self._resolve(path)
-            client.write(absolute, value, overwrite=_open_mode(mode) == "wb")
+            client._write(absolute, value, _open_mode(mode) == "wb", to_native(options))
 
     def pipe(self, path: Any, value: Any = None, **kwargs: Any) -> None:
         """Writes one file, or concurrently those of a dictionary from paths to contents."""
@@ -562,7 +686,9 @@ class ArustioFileSystem(AbstractFileSystem):
         A written file is published by `close`, or by `commit` with `autocommit=False`. It is
         discarded if an exception leaves the `with` block that closes it. A file that is dropped
         without `close` is published with a warning, unless it would replace another one.
-        S3 request options, such as `ServerSideEncryption`, raise `ValueError`.
+
+        A write applies the S3 request options for headers, `Metadata`, `Tagging`, encryption and
+        `StorageClass`. Those that it cannot apply, such as a public `acl`, raise `ValueError`.
         """
         if "r" not in mode and compression:
             # Most compressors do not close the file below them, which would then be discarded.
@@ -583,7 +709,7 @@ class ArustioFileSystem(AbstractFileSystem):
         cache_options: Any = None,
         **kwargs: Any,
     ) -> _Reader | _Writer:
-        _reject_s3_options(kwargs)
+        options = to_native(self._write_options | request_options(kwargs))
         if mode == "rb":
             return _Reader(self, path, block_size, kwargs.get("cache_type"), cache_options)
         if mode not in ("wb", "xb", "ab"):
@@ -594,7 +720,9 @@ class ArustioFileSystem(AbstractFileSystem):
             # A transaction writes the path again, and a path can have only one writer.
             earlier.discard()
             self._superseded.add(key)
-        self._writers[key] = writer = _Writer(self, path, mode, autocommit, kwargs.get("codec"))
+        self._writers[key] = writer = _Writer(
+            self, path, mode, autocommit, kwargs.get("codec"), options
+        )
         return writer
 
     def _resolve(self, path: str) -> tuple[arustio.Client, str]:
@@ -613,9 +741,9 @@ class ArustioFileSystem(AbstractFileSystem):
             key = repr((server, sorted(self._options.items()), self._has_credentials, environment))
             client = _shared_clients.get(key)
             if client is None:
-                client = _shared_clients.setdefault(key, self._connect(server))
+                client = _shared_clients.setdefault(key, self._new_client(server))
             elif client.closed:
-                client = _shared_clients[key] = self._connect(server)
+                client = _shared_clients[key] = self._new_client(server)
             self._clients[server] = client
         return client, "/" + "/".join(filter(None, path.split("/")))
 
@@ -626,57 +754,119 @@ class ArustioFileSystem(AbstractFileSystem):
         clients = (c for c in list(self._clients.values()) if addresses.intersection(c.addresses))
         return next(clients, client), absolute
 
-    def _connect(self, server: str | None) -> arustio.Client:
+    def _new_client(self, server: str | None) -> arustio.Client:
         client = arustio.connect(server, **self._options)
         if self._options.get("token") and not self._has_credentials:
             client._is_token_from_environment = True  # Keeps the token out of pickles.
         return client
 
-    def _type(self, path: str) -> str | None:
+    def _stat(self, path: str) -> arustio.FileInfo:
+        """Returns the entry that `path` leads to. `is_symlink` is set if `path` itself is a link.
+
+        A link that cannot be followed is returned itself, so that it exists and can be removed.
+        """
         client, absolute = self._resolve(path)
         try:
-            return "directory" if client.stat(absolute).is_dir else "file"
-        except _MISSING:
+            entry = client.stat(absolute)
+        except NotADirectoryError:
+            parent, _, name = absolute.rpartition("/")
+            with _as_missing():
+                directory = client.stat(parent, follow_symlinks=True).path
+                entry = client.stat(f"{directory.rstrip('/')}/{name}")
+        return _follow(client, entry)
+
+    def _type(self, path: str) -> str | None:
+        try:
+            return "directory" if self._stat(path).is_dir else "file"
+        except FileNotFoundError:
             return None
 
-    def _list(self, path: str, *, recursive: bool) -> Iterator[dict[str, Any]]:
+    def _is_directory(self, path: str) -> bool:
+        """Returns whether `path` is a directory, without following links."""
         client, absolute = self._resolve(path)
-        prefix = self._strip_protocol(path)
-        prefix += "" if prefix in ("", "/") else "/"
-        skipped = len(absolute.rstrip("/")) + 1
-        for entry in client.find(absolute) if recursive else client.ls(absolute):
-            name = prefix + entry.path[skipped:] if prefix else _relative(entry.path)
-            yield _details(name, entry)
+        try:
+            return client._connect().is_directory(absolute)
+        except _MISSING:
+            return False
 
-    def _list_levels(self, path: str, levels: int) -> Iterator[dict[str, Any]]:
+    def _is_link_without_file(self, path: str) -> bool:
+        """Returns whether `path` is a link that leads to a directory, or cannot be followed."""
+        entry = self._stat(path)
+        return entry.is_symlink and (entry.is_dir or entry.path == self._resolve(path)[1])
+
+    def _refresh(self, path: str, *, with_entries: bool) -> None:
+        client, absolute = self._resolve(path)
+        # The next lookup reports a missing path, or follows a link above it.
+        with contextlib.suppress(*_MISSING):
+            client._connect().refresh(absolute, with_entries)
+
+    def _list(self, name: str, directory: str, recursive: bool = False) -> Iterator[dict[str, Any]]:
+        """Yields the entries of `directory`, the path in the namespace that `name` leads to."""
+        client = self._resolve(name)[0]
+        prefix = name if name in ("", "/") else f"{name}/"
+        skipped = len(directory.rstrip("/")) + 1
+        for entry in client.find(directory) if recursive else client.ls(directory):
+            path = prefix + entry.path[skipped:] if prefix else _relative(entry.path)
+            # A link to a directory is listed as a file, so that no walk can loop.
+            target = _follow(client, entry)
+            yield _details(path, entry if target.is_dir else target)
+
+    def _list_levels(self, name: str, directory: str, levels: int) -> Iterator[dict[str, Any]]:
         # A directory can be deleted after its parent was listed.
         with contextlib.suppress(*_MISSING):
-            for entry in self._list(path, recursive=False):
+            for entry in self._list(name, directory):
                 yield entry
                 if levels > 1 and entry["type"] == "directory":
-                    yield from self._list_levels(entry["name"], levels - 1)
+                    child = f"{directory.rstrip('/')}/{entry['name'].rpartition('/')[2]}"
+                    yield from self._list_levels(entry["name"], child, levels - 1)
 
-    def _remove(self, path: str, *, recursive: bool = False) -> None:
-        client, absolute = self._resolve(path)
-        self._superseded.discard((client, absolute))
-        # After an error, libraries remove their output before they close it.
-        if (writer := self._writers.get((client, absolute))) is not None:
-            writer.discard()
-            if not client.exists(absolute):
-                return
-        with _as_missing():
-            client.remove(absolute, recursive=recursive)
-
-    def _remove_empty(self, directories: set[str]) -> None:
-        for directory in sorted(directories, reverse=True):
-            with contextlib.suppress(FileNotFoundError):
-                if not self.ls(directory):
-                    self._remove(directory)
+    def _remove_files(
+        self, paths: Iterable[str], *, markers: bool = False
+    ) -> dict[str, bool | OSError]:
+        """Removes files in batches, and returns for each whether it existed, or its error."""
+        batches: dict[arustio.Client, dict[str, str]] = {}
+        discarded = set()
+        for path in paths:
+            client, absolute = self._resolve(path)
+            batches.setdefault(client, {})[path] = (
+                f"{absolute.rstrip('/')}/" if markers else absolute
+            )
+            self._superseded.discard((client, absolute))
+            # After an error, libraries remove their output before they close it.
+            if not markers and (writer := self._writers.get((client, absolute))) is not None:
+                writer.discard()
+                discarded.add(path)
+        results: dict[str, bool | OSError] = {}
+        for client, batch in batches.items():
+            removed = client._connect().remove_files(list(batch.values()))
+            for path, result in zip(batch, removed, strict=True):
+                results[path] = result or path in discarded
+        # A file that is reached through a link was not found, but it exists for every read.
+        skipped = {self._parent(path): path for path, result in results.items() if result is False}
+        for parent, path in skipped.items():
+            if not self._is_directory(parent) and self.isdir(parent):
+                message = "it is under a symbolic link; use the path of the link's target"
+                results[path] = NotADirectoryError(errno.ENOTDIR, message, path)
+        return results
 
     def _paths_in(self, directory: str, sources: list[str]) -> list[str]:
         """Returns the path that each source has after it is moved into `directory`."""
         names = [self._resolve(source)[1].rpartition("/")[2] for source in sources]
         return [f"{self._strip_protocol(directory)}/{name}" for name in names]
+
+    def _merge(self, source: str, target: str, merged: list[str]) -> Iterator[tuple[str, str]]:
+        """Yields the renames that move `source` to `target`.
+
+        A directory whose target exists is moved entry by entry, and is added to `merged`.
+        """
+        is_same = self._identity(source) == self._identity(target)
+        if is_same or not (self._is_directory(source) and self._is_directory(target)):
+            yield source, target
+            return
+        merged.append(source)
+        entries = self.ls(source, refresh=True)
+        for pair in zip(entries, self._paths_in(target, entries), strict=True):
+            yield from self._merge(*pair, merged)
 
     def _rename(self, path1: str, path2: str) -> None:
         """Renames `path1`, and creates the missing parents of `path2`."""
@@ -689,21 +879,34 @@ class ArustioFileSystem(AbstractFileSystem):
             if owner is client and is_affected and not writer.autocommit:
                 # The rename would wait for a commit that only the caller can make.
                 raise OSError(errno.EBUSY, "the file has an uncommitted write; commit first", path)
+        if client.exists(target):
+            replaced = self._stat(path2)
+            if replaced.is_dir and replaced.is_symlink and not self._stat(path1).is_symlink:
+                message = "it is a symbolic link to a directory; use the path of the link's target"
+                raise NotADirectoryError(errno.ENOTDIR, message, path2)
+            if source != target and self._stat(path1).path == target:
+                raise ValueError(f"{path1} is a symbolic link to {path2}, and cannot replace it")
         try:
-            client.rename(source, target)
-        except _MISSING:
-            self.info(path1)  # Fails for a missing source before any directory is created.
-            self.makedirs(self._parent(path2), exist_ok=True)
-            client.rename(source, target)
+            client._connect().rename_without_markers(source, target)
+        except OSError as error:
+            if error.errno == errno.ENOTSUP:
+                raise OSError(errno.EXDEV, error.strerror, error.filename) from None
+            if error.errno == errno.ENOTDIR and not client.exists(source):
+                raise _as_not_found(error, path1) from error
+            raise
 
-    def _copy_file(self, path1: str, path2: str, *, autocommit: bool) -> None:
+    def _copy_file(
+        self, path1: str, path2: str, kwargs: dict[str, Any], *, follow_links: bool
+    ) -> None:
+        options = copy_options(self._write_options | kwargs)
         (client, source), (target_client, target) = self._identity(path1), self._identity(path2)
-        if client is target_client and autocommit:
+        if client is target_client and not self._intrans:
             connection = client._connect()
+            cancellation = getattr(_worker, "cancellation", Cancellation())
             with getattr(_worker, "copying", contextlib.nullcontext()):
-                connection.copy(source, target, getattr(_worker, "cancellation", Cancellation()))
+                connection.copy(source, target, cancellation, follow_links, to_native(options))
             return
-        with self.open(path1) as reader, self.open(path2, "wb", autocommit=autocommit) as writer:
+        with self.open(path1) as reader, self.open(path2, "wb", **options) as writer:
             shutil.copyfileobj(reader, writer, self.blocksize)
 
     def _transfer(
@@ -716,20 +919,37 @@ class ArustioFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        _reject_s3_options(kwargs)
+        request_options(kwargs)
         local = LocalFileSystem()
         source_fs, target_fs = (self, local) if method == "get" else (local, self)
         pairs = _plan(source_fs, sources, target_fs, targets, recursive, maxdepth)
-        callback.set_size(len(pairs))
+        callback.set_size(0)
         callback_lock = threading.Lock()
+        links: list[tuple[str, str]] = []
 
-        def transfer(source: str, target: str) -> None:
-            with callback.branched(source, target) as child:
-                getattr(self, f"{method}_file")(source, target, callback=child, **kwargs)
+        def transfer(source: str, target: str, may_be_link: bool) -> None:
+            try:
+                with callback.branched(source, target) as child:
+                    getattr(self, f"{method}_file")(source, target, callback=child, **kwargs)
+            except IsADirectoryError:
+                if not (may_be_link and self.isdir(source)):
+                    raise
+                links.append((source, target))
             with callback_lock:
                 callback.relative_update(1)
 
-        _run_concurrently(transfer, pairs)
+        def transfer_all(pairs: list[tuple[str, str]], may_be_link: bool) -> None:
+            calls = [(*pair, may_be_link) for pair in _without_parents(pairs)]
+            callback.set_size((callback.size or 0) + len(calls))
+            _run_concurrently(transfer, calls)
+
+        transfer_all(pairs, method == "get" and recursive)
+        # A link to a directory is downloaded as a directory, because a later download would write
+        # through a local link. Further such links in it fail, since they could form a loop.
+        for source, target in links:
+            contents = _plan(self, f"{source}/", local, target, True, None)
+            os.makedirs(target, exist_ok=True)
+            transfer_all([pair for pair in contents if pair[0] != source], False)
 
 
 class _Reader(AbstractBufferedFile):
@@ -793,12 +1013,18 @@ class _Writer(io.BufferedIOBase):
     _ignore_next_close = False
 
     def __init__(
-        self, fs: ArustioFileSystem, path: str, mode: str, autocommit: bool, codec: str | None
+        self,
+        fs: ArustioFileSystem,
+        path: str,
+        mode: str,
+        autocommit: bool,
+        codec: str | None,
+        options: Any,
     ) -> None:
         self.fs, self.path, self.mode, self.autocommit = fs, path, mode, autocommit
         self._exception_at_open = sys.exception()
         self._key = client, absolute = fs._resolve(path)
-        file = client.open(absolute, mode)
+        file = client._create(absolute, mode[0], options=options)
         self._stream = compr[codec](file, mode="w") if codec else file
         self._thread = threading.current_thread()
         self._file = file
@@ -1106,6 +1332,23 @@ def _plan(
     return [*pairs.values(), *directories]
 
 
+def _without_parents(pairs: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    """Omits the directories that appear anyway, because a source under them goes with them."""
+    parents = {(s.rpartition("/")[0], t.rpartition("/")[0]) for s, t in pairs}
+    return [pair for pair in pairs if pair not in parents]
+
+
+def _follow(client: arustio.Client, entry: arustio.FileInfo) -> arustio.FileInfo:
+    """Returns the target of a link, with `is_symlink` set, if it has one. Otherwise `entry`."""
+    if entry.is_symlink:
+        try:
+            return client.stat(entry.path, follow_symlinks=True)._replace(is_symlink=True)
+        except OSError as error:
+            if error.errno not in _LINK_ERRNOS:
+                raise
+    return entry
+
+
 def _as_list(paths: Any) -> list[str]:
     paths = [paths] if isinstance(paths, str | os.PathLike) else paths
     return [stringify_path(path) for path in paths]
@@ -1121,22 +1364,23 @@ def _check_depth(maxdepth: int | None) -> None:
         raise ValueError("maxdepth must be at least 1")
 
 
-def _reject_s3_options(options: dict[str, Any]) -> None:
-    """Rejects the options that s3fs adds to a request. Those of the S3 API are capitalized."""
-    for name, value in options.items():
-        if value and (name[:1].isupper() or name in ("acl", "version_id", "s3_additional_kwargs")):
-            raise ValueError(f"the S3 option {name} is not supported; remove it, or use s3fs")
-
-
 def _details(name: str, entry: arustio.FileInfo) -> dict[str, Any]:
-    return {
+    details: dict[str, Any] = {
         "name": name,
         "type": "directory" if entry.is_dir else "file",
         "size": entry.size,
         "mtime": entry.mtime,
         "etag": entry.content_id,
         "islink": entry.is_symlink,
+        "Key": name,
+        "Size": entry.size,
     }
+    if not entry.is_dir:
+        details["ETag"] = f'"{entry.etag}"'
+        details["LastModified"] = datetime.fromtimestamp(
+            min(max(entry.mtime, 0), _MAX_TIMESTAMP), UTC
+        )
+    return details
 
 
 def _offset_and_length(start: int | None, end: int | None) -> tuple[int, int | None] | None:
@@ -1145,6 +1389,12 @@ def _offset_and_length(start: int | None, end: int | None) -> tuple[int, int | N
     if end is None:
         return start, None
     return (start, max(0, end - start)) if start >= 0 and end >= 0 else None
+
+
+def _raise_first(results: Iterable[object]) -> None:
+    for result in results:
+        if isinstance(result, OSError):
+            raise result
 
 
 def _ancestors(path: str) -> Iterator[str]:
@@ -1158,6 +1408,13 @@ def _open_mode(mode: str) -> str:
 
 def _error(number: int, path: str) -> OSError:
     return OSError(number, os.strerror(number), path)
+
+
+def _as_not_found(cause: OSError, path: str) -> OSError:
+    """Returns the error of s3fs for a path that is not a file."""
+    error = FileNotFoundError(errno.ENOENT, cause.strerror, path)
+    error.__cause__ = cause
+    return error
 
 
 @contextlib.contextmanager
