@@ -7,6 +7,7 @@
 //! environments.
 
 mod console;
+mod differential;
 mod environment;
 mod kubernetes;
 mod monitoring;
@@ -20,6 +21,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 
 pub(crate) use self::console::TestConsole;
+pub(crate) use self::differential::TestDifferential;
 pub(crate) use self::kubernetes::{Kube, TestChart, TestCsi};
 pub(crate) use self::monitoring::TestMonitoring;
 pub(crate) use self::s3_clients::{TestS3, bench_s3};

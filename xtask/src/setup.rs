@@ -58,6 +58,8 @@ pub(crate) enum Need {
     Python,
     /// The tool is needed and installed by `cargo xtask test console`.
     Browser,
+    /// The tool is needed and installed by the suites with Java clients.
+    Java,
     /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
     Optional,
 }
@@ -160,6 +162,20 @@ const TOOLS: &[Tool] = &[
         find: chromium,
         apt_packages: &["chromium"],
         need: Need::Browser,
+    },
+    Tool {
+        name: "javac",
+        purpose: "runs the Java clients of `cargo xtask test s3` and `test differential`",
+        find: || find_program("javac"),
+        apt_packages: &["default-jdk-headless"],
+        need: Need::Java,
+    },
+    Tool {
+        name: "mvn",
+        purpose: "downloads those clients",
+        find: || find_program("mvn"),
+        apt_packages: &["maven"],
+        need: Need::Java,
     },
     Tool {
         name: "mold",

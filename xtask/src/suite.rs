@@ -32,6 +32,8 @@ enum Suite {
     Python(python::TestPython),
     /// Test the S3 endpoint with boto3, the AWS CLI, pyarrow, Delta Lake and other clients
     S3(python::TestS3),
+    /// Run the same programs on MinIO and through Arustio, and compare the two runs
+    Differential(python::TestDifferential),
     /// Test against real S3 servers and emulators, or against the store in `ARUSTIO_TEST_STORE`
     Stores(stores::Stores),
     /// Test the web console in headless Chromium, and save screenshots
@@ -58,6 +60,7 @@ impl Test {
             None => rust_tests(&self.args)?.print_and_run(),
             Some(Suite::Python(suite)) => suite.run(),
             Some(Suite::S3(suite)) => suite.run(),
+            Some(Suite::Differential(suite)) => suite.run(),
             Some(Suite::Stores(suite)) => suite.run(),
             Some(Suite::Console(suite)) => suite.run(),
             Some(Suite::Monitoring(suite)) => suite.run(),

@@ -114,6 +114,8 @@ const OTHER_SUITES: Stage = Stage {
             niceness: 0,
             steps: &[
                 Step::new("python", || pytest("python")),
+                // It builds the wheel too, so it must not run concurrently with `python`.
+                Step::new("differential", || pytest("differential")),
                 Step::new("console", || pytest("console")),
                 Step::new("chart", || xtask("test chart").exec()),
                 Step::new("csi", || pytest("csi")),
@@ -140,6 +142,9 @@ pub(super) const FULL: Stage = Stage {
             Step::new("exhaustive", exhaustive),
             Step::new("all-stores", || {
                 xtask("test stores --all").arg(stores::FULL_TESTS).exec()
+            }),
+            Step::new("all-clients", || {
+                xtask("test differential --all --no-spark --profile dev").exec()
             }),
             Step::new("two-mounts", || {
                 xtask("test two-mounts --profile dev").exec()

@@ -20,11 +20,16 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    /// Replaces `dir` with an empty virtual environment of the interpreter `python`.
-    pub(super) fn fresh(python: &Path, dir: PathBuf) -> Result<Self> {
-        let create = Cmd::new(python).words("-I -m venv --clear").arg(&dir);
+    /// Replaces `dir` with a virtual environment that contains only `wheel`, and can also import the
+    /// packages of this one.
+    pub(super) fn with_wheel(&self, wheel: &Path, dir: PathBuf) -> Result<Self> {
+        let create = self.python().words("-I -m venv --clear").arg(&dir);
         create.print_and_run()?;
-        Ok(Self { dir })
+        let venv = Self { dir };
+        let install = venv.pip_install().arg("--no-index").arg(wheel);
+        install.print_and_run()?;
+        venv.add_packages_of(self)?;
+        Ok(venv)
     }
 
     /// Returns a virtual environment with the packages of `requirements/NAME.txt`.

@@ -10,7 +10,8 @@ use clap::Args;
 use super::Dirs;
 use super::environment::Environment;
 use crate::build::{Binaries, CLUSTER_PROGRAMS};
-use crate::shell::{Cmd, Exit, find_program};
+use crate::setup::{self, Need};
+use crate::shell::Cmd;
 use crate::workspace;
 
 /// The directory of the pytest suite, relative to the workspace root.
@@ -56,13 +57,12 @@ impl TestS3 {
         let mut pytest = python(&dirs, &libraries).words("-m pytest -p no:cacheprovider");
         let mut path = vec![libraries.bin_dir()];
         if self.all {
-            let clients = Environment::with_programs(&dirs, "clients", CLIENT_PACKAGES)?;
-            path.insert(0, clients.bin_dir());
+            path.insert(0, install_programs()?.bin_dir());
         }
         pytest = match (self.all, self.no_spark) {
             (false, _) => pytest.args(["-m", "not programs and not spark"]),
             (true, true) => pytest.args(["-m", "not spark"]),
-            (true, false) => pytest.arg(path_option("--spark-dir", install_spark(&dirs)?.dir())),
+            (true, false) => pytest.arg(path_option("--spark-dir", install_spark()?.dir())),
         };
         let pytest = pytest.arg(path_option(
             "--bin-dir",
@@ -109,18 +109,15 @@ pub(super) fn prepend_path(command: Cmd, mut dirs: Vec<PathBuf>) -> Result<Cmd> 
     Ok(command.quiet_env(&[("PATH".into(), std::env::join_paths(dirs)?)]))
 }
 
+/// Returns an environment with [`CLIENT_PACKAGES`].
+pub(super) fn install_programs() -> Result<Environment> {
+    Environment::with_programs(&suite_dirs()?, "clients", CLIENT_PACKAGES)
+}
+
 /// Returns an environment with Spark, whose subdirectory `jars` has [`SPARK_JARS`].
-fn install_spark(dirs: &Dirs) -> Result<Environment> {
-    if let Some(missing) = ["java", "mvn"]
-        .iter()
-        .find(|name| find_program(name).is_none())
-    {
-        let message = format!(
-            "the Spark test needs `{missing}`; install Java 17 and Maven, or pass `--no-spark`"
-        );
-        return Err(Exit::needs_user(message).into());
-    }
-    let spark = Environment::with_requirements(dirs, "spark")?;
+pub(super) fn install_spark() -> Result<Environment> {
+    setup::install_missing(Need::Java)?;
+    let spark = Environment::with_requirements(&suite_dirs()?, "spark")?;
     let jars = spark.dir().join("jars");
     for (group, name, version) in SPARK_JARS {
         if !jars.join(format!("{name}-{version}.jar")).exists() {

@@ -53,12 +53,7 @@ impl TestPython {
         let wheel = self.wheel.build(&dirs, &bin_dir)?;
         clippy(&dirs, &dependencies)?.print_and_run()?;
 
-        let venv = Environment::fresh(&dependencies.interpreter(), dirs.target.join("venv"))?;
-        venv.pip_install()
-            .arg("--no-index")
-            .arg(wheel)
-            .print_and_run()?;
-        venv.add_packages_of(&dependencies)?;
+        let venv = dependencies.with_wheel(&wheel, dirs.target.join("venv"))?;
         // With `-I`, Python ignores PYTHONPATH and the working directory, so it can import only the
         // installed package.
         let python = venv.python().arg("-I").current_dir(&dirs.package);

@@ -89,6 +89,15 @@ impl Wheel {
     /// Builds the wheel with the binaries in `bin_dir`, and returns its path in the staging
     /// directory.
     pub(super) fn build(&self, dirs: &Dirs, bin_dir: &Path) -> Result<PathBuf> {
+        self.build_with(dirs, Some(bin_dir))
+    }
+
+    /// Builds a wheel with only the module, which takes much less time to compress.
+    pub(super) fn build_without_binaries(&self, dirs: &Dirs) -> Result<PathBuf> {
+        self.build_with(dirs, None)
+    }
+
+    fn build_with(&self, dirs: &Dirs, bin_dir: Option<&Path>) -> Result<PathBuf> {
         let maturin = Environment::with_requirements(dirs, "build")?;
         let staging = files::empty_dir(dirs.target.join("staging"))?;
         self.stage(dirs, bin_dir, &staging)?;
@@ -125,7 +134,7 @@ impl Wheel {
     }
 
     /// Copies the Python project to `staging`, and adds the binaries and the licenses.
-    fn stage(&self, dirs: &Dirs, bin_dir: &Path, staging: &Path) -> Result<()> {
+    fn stage(&self, dirs: &Dirs, bin_dir: Option<&Path>, staging: &Path) -> Result<()> {
         for file in files::list(&dirs.package.join("python"))? {
             // A developer's checkout can also contain bytecode and a compiled module.
             let extension = file.extension().unwrap_or_default();
@@ -134,10 +143,14 @@ impl Wheel {
                 files::copy(&dirs.package.join(&file), &staging.join(file))?;
             }
         }
-        for program in PROGRAMS {
-            let staged = staging.join("data/scripts").join(program);
-            dist::stage_binary(&bin_dir.join(program), &staged)?;
-            check_shared_libraries(&staged)?;
+        let scripts = staging.join("data/scripts");
+        files::create_dir(&scripts)?;
+        if let Some(bin_dir) = bin_dir {
+            for program in PROGRAMS {
+                let staged = scripts.join(program);
+                dist::stage_binary(&bin_dir.join(program), &staged)?;
+                check_shared_libraries(&staged)?;
+            }
         }
 
         let mut notices = licenses::collect_for_wheel()?;
