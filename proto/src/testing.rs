@@ -33,9 +33,9 @@ use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
 use arustio_types::meta::{Command, Guard, Outcome, RequestContext};
 use arustio_types::{
-    BlockSize, ClusterId, ContentId, EffectId, ErrorKind, FileId, FsPath, Incarnation, InodeId,
-    IntentId, LogIndex, MountId, NodeId, ObjectVersion, RequestId, SessionId, Source, Timestamp,
-    UfsKey, WriteId, WriteStamp,
+    BlockSize, ClusterId, ContentId, ContentMd5, EffectId, ErrorKind, FileId, FsPath, Incarnation,
+    InodeId, IntentId, LogIndex, MountId, NodeId, ObjectVersion, RequestId, SessionId, Source,
+    Timestamp, UfsKey, WriteId, WriteStamp,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
@@ -75,6 +75,7 @@ pub fn version() -> impl Strategy<Value = ObjectVersion> {
         .prop_map(|(modified, writer)| WriteStamp { modified, writer });
     (TEXT, of(TEXT), stamp).prop_map(|(identity, version_id, stamp)| ObjectVersion {
         identity: Identity::new(&identity),
+        storage_class: version_id.as_ref().map(|_| "STANDARD_IA".into()),
         version_id,
         stamp,
     })
@@ -278,13 +279,21 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         ),
         (persistence, of(mount_id()), any::<bool>(), any::<bool>()),
         (index(), of(timestamp()), of(freshness()), of(1..=8u8)),
-        (of(file_id()), of(timestamp()), any::<bool>()),
+        (
+            of(file_id()),
+            of(timestamp()),
+            any::<bool>(),
+            of(timestamp()),
+            of("[0-9a-f-]{1,40}"),
+        ),
     )
         .prop_map(|(first, second, third, fourth, fifth)| {
             let mut status = FileStatus::new(first.0, first.1, first.2);
             status.id = fifth.0.unwrap_or(first.1.into());
             status.changed = fifth.1.unwrap_or(first.4);
             status.maybe_link = fifth.2;
+            status.last_modified = fifth.3.unwrap_or(status.changed);
+            status.recorded_etag = fifth.4;
             status.size = first.3;
             status.modified = first.4;
             status.target = second.5;
@@ -334,11 +343,15 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     })
 }
 
+fn md5() -> impl Strategy<Value = Option<ContentMd5>> {
+    of(any::<u128>().prop_map(ContentMd5::new))
+}
+
 /// Generates an arbitrary write intent.
 pub fn intent() -> impl Strategy<Value = Intent> {
     (
         (intent_id(), mount_id(), path(), key(), of(version())),
-        (write_id(), content(), any::<u8>(), vec(TEXT, 0..3)),
+        (write_id(), content(), any::<u8>(), vec(TEXT, 0..3), md5()),
         (
             any::<u64>(),
             any::<u64>(),
@@ -361,6 +374,7 @@ pub fn intent() -> impl Strategy<Value = Intent> {
                 content: second.1,
                 block_size_log2: second.2,
                 upload_ids: second.3,
+                md5: second.4,
                 holder: SessionId::new(third.0),
                 in_doubt_until: third.1,
                 published: third.2,
@@ -454,6 +468,13 @@ fn effects() -> impl Strategy<Value = Vec<Effect>> {
 fn headers() -> impl Strategy<Value = Option<Arc<ObjectHeaders>>> {
     let headers = (any::<[Option<u8>; 6]>(), TEXT).prop_map(|(values, text)| {
         let mut headers = ObjectHeaders::default();
+        let header = |_| values[0].map(|_| "true");
+        headers.storage = arustio_types::StorageAttributes {
+            encryption: arustio_types::Encryption::from_headers(header),
+            checksum: arustio_types::ObjectChecksum::from_headers(header),
+            checksum_unknown: values[1].is_some(),
+            tag_count: values[2].unwrap_or_default().into(),
+        };
         for (slot, value) in headers.standard_mut().into_iter().zip(values) {
             *slot = value.map(|value| value.to_string());
         }
@@ -711,24 +732,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                 })
             }),
         intent_id().prop_map(|intent| Command::AbortWrite { intent }),
-        (
-            path(),
-            any::<bool>(),
-            any::<bool>(),
-            proofs(),
-            guards(),
-            of(write_id())
-        )
-            .prop_map(
-                |(path, recursive, arustio_only, proofs, guards, keep_parent)| Command::Delete {
-                    guards,
-                    keep_parent,
-                    path,
-                    recursive,
-                    arustio_only,
-                    proofs,
-                }
-            ),
+        pending_ops::delete(),
         (
             path(),
             path(),
@@ -773,7 +777,13 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
     let mode = prop_oneof![Just(CreateMode::Exclusive), Just(CreateMode::Overwrite)];
     (
         (path(), mode, any::<bool>(), write_id()),
-        (content(), of(write_type()), of(block_size()), proofs()),
+        (
+            content(),
+            of(write_type()),
+            of(block_size()),
+            proofs(),
+            md5(),
+        ),
         (
             guards(),
             of(file_id()),
@@ -796,6 +806,7 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
                 write_type: second.1,
                 block_size: second.2,
                 proofs: second.3,
+                md5: second.4,
                 headers,
             },
         )

@@ -8,7 +8,7 @@ use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
 use arustio_types::{
-    ClientId, ContentId, EffectId, FileId, InodeId, IntentId, MountId, NodeId, WriteId,
+    ClientId, ContentId, ContentMd5, EffectId, FileId, InodeId, IntentId, MountId, NodeId, WriteId,
 };
 
 use super::field::{
@@ -128,7 +128,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             proofs,
             guards,
             keep_parent,
+            version,
         } => Kind::Delete(wire::Delete {
+            version: version.as_ref().map(Into::into),
             guards: messages(guards),
             keep_parent: keep_parent.and_then(|id| bits(id.get())),
             path: path.as_str().to_owned(),
@@ -337,6 +339,9 @@ impl TryFrom<wire::Command> for Command {
                 proofs: list(delete.proofs, MAX_PROOFS, "delete.proofs")?,
                 guards: list(delete.guards, MAX_GUARDS, "delete.guards")?,
                 keep_parent: delete.keep_parent.map(|id| WriteId::new(id.into())),
+                version: (delete.version)
+                    .map(|it| version(Some(it), "delete.version"))
+                    .transpose()?,
             },
             Kind::Rename(rename) => Self::Rename {
                 from: path(&rename.from, "rename.from")?,
@@ -481,6 +486,7 @@ impl From<&BeginWrite> for wire::BeginWrite {
             replaces: begin.replaces.and_then(|content| bits(content.get())),
             attributes: encode_attribute_change(&begin.attributes),
             headers: begin.headers.as_deref().map(Into::into),
+            md5: begin.md5.and_then(|md5| bits(md5.get())),
         }
     }
 }
@@ -503,6 +509,7 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
             replaces: begin.replaces.map(|content| ContentId::new(content.into())),
             attributes: decode_attribute_change(begin.attributes)?,
             headers: decode_headers(begin.headers)?,
+            md5: begin.md5.map(|md5| ContentMd5::new(md5.into())),
         })
     }
 }

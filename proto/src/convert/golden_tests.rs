@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use arustio_types::block::BlockSize;
 use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::content::{ObjectVersion, UfsKey, WriteId};
 use arustio_types::meta::Guard;
@@ -23,8 +22,8 @@ use arustio_types::meta::query::Page;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
 use arustio_types::{
-    ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId, LogIndex,
-    MountId, NodeId, RequestId, SessionId, Source, Timestamp,
+    BlockSize, ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId,
+    LogIndex, MountId, NodeId, RequestId, SessionId, Source, Timestamp,
 };
 
 use super::*;
@@ -108,6 +107,7 @@ fn samples() -> Vec<(String, Vec<u8>)> {
     let mut file = status();
     file.id = FileId::new(FileId::MINTED.start);
     file.changed = Timestamp::from_millis(1_800_000_000_000);
+    file.last_modified = file.changed;
     file.maybe_link = true;
     let mut page = pages().remove(0).1;
     page.entries =
@@ -324,6 +324,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 guards: Vec::new(),
                 id: None,
                 replaces: None,
+                md5: None,
                 attributes: AttributeChange::default(),
                 headers: None,
             }),
@@ -411,6 +412,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 proofs: proofs(),
                 guards: Vec::new(),
                 keep_parent: None,
+                version: None,
             },
         ),
         (
@@ -621,6 +623,7 @@ fn status() -> FileStatus {
     status.changed_at = LogIndex::new(44);
     status.checked_at = Some(Timestamp::from_millis(1_700_000_000_001));
     status.changed = Timestamp::from_millis(1_700_000_000_000);
+    status.last_modified = status.changed;
     status
 }
 
@@ -797,6 +800,7 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
         attributes: AttributeChange::default(),
         headers: None,
         parents: false,
+        md5: None,
     };
     vec![
         ("intent_claimed", Outcome::IntentClaimed(intent)),

@@ -1,4 +1,4 @@
-//! Proptest strategies for the commands that complete pending operations.
+//! Proptest strategies for the commands that record or complete pending operations.
 
 use arustio_types::meta::Command;
 use arustio_types::meta::effect::{HeldDecision, RestoreMode};
@@ -6,7 +6,9 @@ use proptest::collection::vec;
 use proptest::option::of;
 use proptest::prelude::*;
 
-use super::{TEXT, duration, effect_id, inode, merge, pending_op, version};
+use super::{
+    TEXT, duration, effect_id, guards, inode, merge, path, pending_op, proofs, version, write_id,
+};
 
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
@@ -59,4 +61,29 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
 
 fn restore_mode() -> impl Strategy<Value = RestoreMode> {
     prop_oneof![Just(RestoreMode::Private), Just(RestoreMode::Original)]
+}
+
+pub(super) fn delete() -> impl Strategy<Value = Command> {
+    (
+        path(),
+        any::<bool>(),
+        any::<bool>(),
+        proofs(),
+        guards(),
+        of(write_id()),
+        of(version()),
+    )
+        .prop_map(
+            |(path, recursive, arustio_only, proofs, guards, keep_parent, version)| {
+                Command::Delete {
+                    guards,
+                    keep_parent,
+                    path,
+                    recursive,
+                    arustio_only,
+                    proofs,
+                    version,
+                }
+            },
+        )
 }

@@ -46,6 +46,7 @@ fn delete(top: &str) -> Command {
         proofs: Vec::new(),
         guards: Vec::new(),
         keep_parent: None,
+        version: None,
     }
 }
 

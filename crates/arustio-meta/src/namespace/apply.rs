@@ -293,8 +293,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             proofs,
             guards: _,
             keep_parent,
+            version,
         } => {
             let request = DeleteArgs {
+                version: version.as_ref(),
                 keep_parent: *keep_parent,
                 path,
                 recursive: *recursive,

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, WriteId};
 
 use super::detached::DetachedTree;
 use super::proof::Proofs;
@@ -28,6 +28,7 @@ pub(crate) struct DeleteArgs<'c> {
     pub(crate) arustio_only: bool,
     pub(crate) proofs: &'c [Proof],
     pub(crate) keep_parent: Option<WriteId>,
+    pub(crate) version: Option<&'c ObjectVersion>,
 }
 
 /// Deletes a file, an empty directory or a whole tree from the namespace, and records effects to
@@ -51,6 +52,11 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
         } else {
             move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?
         }
+    }
+    let version = resolved.file().and_then(|file| file.version.as_ref());
+    if request.version.is_some() && request.version != version {
+        let message = "the file has another version; look it up again";
+        return Err(Rejection::on(ErrorKind::Moved, request.path, message).into());
     }
     let mut outcome = match (&resolved.inode.kind(), request.recursive) {
         (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, request, &resolved),

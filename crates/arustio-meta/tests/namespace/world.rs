@@ -520,6 +520,7 @@ impl World {
                     guards,
                     id: args.value("id").map(|id| id.parse().unwrap()),
                     replaces: self.replaced_content(args),
+                    md5: args.value("md5").map(|md5| md5.parse().unwrap()),
                     attributes: attributes(args),
                     headers: None,
                 };
@@ -539,6 +540,7 @@ impl World {
                 proofs,
                 guards,
                 keep_parent,
+                version: None,
             },
             "mv" => Command::Rename {
                 from: path(args.at(2)),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::access::Authority;
 use crate::block::BlockSize;
 use crate::cluster::{DataEndpoints, NodeChange};
-use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
+use crate::content::{ContentId, ContentMd5, ObjectVersion, UfsKey, WriteId};
 use crate::error::ErrorKind;
 use crate::headers::ObjectHeaders;
 use crate::id::{
@@ -260,6 +260,9 @@ pub enum Command {
         /// entry is deleted. If no marker object represents the empty parent in the store, one is
         /// written with this write ID.
         keep_parent: Option<WriteId>,
+        /// If set, the command fails with `Moved` unless the path is a file with this version. A
+        /// guard cannot require that, because an append keeps the file's ID.
+        version: Option<ObjectVersion>,
     },
     /// Renames a file or directory within one mount, and records effects that copy its objects to
     /// their new keys and delete the old ones (guarantee U4).
@@ -512,6 +515,8 @@ pub struct BeginWrite {
     /// The headers that the caller specified. They apply if the commit has none, which is the case
     /// after a crash of the writer if the store has no headers.
     pub headers: Option<Arc<ObjectHeaders>>,
+    /// The MD5 of the data, if it is to be the file's entity tag (guarantee S14).
+    pub md5: Option<ContentMd5>,
 }
 
 /// The arguments of [`Command::CommitWrite`], which publishes a written file.

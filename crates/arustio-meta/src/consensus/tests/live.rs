@@ -162,6 +162,7 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
         proofs: Vec::new(),
         guards: Vec::new(),
         keep_parent: None,
+        version: None,
     };
     let opened = store.propose(RequestContext::default(), open).await;
     assert_eq!(

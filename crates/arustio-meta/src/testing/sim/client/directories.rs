@@ -82,6 +82,7 @@ impl Client {
                 proofs: Vec::new(),
                 guards: Vec::new(),
                 keep_parent: None,
+                version: None,
             },
             Call::Rename(from, to) | Call::Replace(from, to) => Command::Rename {
                 from: name(history, from),

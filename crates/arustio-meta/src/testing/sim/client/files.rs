@@ -131,6 +131,7 @@ impl Client {
                     proofs,
                     guards: Vec::new(),
                     keep_parent: None,
+                    version: None,
                 })
                 .await
             }
@@ -244,6 +245,7 @@ impl Client {
                 guards: Vec::new(),
                 id: None,
                 replaces: None,
+                md5: None,
                 attributes: AttributeChange::default(),
                 headers: None,
             })
