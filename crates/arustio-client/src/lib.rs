@@ -106,9 +106,10 @@ pub use arustio_types::meta::effect::HeldDecision;
 pub use arustio_types::meta::pin::{Pin, PinStatus};
 pub use arustio_types::meta::{FileKind, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
+pub use arustio_types::{ChecksumAlgorithm, Encryption, ObjectChecksum, StorageAttributes};
 pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
-pub use arustio_ufs::{ObjectTags, PartInfo};
+pub use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 pub use bytes::Bytes;
 pub use cache::hedge::HedgeStats;
 pub use client::builder::{Builder, connect};
@@ -124,14 +125,15 @@ pub use fs::s3_keys::{
 };
 pub use fs::{
     CacheControl, Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary,
-    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder,
-    ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountControl,
-    MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove, OpenOptions,
-    PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition, ReadStats,
-    RecoveryControl, RenameOptions, RenameSummary, Shard, StatOptions, SyncFinding, SyncOptions,
-    SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage, UsageOptions, WriteStats,
+    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, KeyRequest,
+    LeaseHolder, ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck,
+    MountControl, MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove,
+    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
+    ReadStats, RecoveryControl, RenameOptions, RenameSummary, Shard, StatOptions, SyncFinding,
+    SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage, UsageOptions,
+    WriteStats,
 };
-pub use fs::{CachedRange, Explanation, ReadCost};
+pub use fs::{CachedRange, DeleteCondition, DeleteOutcome, DeleteTarget, Explanation, ReadCost};
 pub use read::sequential::SequentialReader;
 pub use write::sequential::SequentialWriter;
 

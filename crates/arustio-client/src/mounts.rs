@@ -44,6 +44,10 @@ use crate::runtime::tasks::ClientTasks;
 use crate::runtime::upload_limits::UploadLimits;
 use crate::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
+/// The number of large batch deletes that a client runs concurrently in one mount. Further ones wait
+/// in order. Otherwise all would advance together, and none would finish before its caller times out.
+const MAX_DELETE_BATCHES: usize = 4;
+
 /// The name of the mount option that holds the store's endpoint URL.
 pub(crate) const ENDPOINT: &str = "endpoint";
 
@@ -97,6 +101,8 @@ pub(crate) struct OpenedMount {
     pub(crate) usage: Arc<MountCounters>,
     /// The latency of the most recent `HEAD` request to the store, or `None` if there was none yet.
     pub(crate) round_trip: Mutex<Option<Duration>>,
+    /// One permit for each large batch delete in progress.
+    pub(crate) delete_batches: tokio::sync::Semaphore,
     /// Limits the upload parts in flight, and is created with the first part. Each mount
     /// has its own budget, so a store that hangs does not block the others.
     pub(crate) upload_limits: OnceLock<UploadLimits>,
@@ -472,6 +478,7 @@ impl MountTable {
             entry,
             usage,
             round_trip: Mutex::default(),
+            delete_batches: tokio::sync::Semaphore::new(MAX_DELETE_BATCHES),
             upload_limits: OnceLock::new(),
             copy_limits: CopyLimits::default(),
             secrets,

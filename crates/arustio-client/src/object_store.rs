@@ -31,13 +31,10 @@ use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
-    Committed, CreateOptions, DeleteOptions, FileCopyOptions, FileSystem, FileWriter, ListOptions,
+    Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, ListOptions,
     Precondition, RenameOptions, StatOptions,
 };
 
-/// The maximum number of concurrent deletes of one `delete_stream` call. Their metadata commands
-/// share batches.
-const MAX_CONCURRENT_DELETES: usize = 32;
 /// How many times an operation looks up a file that other clients keep replacing before it fails.
 const MAX_LOOKUPS: usize = 16;
 /// The start of the name of a multipart upload's temporary file. Listings omit such files.
@@ -208,18 +205,28 @@ impl ArustioStore {
             .await
     }
 
-    /// Deletes an object. As in S3, deleting a missing object succeeds.
-    async fn delete_object(self, key: object_store::Result<Path>) -> object_store::Result<Path> {
-        let key = key?;
-        let path = self.path_of(&key)?;
-        let delete = |guards| {
-            self.client
-                .delete(&path, DeleteOptions::new().guards(guards))
-        };
-        match self.change_file(&path, delete).await {
-            Err(error) if !is_absent(&error) => Err(write_error(&key, error)),
-            _ => Ok(key),
+    /// Deletes objects, and returns their results in order. As in S3, deleting a missing object
+    /// succeeds.
+    async fn delete_objects(
+        self,
+        keys: Vec<object_store::Result<Path>>,
+    ) -> Vec<object_store::Result<Path>> {
+        let mut targets = Vec::new();
+        let mut results = Vec::new();
+        for key in keys {
+            results.push(key.and_then(|key| {
+                targets.push(DeleteTarget::file(self.path_of(&key)?));
+                Ok(key)
+            }));
         }
+        let outcomes = self.client.delete_files(targets, None).await;
+        let valid = results.iter_mut().filter(|result| result.is_ok());
+        for (result, outcome) in valid.zip(outcomes) {
+            if let (Ok(key), Err(error)) = (&*result, outcome) {
+                *result = Err(write_error(key, error));
+            }
+        }
+        results
     }
 }
 
@@ -289,8 +296,9 @@ impl ObjectStore for ArustioStore {
         locations: BoxStream<'static, object_store::Result<Path>>,
     ) -> BoxStream<'static, object_store::Result<Path>> {
         let store = self.clone();
-        let deletes = locations.map(move |key| store.clone().delete_object(key));
-        deletes.buffered(MAX_CONCURRENT_DELETES).boxed()
+        let batches = locations.ready_chunks(arustio_ufs::MAX_DELETES_PER_BATCH);
+        let results = batches.then(move |keys| store.clone().delete_objects(keys));
+        results.flat_map(futures::stream::iter).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {

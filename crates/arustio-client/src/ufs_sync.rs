@@ -12,7 +12,10 @@
 //! - [`tree`] loads everything under a directory.
 //! - [`revalidate`] decides whether a lookup or a listing has to check the store.
 //! - [`neighbors`] lists a key range or a directory instead of probing many entries.
+//! - [`keys`] syncs the keys of a batch delete.
+//! - [`scan_credit`] limits such listings if the entries are scattered.
 //! - [`outage`] detects that a store does not respond.
+//! - [`by_key`] finds a file with the request that reads it.
 //! - [`free_path`] proves that a file can be created at a path.
 //! - [`order`] converts between key order and name order.
 //! - [`new_paths`] remembers the directories that this client is populating.
@@ -21,8 +24,10 @@
 //! - [`read_headers`] takes the same information from the responses to reads.
 //! - [`delegated`] has a server do all this for a client with only a read grant.
 
+mod by_key;
 mod delegated;
 mod free_path;
+pub(crate) mod keys;
 pub(crate) mod links;
 pub(crate) mod listing;
 mod lock;
@@ -35,9 +40,10 @@ pub(crate) mod probe;
 mod read_headers;
 pub(crate) mod report;
 pub(crate) mod revalidate;
+mod scan_credit;
 pub(crate) mod tree;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::meta::command::Proof;
@@ -66,6 +72,7 @@ use neighbors::ScanLimits;
 use new_paths::NewPaths;
 use outage::StoreChecks;
 use probe::ProbeResult;
+use scan_credit::ScanCredit;
 
 /// The maximum number of revalidations that one client runs in the background.
 const MAX_BACKGROUND_SYNCS: usize = 8;
@@ -80,6 +87,13 @@ pub(crate) struct UfsSync {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     new_paths: NewPaths,
+    key_lookups: by_key::KeyLookups,
+    missing_name_credit: ScanCredit,
+    reader_credit: ScanCredit,
+    /// Set once a file has been found by key, so that known files may be far apart in the store.
+    known_file_credit: OnceLock<ScanCredit>,
+    /// Whether this client serves the requests of an S3 endpoint.
+    is_s3_endpoint: bool,
     scan_limits: ScanLimits,
     store_checks: StoreChecks,
     background_syncs: Arc<Semaphore>,
@@ -190,6 +204,11 @@ impl UfsSync {
             entropy,
             config,
             new_paths: NewPaths::default(),
+            key_lookups: by_key::KeyLookups::default(),
+            missing_name_credit: ScanCredit::for_missing_names(),
+            reader_credit: ScanCredit::for_reader(),
+            known_file_credit: OnceLock::new(),
+            is_s3_endpoint: false,
             scan_limits: ScanLimits::default(),
             store_checks: StoreChecks::default(),
             background_syncs: Arc::new(Semaphore::new(MAX_BACKGROUND_SYNCS)),
@@ -278,9 +297,18 @@ impl UfsSync {
             } else {
                 LookupKind::File
             };
-            let lookup = self.lookup(&mounted, &status.path, kind, check.max_age);
+            let mut lookup = self.lookup(&mounted, &status.path, kind, check.max_age);
+            let credit = self.known_file_credit.get();
+            let credit = credit.filter(|_| kind == LookupKind::File && lookup.unit.is_some());
+            let spent = credit.filter(|credit| credit.try_spend());
+            lookup.unit.take_if(|_| credit.is_some() && spent.is_none());
             let synced = self.sync_entry(&mounted, dir, lookup, Some(status), check);
-            match synced.await {
+            let synced = synced.await;
+            if let Some(credit) = spent.filter(|_| !matches!(synced, Ok(SyncOutcome::SyncedByPeer)))
+            {
+                credit.refund();
+            }
+            match synced {
                 Err(error) if self.mounts.became_reader(mount, &error).await => {}
                 result => return result,
             }
@@ -368,6 +396,47 @@ impl UfsSync {
                 result => return result,
             }
             self.delegate_missing(mount, &path, force).await
+        })
+    }
+
+    /// Checks the store for the first missing component of a path, like
+    /// [`sync_missing`](Self::sync_missing), for a request that may be part of a run. An S3 endpoint
+    /// immediately lists a page of the keys from there on, which has the price of listing one key.
+    async fn sync_with_following_keys(
+        &self,
+        mounted: &OpenedMount,
+        absent: &Absent,
+    ) -> Result<SyncOutcome> {
+        let mut lookup = self.lookup_in_run(mounted, absent)?;
+        lookup.walk_depth.take_if(|_| !self.is_s3_endpoint);
+        let credit = &self.missing_name_credit;
+        let may_list = credit.try_spend();
+        lookup.unit.take_if(|_| !may_list);
+        let check = EntryCheck::new(max_age_of_absence(absent), HeaderCheck::Skip);
+        let synced = self.sync_entry(mounted, absent.dir_inode, lookup, None, check);
+        let outcome = synced.await?;
+        if !may_list {
+            credit.earn(1);
+        } else if outcome != SyncOutcome::SyncedByPeer {
+            credit.refund();
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the lookup of a missing name for which the leader immediately assigns a page.
+    fn lookup_in_run(&self, mounted: &OpenedMount, absent: &Absent) -> Result<SyncLookup> {
+        let path = absent.dir.join(&absent.name)?;
+        // The next request of a run is often in the next directory.
+        let root_depth = absent.dir.depth().saturating_sub(1);
+        Ok(SyncLookup {
+            unloaded_since: absent.unloaded_since,
+            walk_depth: Some(root_depth.max(mounted.entry.spec.path.depth())),
+            ..self.lookup(
+                mounted,
+                &path,
+                LookupKind::Missing,
+                max_age_of_absence(absent),
+            )
         })
     }
 

@@ -4,6 +4,7 @@
 //! killed at chosen requests, and are disconnected from the metadata service.
 
 mod async_io;
+mod batch_deletes;
 mod blocking;
 mod cache_control;
 mod cancellation;

@@ -389,9 +389,17 @@ async fn u7_probe_leaves_nothing_behind_whichever_request_is_denied() {
                 break;
             }
             denied_count += 1;
-            let error = probed.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
-            assert!(error.to_string().contains("lack s3:"), "{error}");
+            match probed {
+                // A policy can deny only the unsigned bodies of streamed parts.
+                Ok(report) if operation == UploadPart => {
+                    assert!(!report.capabilities.trailing_checksums);
+                }
+                probed => {
+                    let error = probed.unwrap_err();
+                    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+                    assert!(error.to_string().contains("lack s3:"), "{error}");
+                }
+            }
             let objects = server.backdoor().list("bucket", "");
             let uploads = server.backdoor().uploads("bucket");
             assert!(
@@ -606,6 +614,7 @@ async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested(
     let requests = ["a", "b"].map(|key| DeleteRequest {
         key: UfsKey::new(key),
         required: None,
+        check_with_head: false,
     });
     let error = ufs.delete_batch(&requests, DEADLINE).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

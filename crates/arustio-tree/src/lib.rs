@@ -30,8 +30,8 @@ pub mod plan;
 use std::num::NonZeroUsize;
 
 use arustio_client::{
-    DeleteOptions, DeleteSummary, FileSystem, FsError, ListOptions, MountControl, ReadStats,
-    Result, StatOptions, SyncFinding,
+    DeleteOptions, DeleteSummary, DeleteTarget, FileSystem, FsError, InvalidPath, ListOptions,
+    MountControl, ReadStats, Result, StatOptions, SyncFinding,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
@@ -45,6 +45,8 @@ use self::place::{StoreLocator, TreePath};
 /// The default number of files in flight. It is enough for small files to keep a store with a 30 ms
 /// RTT busy.
 const DEFAULT_CONCURRENCY: usize = 256;
+/// The number of files in one batch delete, which is as many as one listing of a store covers.
+const FILES_PER_DELETE: usize = 1000;
 /// Once all job slots are in use, new jobs start only when `concurrency / REFILL_BATCH_DIVISOR`
 /// slots are free. Jobs that start together have their metadata requests batched into one RPC.
 const REFILL_BATCH_DIVISOR: usize = 8;
@@ -328,6 +330,40 @@ impl<'a> TreeRunner<'a> {
         self.run_jobs(jobs, &mut summary, remove).await;
         summary.add_failures(leftover_keys.into_inner());
         summary
+    }
+
+    /// Deletes the files at `paths` in batches, and adds the results to `summary`. A missing file
+    /// counts as deleted.
+    async fn remove_files(
+        &self,
+        mut paths: impl Iterator<Item = Result<FsPath, InvalidPath>>,
+        summary: &mut TreeSummary,
+    ) {
+        while !summary.aborted {
+            let mut batch = Vec::new();
+            for path in paths.by_ref() {
+                match path {
+                    Ok(path) => batch.push(path),
+                    Err(error) => summary.record_failure(error.into()),
+                }
+                if batch.len() == FILES_PER_DELETE {
+                    break;
+                }
+            }
+            if batch.is_empty() {
+                return;
+            }
+            let targets = batch.iter().cloned().map(DeleteTarget::file).collect();
+            for (path, result) in batch.iter().zip(self.fs.delete_files(targets, None).await) {
+                match result {
+                    Ok(_) => {
+                        (self.on_event)(TreeEvent::Removed(path.as_str()));
+                        summary.record_success(&JobOutcome::default());
+                    }
+                    Err(error) => summary.record_failure(error),
+                }
+            }
+        }
     }
 
     /// Applies an attribute change to `paths`, and with `recursive` to all of their descendants.

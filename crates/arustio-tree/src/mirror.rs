@@ -675,14 +675,24 @@ impl TreeRunner<'_> {
                 ..JobOutcome::default()
             })
         };
+        let is_file = |(_, kind): &(String, TreeKind)| *kind != TreeKind::Directory;
+        let files = state.extra.iter().filter(is_file);
+        match to {
+            TreePath::Namespace(top) if !options.dry_run => {
+                let paths = files.map(|(name, _)| top.join_relative(&name));
+                self.remove_files(paths, &mut removed).await;
+            }
+            _ => {
+                self.run_jobs(stream::iter(files.map(Ok)), &mut removed, remove)
+                    .await;
+            }
+        }
+        let directories = state.extra.iter().filter(|entry| !is_file(entry));
         if side.delete_trees {
-            let names = stream::iter(state.extra.iter().map(Ok));
-            self.run_jobs(names, &mut removed, remove).await;
+            self.run_jobs(stream::iter(directories.map(Ok)), &mut removed, remove)
+                .await;
         } else {
-            let is_file = |(_, kind): &(String, TreeKind)| *kind != TreeKind::Directory;
-            let files = stream::iter(state.extra.iter().filter(is_file).map(Ok));
-            self.run_jobs(files, &mut removed, remove).await;
-            for directory in state.extra.iter().filter(|entry| !is_file(entry)) {
+            for directory in directories {
                 match remove(directory).await {
                     Ok(done) => removed.record_success(&done),
                     Err(error) => removed.record_failure(error),

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client::{
-    Committed, Copied, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileCopyOptions,
-    FileReader, FileSystem, FileWriter, FsError, FsPath, ListOptions, MkdirOptions, MountCheck,
-    MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView, ReadStats, RenameOptions,
-    RenameSummary, Result, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary,
-    Usage, UsageOptions, WriteStats,
+    Committed, Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
+    ErrorKind, FileCopyOptions, FileReader, FileSystem, FileWriter, FsError, FsPath, ListOptions,
+    MkdirOptions, MountCheck, MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView,
+    ReadStats, RenameOptions, RenameSummary, Result, StatOptions, SyncFinding, SyncOptions,
+    SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };
 use arustio_tree::copy::CopyOptions;
 use arustio_tree::mirror::MirrorOptions;
@@ -117,6 +117,13 @@ impl FileSystem for SyntheticFs {
     }
     fn list(&self, path: &FsPath, _: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
         stream::iter(tree(path).map(Ok)).boxed()
+    }
+    async fn delete_files(
+        &self,
+        targets: Vec<DeleteTarget>,
+        _: Option<&FsPath>,
+    ) -> Vec<Result<DeleteOutcome>> {
+        vec![Ok(DeleteOutcome::Deleted); targets.len()]
     }
     async fn mkdir(&self, path: &FsPath, _: MkdirOptions) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::Directory))

@@ -135,6 +135,16 @@ pub fn just_before(key: &str) -> Option<UfsKey> {
     Some(UfsKey::new(&format!("{rest}{before}{}", char::MAX)))
 }
 
+/// Returns the longest string with which both keys start.
+pub fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
+    let pairs = one.char_indices().zip(other.chars());
+    let end = pairs
+        .take_while(|((_, left), right)| left == right)
+        .last()
+        .map_or(0, |((at, same), _)| at + same.len_utf8());
+    &one[..end]
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

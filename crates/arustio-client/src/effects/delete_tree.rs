@@ -55,6 +55,7 @@ fn delete_requests(
     let requests = sources.into_iter().map(|source| DeleteRequest {
         key: source.key,
         required: Some(source.version),
+        check_with_head: false,
     });
     let continues = move |_: &DeleteRequest| !failed.load(Ordering::Relaxed);
     futures::stream::iter(requests.take_while(continues)).boxed()
@@ -320,7 +321,7 @@ impl EffectExecutor {
         let mut to_retry = Vec::new();
         let mut first_result = Ok(());
         while let Some(DeleteResult { request, result }) = results.next().await {
-            let DeleteRequest { key, required } = request;
+            let DeleteRequest { key, required, .. } = request;
             let in_doubt = (result.as_ref()).map_or_else(UfsError::in_doubt, |it| it.in_doubt);
             if in_doubt {
                 // The current time is an upper bound for when the request was sent.

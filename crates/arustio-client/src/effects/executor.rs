@@ -2,7 +2,7 @@
 //! directs. Only the (key, version) pairs that the effect records are touched (P3).
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::command::{PendingOn, PendingOp};
@@ -34,7 +34,7 @@ use crate::mounts::copy_route::CopyRoute;
 use crate::mounts::{OpenedMount, path_of};
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
-use crate::store_copy::{CopyProgress, CopyPurpose, CopyRequest, StoreCopy};
+use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// Why the execution of an effect stopped early.
 #[derive(Debug, derive_more::From)]
@@ -79,6 +79,8 @@ pub(super) struct EffectExecutor {
     in_doubt: Mutex<Option<SentRequest>>,
     /// The guard that marks the effect as running in this client, until the effect is abandoned.
     running: Mutex<Option<RunningGuard>>,
+    /// Whether a delete has left an object alone, because it is another version or a rewrite.
+    pub(super) has_spared_object: AtomicBool,
 }
 
 impl EffectExecutor {
@@ -96,6 +98,7 @@ impl EffectExecutor {
             effect,
             in_doubt: Mutex::new(None),
             running: Mutex::new(Some(running)),
+            has_spared_object: AtomicBool::new(false),
         }
     }
 
@@ -136,11 +139,15 @@ impl EffectExecutor {
                 },
                 target: to.clone(),
             },
-            purpose: CopyPurpose::Rename,
             size: progress.size,
             write_id: *write_id,
             headers: None,
             tags: None,
+            // Clients rely on the encryption to know that the file's ETag is not an MD5 hash.
+            storage: arustio_ufs::StorageOptions {
+                keep_kms_key: true,
+                ..Default::default()
+            },
         };
         // Even after a takeover, a failed part is retried, because the next executor would start over.
         let retry = if self.assignment.retry.is_enabled() {
@@ -312,6 +319,8 @@ impl EffectExecutor {
             self.set_in_doubt(sent);
         }
         let result = result.map(drop).map_err(|error| self.store_error(error));
+        let is_spared = (result.as_ref()).is_err_and(|error| error.kind() == ErrorKind::Conflict);
+        self.has_spared_object.store(is_spared, Ordering::Relaxed);
         delete::Event::Deleted { result, in_doubt }
     }
 

@@ -13,7 +13,9 @@ use std::time::Duration;
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::{Command, Outcome};
-use arustio_types::{Backoff, ErrorKind, FsPath, SessionId, Source, UfsKey};
+use arustio_types::{
+    Backoff, EffectId, ErrorKind, FsPath, ObjectVersion, SessionId, Source, UfsKey,
+};
 use arustio_ufs::{DeleteRequest, DeleteResult, delete_many};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -79,6 +81,36 @@ struct PendingDelete {
     object: Source,
     /// The new path, if this client has just copied the object for a rename.
     copied_to: Option<FsPath>,
+    check: DeleteCheck,
+}
+
+/// How the first request of a delete compares the object with the version to delete (P7).
+#[derive(Debug, Clone)]
+pub(crate) enum DeleteCheck {
+    /// As the store's backend chooses for the recorded version.
+    Recorded,
+    /// With a `HEAD`.
+    Head,
+    /// With a listing, which must show the same write as the caller's listing did. A retry or
+    /// another executor compares the recorded version, which may have IDs.
+    Listing(ObjectVersion),
+}
+
+/// The effect of a delete, which waits for the other commands of its batch.
+#[derive(Debug)]
+pub(crate) struct StartedDelete {
+    pub(crate) effect: EffectId,
+    running: RunningGuard,
+    object: Source,
+    check: DeleteCheck,
+}
+
+/// The result of a successful delete effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ObjectDeletion {
+    Deleted,
+    /// The key has another version, or a rewrite of the same bytes, which was left alone.
+    Spared,
 }
 
 // ---- executing ----
@@ -99,6 +131,51 @@ impl EffectRunner {
             self.sync_uncertain(&assignment.uncertain).await;
         }
         executed.map_err(FsError::after_change_applied)
+    }
+
+    /// Marks the `Delete` effect of a command as running, so that no other task of this client takes
+    /// it over while it waits for its batch. Returns `None` if one has already done so.
+    pub(crate) fn start_delete(&self, effect: Effect, check: DeleteCheck) -> Option<StartedDelete> {
+        let EffectKind::Delete { key, version } = effect.kind else {
+            return None;
+        };
+        Some(StartedDelete {
+            effect: effect.id,
+            running: self.running.try_begin(PendingOp::Effect(effect.id))?,
+            object: Source { key, version },
+            check,
+        })
+    }
+
+    /// Executes the deletes that `session` holds in `mounted` as one batch, and returns the result of
+    /// each.
+    pub(crate) async fn execute_deletes(
+        self: &Arc<Self>,
+        mounted: &Arc<OpenedMount>,
+        started: Vec<StartedDelete>,
+        session: SessionId,
+    ) -> Vec<(EffectId, Result<ObjectDeletion>)> {
+        let assignment = self.assignment(session, EffectOrigin::Caller);
+        let to_pending = |delete: StartedDelete| PendingDelete {
+            executor: EffectExecutor::new(
+                Arc::clone(self),
+                Arc::clone(mounted),
+                assignment.clone(),
+                delete.effect,
+                delete.running,
+            ),
+            object: delete.object,
+            copied_to: None,
+            check: delete.check,
+        };
+        let deletes = Vec::from_iter(started.into_iter().map(to_pending));
+        cancellation::set_decided();
+        let runner = Arc::clone(self);
+        let mounted = Arc::clone(mounted);
+        let work = async move { runner.delete_batch(&mounted, deletes).await }.boxed();
+        let results = self.tasks.run_to_completion(work).await;
+        self.sync_uncertain(&assignment.uncertain).await;
+        results
     }
 
     /// Executes a rename's effects in the background, after the rename has returned success. An
@@ -254,7 +331,9 @@ impl EffectRunner {
             while let Ok(Some(delete)) = timeout_at(deadline, ready.recv()).await {
                 batch.push(delete);
             }
-            first_result = first_result.and(self.delete_batch(mounted, batch).await);
+            for (_, result) in self.delete_batch(mounted, batch).await {
+                first_result = first_result.and(result.map(drop));
+            }
         }
         first_result
     }
@@ -291,6 +370,7 @@ impl EffectRunner {
             executor,
             object,
             copied_to,
+            check: DeleteCheck::Recorded,
         }))
     }
 
@@ -382,28 +462,34 @@ impl EffectRunner {
     }
 
     /// Deletes objects of one mount with as few requests as the store allows, and completes their
-    /// effects.
+    /// effects. Returns the result of each effect.
     async fn delete_batch(
         self: &Arc<Self>,
         mounted: &OpenedMount,
         deletes: Vec<PendingDelete>,
-    ) -> Result<()> {
+    ) -> Vec<(EffectId, Result<ObjectDeletion>)> {
         let Some(first) = deletes.first() else {
-            return Ok(());
+            return Vec::new();
         };
         let deadline = match first.executor.deadline(SMALL_REQUEST_DEADLINE).await {
             Ok(deadline) => deadline,
             Err(error) => {
+                let mut results = Vec::new();
                 for PendingDelete { executor, .. } in &deletes {
                     let work = executor.take_abandoned();
                     self.effect_failed(work, &executor.assignment, &error).await;
+                    results.push((executor.effect, Err(error.clone())));
                 }
-                return Err(error);
+                return results;
             }
         };
         let requests = deletes.iter().map(|delete| DeleteRequest {
             key: delete.object.key.clone(),
-            required: Some(delete.object.version.clone()),
+            required: Some(match &delete.check {
+                DeleteCheck::Listing(listed) => listed.clone(),
+                DeleteCheck::Recorded | DeleteCheck::Head => delete.object.version.clone(),
+            }),
+            check_with_head: matches!(delete.check, DeleteCheck::Head),
         });
         let requests = futures::stream::iter(requests.collect::<Vec<_>>()).boxed();
         let mut deletes: HashMap<UfsKey, PendingDelete> = deletes
@@ -419,19 +505,29 @@ impl EffectRunner {
             };
             // The current time is an upper bound for when the request was sent.
             let first = delete.executor.deleted(result, SentRequest::now(deadline));
-            completions.push(Box::pin(async move {
+            completions.push((delete, first));
+        }
+        // These futures are large, so each is created only when it starts.
+        let completions = completions.into_iter().map(|(delete, first)| {
+            Box::pin(async move {
                 let executor = &delete.executor;
                 let end = executor.delete_object(&delete.object, delete.copied_to.as_ref(), first);
                 let result = self.record_end(executor, end.await).await;
-                self.conclude(executor, result).await.map(drop)
-            }));
-        }
+                let result = self.conclude(executor, result).await;
+                let deletion = if executor.has_spared_object.load(Ordering::Relaxed) {
+                    ObjectDeletion::Spared
+                } else {
+                    ObjectDeletion::Deleted
+                };
+                (executor.effect, result.map(|_| deletion))
+            })
+        });
         let mut results = futures::stream::iter(completions).buffer_unordered(EFFECT_CONCURRENCY);
-        let mut first_result = Ok(());
+        let mut collected = Vec::new();
         while let Some(result) = results.next().await {
-            first_result = first_result.and(result);
+            collected.push(result);
         }
-        first_result
+        collected
     }
 
     async fn record_end(

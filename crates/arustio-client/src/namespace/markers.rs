@@ -189,7 +189,8 @@ impl NamespaceOps {
         Err(FsError::on(ErrorKind::InvalidArgument, &dir.path, message))
     }
 
-    pub(crate) async fn prune_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
+    /// Removes the real directory `path` and its ancestors below `top`, while they are empty.
+    pub(super) async fn prune_real_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
         let mut next = Some(path.clone());
         while let Some(path) = next.filter(|path| path.starts_with(top)) {
             cancellation::checkpoint()?;
@@ -199,7 +200,7 @@ impl NamespaceOps {
             let is_removed = match page.await {
                 Ok(page) if page.dir.mount.is_none() || page.dir.mount_point => Ok(false),
                 Ok(page) if !page.entries.is_empty() => Ok(false),
-                Ok(page) if path == *top => self.keep_dir(&page.dir).await.map(|()| false),
+                Ok(_) if path == *top => Ok(false),
                 Ok(page) => self.prune_dir(&page.dir).await,
                 Err(error) => Err(error),
             };
@@ -213,7 +214,7 @@ impl NamespaceOps {
     }
 
     /// Ensures that a sync does not remove `dir`, which has no entries in the namespace.
-    async fn keep_dir(&self, dir: &FileStatus) -> Result<()> {
+    pub(super) async fn keep_dir(&self, dir: &FileStatus) -> Result<()> {
         if dir.source.is_none() {
             self.write_marker(&dir.path, CreateMode::Overwrite, &guard_of(dir))
                 .await?;
@@ -221,19 +222,9 @@ impl NamespaceOps {
         Ok(())
     }
 
-    /// Removes `dir`, which has no entries in the namespace, unless it has a marker, entries in the
-    /// store or pending operations. Returns whether it was removed.
+    /// Removes the real directory `dir`, which has no entries in the namespace, unless it has entries
+    /// in the store or pending operations. Returns whether it was removed.
     async fn prune_dir(&self, dir: &FileStatus) -> Result<bool> {
-        if !self.has_real_directories(dir).await? {
-            if dir.source.is_some() {
-                return Ok(false);
-            }
-            // This probes one key, and its merge skips a directory that is being written to.
-            return match self.stat(&dir.path, SyncPolicy::Always).await {
-                Err(error) if is_not_found(&error) => Ok(true),
-                found => found.map(|_| false),
-            };
-        }
         let build_command = |proofs| Command::Delete {
             path: dir.path.clone(),
             recursive: false,
@@ -241,6 +232,7 @@ impl NamespaceOps {
             proofs,
             guards: guard_of(dir),
             keep_parent: None,
+            version: None,
         };
         let commands = &self.commands;
         let deleted =
@@ -259,7 +251,7 @@ impl NamespaceOps {
         }
     }
 
-    async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
+    pub(super) async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
         let Some(mount) = dir.mount else {
             return Ok(false);
         };
@@ -268,7 +260,7 @@ impl NamespaceOps {
     }
 }
 
-fn guard_of(dir: &FileStatus) -> Vec<Guard> {
+pub(super) fn guard_of(dir: &FileStatus) -> Vec<Guard> {
     let path = dir.path.clone();
     let id = dir.id;
     vec![Guard { path, id }]

@@ -80,7 +80,8 @@ async fn p7_the_move_or_delete_of_a_file_spares_a_rewritten_object() {
         for key in ["direct-moved", "direct-deleted", "dir/only"] {
             cluster.put(key, BYTES);
         }
-        tokio::time::sleep(HEADER_PRECISION).await;
+        // A listed time is compared with a header's, which is rounded down by up to a second.
+        tokio::time::sleep(2 * HEADER_PRECISION).await;
         for (origin, is_written) in [("direct", false), ("written", true)] {
             for verb in ["moved", "deleted"] {
                 let key = format!("{origin}-{verb}");

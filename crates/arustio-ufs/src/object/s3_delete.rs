@@ -2,13 +2,13 @@
 //!
 //! Each key is sent with its required version. Not every store checks it, and no store detects a
 //! rewrite of the same bytes, so the key range is listed immediately beforehand. That takes one
-//! request per 1,000 objects instead of one `HEAD` each.
+//! request per 1,000 objects instead of one `HEAD` each, which the caller can choose instead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::UfsKey;
+use arustio_types::{ObjectVersion, UfsKey};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -25,7 +25,7 @@ use super::s3_write::{has_stamp, is_required};
 use super::s3_xml::{DeleteObjectsResponse, delete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::key::just_before;
+use crate::key::{common_prefix, just_before};
 use crate::ufs::{
     DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsListOptions, batch_delete_unsupported,
 };
@@ -130,7 +130,7 @@ async fn delete_objects(
     };
     let objects = sub_batch
         .iter()
-        .map(|(_, DeleteRequest { key, required })| (key, required.as_ref().map(quoted_etag)));
+        .map(|(_, request)| (&request.key, request.required.as_ref().map(quoted_etag)));
     let document = Bytes::from(delete_document(objects)).into();
     let digest = ("content-md5", content_md5(&document));
     let request = S3Request {
@@ -184,10 +184,11 @@ async fn list_current_versions(
     shared: &Arc<Shared>,
     requests: &[DeleteRequest],
 ) -> Result<Option<HashMap<UfsKey, ObjectEntry>>> {
-    let mut keys: Vec<&UfsKey> = requests.iter().map(|request| &request.key).collect();
+    let listed = requests.iter().filter(|request| !request.check_with_head);
+    let mut keys: Vec<&UfsKey> = listed.map(|request| &request.key).collect();
     keys.sort_unstable();
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else {
-        return Ok(None);
+        return Ok(Some(HashMap::new()));
     };
     let mut pages = s3_list::pages(
         Arc::clone(shared),
@@ -215,20 +216,23 @@ async fn list_current_versions(
 /// Replaces a listed version in `current_versions` by the result of a `HEAD`, if the stamp that its
 /// request requires is not from a listing, and so cannot be compared exactly with one. The sync
 /// before the delete or move of a tree leaves such stamps only on files that were written during it.
+/// Also adds the versions of the requests that are checked only with a `HEAD`.
 async fn head_unlisted_stamps(
     shared: &Shared,
     requests: &[DeleteRequest],
     current_versions: &mut HashMap<UfsKey, ObjectEntry>,
 ) -> Result<()> {
     let mut keys = Vec::new();
-    for DeleteRequest { key, required } in requests {
-        if let Some(required) = required
-            && has_stamp(key, required)
-            && !required.stamp.is_listed()
-            && current_versions
-                .get(key)
-                .is_some_and(|it| it.version == *required)
-        {
+    for request in requests {
+        let key = &request.key;
+        let has_unlisted_stamp = |required: &ObjectVersion| {
+            has_stamp(key, required)
+                && !required.stamp.is_listed()
+                && current_versions
+                    .get(key)
+                    .is_some_and(|it| it.version == *required)
+        };
+        if request.check_with_head || request.required.as_ref().is_some_and(has_unlisted_stamp) {
             keys.push(key.clone());
         }
     }
@@ -242,15 +246,6 @@ async fn head_unlisted_stamps(
         };
     }
     Ok(())
-}
-
-fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
-    let pairs = one.char_indices().zip(other.chars());
-    let end = pairs
-        .take_while(|((_, left), right)| left == right)
-        .last()
-        .map_or(0, |((at, same), _)| at + same.len_utf8());
-    &one[..end]
 }
 
 #[cfg(test)]

@@ -12,10 +12,10 @@ use arustio_client::types::BlockSize;
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
-    AttributeChange, CacheControl as _, Client, CreateOptions, ErrorKind, FileSystem as _, FsError,
-    FsPath, ListOptions, LoadOptions, MountControl as _, MultipartControl as _, Precondition,
-    RecoveryControl as _, RenameOptions, Result, StatOptions, SyncOptions, UploadOptions,
-    UsageOptions,
+    AttributeChange, CacheControl as _, Client, CreateOptions, DeleteTarget, ErrorKind,
+    FileSystem as _, FsError, FsPath, ListOptions, LoadOptions, MountControl as _,
+    MultipartControl as _, Precondition, RecoveryControl as _, RenameOptions, Result, StatOptions,
+    SyncOptions, UploadOptions, UsageOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p, with_timeout};
@@ -331,6 +331,9 @@ operations! {
     remove_file: "target", |files| remove(files, "target"),
         |Context { fs, path, .. }|
         fs.remove_file(path("target")).await;
+    delete_files: "target", |files| remove(files, "target"),
+        |Context { fs, path, .. }|
+        Ok::<_, FsError>(fs.delete_files(vec![DeleteTarget::file(p(&path("target")))], None).await);
     remove_dir_all: "dir/c", |files| remove(files, "dir/"),
         |Context { fs, path, .. }|
         fs.remove_dir_all(path("dir")).await;
