@@ -4,7 +4,7 @@ use arustio_client::{
     CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::p;
+use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::SyncInterval;
 use base64::Engine as _;
@@ -15,21 +15,35 @@ use crate::s3_endpoint::fixture::Fixture;
 use crate::s3_endpoint::http::Response;
 use crate::s3_endpoint::listing::{list, set_sync_interval};
 
+/// Returns the number of listings, `HEAD`s and other store requests since the last call.
+fn requests(cluster: &TestCluster) -> [u64; 3] {
+    let stats = cluster.s3.stats().snapshot_and_reset();
+    let lists = stats.requests(S3Operation::ListObjectsV2);
+    let heads = stats.requests(S3Operation::HeadObject);
+    [lists, heads, stats.total().requests - lists - heads]
+}
+
 pub(crate) async fn delete(fixture: &Fixture, path: &str) -> Response {
     fixture.request("DELETE", path).send().await
 }
 
 /// Sends one `DeleteObjects` request.
 pub(crate) async fn delete_all(fixture: &Fixture, bucket: &str, keys: &[String]) -> Response {
-    let objects = keys
-        .iter()
-        .map(|key| format!("<Object><Key>{key}</Key></Object>"));
+    let objects = keys.iter().map(|key| format!("<Key>{key}</Key>"));
+    send_batch(fixture, bucket, objects.collect())
+        .await
+        .success()
+}
+
+/// Sends a `DeleteObjects` request with the contents of these `Object` elements.
+async fn send_batch(fixture: &Fixture, bucket: &str, objects: Vec<String>) -> Response {
+    let objects = objects.iter().map(|it| format!("<Object>{it}</Object>"));
     let body = format!("<Delete>{}</Delete>", String::from_iter(objects));
     let checksum = BASE64_STANDARD.encode(crc32c::crc32c(body.as_bytes()).to_be_bytes());
     let request = fixture.request("POST", &format!("/{bucket}"));
     let request = request.query("delete", "");
     let request = request.header("x-amz-checksum-crc32c", &checksum);
-    request.body(body).send().await.success()
+    request.body(body).send().await
 }
 
 #[tokio::test]
@@ -121,8 +135,8 @@ async fn a_key_that_is_not_deleted_is_reported_as_an_error() {
         let request = fixture.request("DELETE", &path).key(&reader);
         request.send().await.assert_error(403, "AccessDenied");
     }
-    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::DeleteObject);
-    fixture.cluster.fault(deny.key_prefix("bucket/locked"));
+    let bucket = fixture.cluster.bucket();
+    assert!(bucket.deny_deletes("test-bucket", "bucket/locked"));
     let response = delete_all(&fixture, "bucket", &keys).await;
     assert_eq!(response.elements("Deleted"), ["<Key>free</Key>"]);
     assert_eq!(response.elements("Code"), ["AccessDenied"; 2]);
@@ -136,6 +150,7 @@ async fn s5_deleting_a_key_that_a_directory_hides_is_an_error() {
         fixture.cluster.put(key, "data");
     }
     let stored = fixture.cluster.keys();
+    assert_eq!(list(&fixture, "bucket", "/").await, ["a/", "b/"]);
     for path in ["/bucket/a", "/bucket/b/"] {
         let response = delete(&fixture, path).await;
         response.assert_error(400, "InvalidArgument");
@@ -221,33 +236,126 @@ async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
 }
 
 #[tokio::test]
-async fn deletes_cost_four_store_requests_per_key_and_do_not_sync_the_directory() {
+async fn p9_a_delete_adds_one_head_and_one_list_and_does_not_sync_the_directory() {
     let fixture = Fixture::start().await;
     set_sync_interval(&fixture, SyncInterval::Never).await;
-    let keys = Vec::from_iter((0..1002).map(|number| format!("dir/f{number:04}")));
+    let keys = Vec::from_iter((0..303).map(|number| format!("dir/f{number:03}")));
     for key in &keys {
         fixture.cluster.put(&format!("big/{key}"), "");
     }
-    let stats = fixture.cluster.s3.stats();
-    let requests = || stats.snapshot_and_reset().total().requests;
-
-    // In a directory that is not loaded, the key and then the prefix have to be probed.
-    fixture.fs.metadata("/big/dir").await.unwrap();
-    fixture.put("/bucket/opens-the-store", "").await.success();
-    requests();
-    delete(&fixture, "/big/dir/f1001").await.success();
-    assert_eq!(requests(), 2 + 4 + 2);
-    assert!(!fixture.fs.metadata("/big/dir").await.unwrap().loaded);
-
     fixture.put("/big/other", "").await.success();
-    assert_eq!(list(&fixture, "big", "").await.len(), 1002);
-    requests();
-    delete(&fixture, "/big/dir/f1000").await.success();
-    assert_eq!(requests(), 4);
-    let response = delete_all(&fixture, "big", &keys[..1000]).await;
-    assert_eq!(response.elements("Deleted").len(), 1000);
-    assert_eq!(requests(), 4 * 1000 + 2);
+    let stats = fixture.cluster.s3.stats();
+    let assert_single = async |path: &str| {
+        stats.reset();
+        delete(&fixture, path).await.success();
+        assert_eq!(requests(&fixture.cluster), [1, 1, 1], "{path}");
+    };
+    assert_single("/big/dir/f302").await;
+    assert!(!fixture.fs.metadata("/big/dir").await.unwrap().loaded);
+    assert_eq!(list(&fixture, "big", "").await.len(), 303);
+    assert_single("/big/dir/f301").await;
+    fixture.put("/big/a/b/c/only", "").await.success();
+    assert_single("/big/a/b/c/only").await;
+    fixture.put("/big/a/marker/", "").await.success();
+    stats.reset();
+    delete(&fixture, "/big/a/marker/").await.success();
+    assert_eq!(requests(&fixture.cluster), [1, 0, 1]);
+
+    // The keys are more than the 256 of one request to the store.
+    let response = delete_all(&fixture, "big", &keys).await;
+    assert_eq!(response.elements("Deleted").len(), 303);
+    assert_eq!(requests(&fixture.cluster), [2, 0, 2]);
     assert_eq!(list(&fixture, "big", "/").await, ["other"]);
+    assert_eq!(fixture.cluster.keys(), ["big/other", "bucket/"]);
+}
+
+#[tokio::test]
+async fn s13_a_conditional_delete_compares_the_etag_that_the_store_has_now() {
+    let fixture = Fixture::start().await;
+    let put = async |key: &str, body: &'static str| {
+        let response = fixture.put(&format!("/bucket/{key}"), body).await.success();
+        response.header("etag").unwrap().to_owned()
+    };
+    let delete_if = async |key: &str, etag: &str| {
+        let request = fixture.request("DELETE", &format!("/bucket/{key}"));
+        request.header("if-match", etag).send().await
+    };
+    for key in ["file", "marker/"] {
+        let etag = put(key, "").await;
+        let response = delete_if(key, "\"other\"").await;
+        response.assert_error(412, "PreconditionFailed");
+        delete_if(key, &etag).await.success();
+        for etag in [&etag, "*"] {
+            delete_if(key, etag).await.assert_error(404, "NoSuchKey");
+        }
+        put(key, "").await;
+        delete_if(key, "*").await.success();
+    }
+    assert_eq!(fixture.cluster.keys(), ["bucket/"]);
+
+    let etag = put("equal", "old").await;
+    put("replaced", "old").await;
+    fixture.cluster.put("bucket/replaced", "new");
+    let objects = ["equal", "replaced", "missing"];
+    let objects = objects.map(|key| format!("<Key>{key}</Key><ETag>{etag}</ETag>"));
+    let response = send_batch(&fixture, "bucket", objects.into()).await;
+    assert_eq!(response.elements("Deleted"), ["<Key>equal</Key>"]);
+    let codes = ["PreconditionFailed", "NoSuchKey"];
+    assert_eq!(response.elements("Code"), codes);
+
+    let sized = vec!["<Key>replaced</Key><Size>3</Size>".to_owned()];
+    let response = send_batch(&fixture, "bucket", sized).await;
+    response.assert_error(501, "NotImplemented");
+    assert_eq!(fixture.cluster.keys(), ["bucket/", "bucket/replaced"]);
+}
+
+#[tokio::test]
+async fn s13_a_conditional_delete_that_waits_for_an_append_spares_the_new_version() {
+    let fixture = Fixture::start().await;
+    let path = p("/bucket/f");
+    let written = fixture.put(path.as_str(), "old").await.success();
+    let old = fixture.fs.metadata(path.as_str()).await.unwrap();
+    let options = CreateOptions::new().precondition(Precondition::version_of(&old));
+    let writer = fixture.fs.create_with(&path, options.id(old.id));
+    let mut writer = writer.await.unwrap();
+    writer.write("old and new".into()).await.unwrap();
+    // The delete sends this request after it has accepted the old version.
+    let check = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
+    let check = fixture.cluster.fault(check.on(S3Operation::HeadObject));
+    let commit = async {
+        fixture.cluster.wait_for_fault(check).await;
+        writer.commit().await.unwrap();
+    };
+    let request = fixture.request("DELETE", path.as_str());
+    let request = request.header("if-match", written.header("etag").unwrap());
+    let (response, ()) = tokio::join!(request.send(), commit);
+    response.assert_error(412, "PreconditionFailed");
+    assert_eq!(fixture.cluster.object("bucket/f").unwrap(), "old and new");
+}
+
+#[tokio::test]
+async fn p9_a_batch_reports_denied_missing_invalid_and_busy_keys_separately() {
+    let fixture = Fixture::start_with(|config| {
+        let client = config.s3.client.get_or_insert_default();
+        client.busy_timeout = Some(std::time::Duration::ZERO);
+    });
+    let fixture = fixture.await;
+    for key in ["busy", "denied", "free"] {
+        fixture
+            .put(&format!("/bucket/{key}"), "old")
+            .await
+            .success();
+    }
+    let bucket = fixture.cluster.bucket();
+    assert!(bucket.deny_deletes("test-bucket", "bucket/denied"));
+    let _writer = fixture.fs.create("/bucket/busy").await.unwrap();
+    let keys = ["busy", "denied", "free", "missing", "a//b", "free"].map(str::to_owned);
+    let response = delete_all(&fixture, "bucket", &keys).await;
+    let deleted = ["<Key>free</Key>", "<Key>missing</Key>", "<Key>free</Key>"];
+    assert_eq!(response.elements("Deleted"), deleted);
+    let codes = ["SlowDown", "AccessDenied", "InvalidArgument"];
+    assert_eq!(response.elements("Code"), codes);
+    assert_eq!(list(&fixture, "bucket", "").await, ["busy", "denied"]);
 }
 
 #[tokio::test]

@@ -3,55 +3,42 @@
 //! A prefix exists in S3 only while it has keys. Deleting a key therefore also removes the
 //! directories that it leaves empty, unless they have a marker.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use arustio_client::{
-    Client, DeleteOptions, ErrorKind, FileSystem as _, FsError, FsPath, Guard, Result, StatOptions,
-};
-use futures::{StreamExt as _, stream};
+use arustio_client::{DeleteOutcome, DeleteTarget, FileStatus, FileSystem as _, FsPath, Result};
 use s3s::dto::{
     self, DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput,
-    DeletedObject, ObjectIdentifier,
+    DeletedObject, ETag, ETagCondition, ObjectIdentifier,
 };
 use s3s::{S3Result, s3_error};
 
+use crate::conditions::precondition_failed;
 use crate::context::Context;
-use crate::error::{from_fs, is_missing};
+use crate::error::from_fs;
 use crate::handlers::bucket;
 use crate::{names, object};
 
 /// The maximum number of keys in a DeleteObjects request.
 const MAX_KEYS: usize = 1000;
-/// The number of keys of one request that are deleted concurrently.
-const CONCURRENCY: usize = 32;
-/// The number of attempts to delete a key that other clients keep replacing.
-const MAX_ATTEMPTS: usize = 16;
-
-/// The result of deleting a file.
-enum Deletion {
-    /// The file is gone. `existed` is `true` if there was one, in the store or only in the namespace.
-    Done { existed: bool },
-    /// The file was left alone, because the user's last read has missed its version (S10).
-    ReadWasStale,
-}
+/// The ETag of a condition that every existing object meets.
+const ANY_ETAG: &str = "*";
 
 pub(crate) async fn delete_object(
     context: &Context,
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
-    let bucket = bucket::require(&context.account, &input.bucket).await?.path;
     let object = ObjectIdentifier {
         key: input.key,
         version_id: input.version_id,
         size: input.if_match_size,
         last_modified_time: input.if_match_last_modified_time,
-        e_tag: None,
+        e_tag: input.if_match.map(|condition| match condition {
+            ETagCondition::ETag(etag) => etag,
+            ETagCondition::Any => ETag::Strong(ANY_ETAG.to_owned()),
+        }),
     };
-    if has_condition(&object) || input.if_match.is_some_and(|condition| !condition.is_any()) {
-        return Err(conditions_not_implemented());
-    }
-    if let Some(dir) = delete_key(context, &bucket, &object).await? {
-        prune(context.client(), &bucket, dir).await;
+    for result in delete_keys(context, &input.bucket, &[object]).await? {
+        result?;
     }
     Ok(DeleteObjectOutput::default())
 }
@@ -60,33 +47,22 @@ pub(crate) async fn delete_objects(
     context: &Context,
     input: DeleteObjectsInput,
 ) -> S3Result<DeleteObjectsOutput> {
-    let client = context.client();
     let objects = input.delete.objects;
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
     }
-    // Fail the whole request, so that a client can fall back to deletes without conditions.
-    if objects.iter().any(has_condition) {
-        return Err(conditions_not_implemented());
-    }
-    let bucket = &bucket::require(&context.account, &input.bucket).await?.path;
-    let delete = |object| async move { (delete_key(context, bucket, &object).await, object) };
-    let results = stream::iter(objects).map(delete).buffered(CONCURRENCY);
+    let results = delete_keys(context, &input.bucket, &objects).await?;
     let mut deleted = Vec::new();
     let mut errors = Vec::new();
-    let mut dirs = BTreeSet::new();
-    for (result, object) in results.collect::<Vec<_>>().await {
+    for (object, result) in objects.into_iter().zip(results) {
         let key = Some(object.key);
         let version_id = object.version_id;
         match result {
-            Ok(dir) => {
-                dirs.extend(dir);
-                deleted.push(DeletedObject {
-                    key,
-                    version_id,
-                    ..DeletedObject::default()
-                });
-            }
+            Ok(()) => deleted.push(DeletedObject {
+                key,
+                version_id,
+                ..DeletedObject::default()
+            }),
             Err(error) => errors.push(dto::Error {
                 key,
                 version_id,
@@ -95,9 +71,6 @@ pub(crate) async fn delete_objects(
             }),
         }
     }
-    let prune = |dir| prune(client, bucket, dir);
-    let pruned = stream::iter(dirs).for_each_concurrent(CONCURRENCY, prune);
-    pruned.await;
     Ok(DeleteObjectsOutput {
         deleted: (input.delete.quiet != Some(true)).then_some(deleted),
         errors: Some(errors),
@@ -105,116 +78,92 @@ pub(crate) async fn delete_objects(
     })
 }
 
-fn has_condition(object: &ObjectIdentifier) -> bool {
-    object.e_tag.is_some() || object.size.is_some() || object.last_modified_time.is_some()
-}
-
-fn conditions_not_implemented() -> s3s::S3Error {
-    s3_error!(NotImplemented, "conditional deletes are not supported")
-}
-
-fn changed_since_read() -> s3s::S3Error {
-    s3_error!(
-        PreconditionFailed,
-        "the object was changed directly in the store since the cached version that you have read, \
-         and was not deleted; read it again, or repeat the delete to discard that change"
-    )
-}
-
-/// Deletes one key. Returns the directory that this may have left empty, or `None` if the key did
-/// not exist. As in S3, that is not an error.
-async fn delete_key(
+/// Deletes `objects` in one batch, and returns the result of each in order.
+async fn delete_keys(
     context: &Context,
-    bucket: &FsPath,
-    object: &ObjectIdentifier,
-) -> S3Result<Option<FsPath>> {
+    bucket: &str,
+    objects: &[ObjectIdentifier],
+) -> S3Result<Vec<S3Result<()>>> {
+    let top = bucket::require(&context.account, bucket).await?.path;
+    // Fail the whole request, so that a client can fall back to deletes without these conditions.
+    if (objects.iter()).any(|it| it.size.is_some() || it.last_modified_time.is_some()) {
+        return Err(s3_error!(
+            NotImplemented,
+            "only directory buckets have conditions on the size or time; specify an ETag"
+        ));
+    }
+    let mut results = Vec::new();
+    let mut targets = Vec::new();
+    let mut paths = Vec::new();
+    for (index, object) in objects.iter().enumerate() {
+        results.push(target_of(context, bucket, object).map(|target| {
+            paths.push((index, target.path.clone()));
+            targets.push(target);
+        }));
+    }
+    let outcomes = context.client().delete_files(targets, Some(&top)).await;
+    for ((index, path), outcome) in paths.into_iter().zip(outcomes) {
+        results[index] = to_result(context, &objects[index], &path, outcome);
+    }
+    Ok(results)
+}
+
+/// Returns the file or marker that `object` names, with the conditions for deleting it.
+fn target_of(context: &Context, bucket: &str, object: &ObjectIdentifier) -> S3Result<DeleteTarget> {
     object::check_version_id(object.version_id.as_deref())?;
-    let path = names::object_path(bucket.name().unwrap_or_default(), &object.key)?;
-    let deleted = if object.key.ends_with('/') {
-        delete_marker(context.client(), &path)
-            .await
-            .map(|()| Some(path))
+    let path = names::object_path(bucket, &object.key)?;
+    let target = if object.key.ends_with('/') {
+        DeleteTarget::marker(path)
     } else {
-        match delete_file(context, &path).await {
-            Ok(Deletion::Done { existed }) => Ok(path.parent().filter(|_| existed)),
-            Ok(Deletion::ReadWasStale) => return Err(changed_since_read()),
-            Err(error) => Err(error),
-        }
+        DeleteTarget::file(path)
     };
-    match deleted {
-        Err(error) if is_missing(&error) => Ok(None),
-        deleted => deleted.map_err(from_fs),
+    let etag = object.e_tag.clone();
+    if target.is_marker && etag.is_none() {
+        return Ok(target);
     }
+    let resources = Arc::clone(&context.exchange.resources);
+    let user = context.account.user.clone();
+    Ok(target.condition(move |status| {
+        let was_read_stale =
+            resources.cached_reads.has_missed(&user, status) && status.is_written_directly();
+        has_etag(status, etag.as_ref()) && !was_read_stale
+    }))
 }
 
-/// Deletes the marker of the directory `path`, and retries if the directory is removed or replaced
-/// concurrently.
-async fn delete_marker(client: &Client, path: &FsPath) -> Result<()> {
-    for _ in 1..MAX_ATTEMPTS {
-        match client.delete_marker(path).await {
-            Err(error) if error.kind() == ErrorKind::Moved => {}
-            deleted => return deleted,
-        }
-    }
-    client.delete_marker(path).await
-}
-
-/// Deletes the file at `path`, but never a directory.
-async fn delete_file(context: &Context, path: &FsPath) -> Result<Deletion> {
-    let client = context.client();
-    let user = &context.account.user;
+/// Converts the outcome of deleting `object`. As in S3, a missing key is an error only with a
+/// condition.
+fn to_result(
+    context: &Context,
+    object: &ObjectIdentifier,
+    path: &FsPath,
+    outcome: Result<DeleteOutcome>,
+) -> S3Result<()> {
+    let etag = object.e_tag.as_ref();
     let cached_reads = &context.exchange.resources.cached_reads;
-    // A delete checks the store itself, so an outdated status only costs another attempt.
-    let mut options = StatOptions::new().stale_ok(true);
-    let mut existed = false;
-    for _ in 0..MAX_ATTEMPTS {
-        let is_current = options.refresh;
-        match client.stat(path, options).await {
-            Ok(file) if !file.is_dir() => {
-                if cached_reads.has_missed(user, &file) && file.is_written_directly() {
-                    cached_reads.remove(user, path);
-                    return Ok(Deletion::ReadWasStale);
-                }
-                existed = true;
-                let path = file.path;
-                let id = file.id;
-                let guarded = DeleteOptions::new().guards(vec![Guard {
-                    path: path.clone(),
-                    id,
-                }]);
-                match client.delete(&path, guarded).await {
-                    // The file was replaced or removed, possibly long ago and only in the store.
-                    Err(error) if error.kind() == ErrorKind::Moved => {}
-                    Err(error) => return Err(error),
-                    Ok(_) => {
-                        cached_reads.remove(user, &path);
-                        return Ok(Deletion::Done { existed });
-                    }
-                }
-            }
-            Err(error) if !is_missing(&error) => return Err(error),
-            _ if !is_current => {}
-            Ok(dir) => {
-                client.confirm_no_hidden_file(&dir).await?;
-                return Ok(Deletion::Done { existed });
-            }
-            Err(error) => {
-                // The object of an earlier, failed delete can still be in the store.
-                if error.kind() != ErrorKind::NotFound || client.confirm_absent(path).await? {
-                    return Ok(Deletion::Done { existed });
-                }
-            }
+    match outcome.map_err(from_fs)? {
+        DeleteOutcome::Missing if etag.is_some() => {
+            Err(s3_error!(NoSuchKey, "the specified key does not exist"))
         }
-        options = StatOptions::new().refresh(true);
+        DeleteOutcome::Missing => Ok(()),
+        DeleteOutcome::Kept(status) if !has_etag(&status, etag) => Err(precondition_failed()),
+        DeleteOutcome::Kept(_) => {
+            // S10 rejects only one delete.
+            cached_reads.remove(&context.account.user, path);
+            Err(s3_error!(
+                PreconditionFailed,
+                "the object was changed directly in the store since the cached version that you \
+                 have read, and was not deleted; read it again, or repeat the delete to discard \
+                 that change"
+            ))
+        }
+        DeleteOutcome::Deleted => {
+            cached_reads.remove(&context.account.user, path);
+            Ok(())
+        }
     }
-    let message = "other clients keep replacing the file; retry the delete";
-    Err(FsError::on(ErrorKind::Conflict, path, message))
 }
 
-/// Removes `dir` and its ancestors in `bucket` while they are empty and have no marker. A failure
-/// is only logged: the key has been deleted, and a sync removes such directories too (U2).
-async fn prune(client: &Client, bucket: &FsPath, dir: FsPath) {
-    if let Err(error) = client.prune_dirs(&dir, bucket).await {
-        tracing::debug!(%error, "cannot remove the empty directories of a deleted key");
-    }
+/// Returns whether `status` meets the condition `etag`, if there is one.
+fn has_etag(status: &FileStatus, etag: Option<&ETag>) -> bool {
+    etag.is_none_or(|etag| etag.value() == ANY_ETAG || etag.strong_cmp(&object::etag(status)))
 }

@@ -27,6 +27,9 @@ use crate::config::ServerConfig;
 
 /// A well-formed key ID that is looked up to check the server's access.
 const PROBE_KEY_ID: &str = "AAAAAAAAAAAAAAAAAAAA";
+/// How long a request waits for another writer of its key. S3 clients abandon a request after as
+/// little as 30 s, and would then not learn which keys of a `DeleteObjects` were busy.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for one request for a certificate.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,6 +63,7 @@ impl ClusterLink {
     ) -> Result<Self, ServerError> {
         let mut config = settings.s3.client.clone().unwrap_or_default();
         config.read.replicas = settings.s3.read_replicas;
+        config.busy_timeout.get_or_insert(BUSY_TIMEOUT);
         // All clients share these two buffers.
         config.read.buffer = ByteSize::mib(128);
         config.read.fill_buffer = ByteSize::mib(64);
