@@ -345,7 +345,7 @@ async fn u12_the_copies_of_a_directory_share_one_window_and_block_no_other_reque
 #[tokio::test]
 async fn u12_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
     const SIZE: u64 = 3 * PART_BYTES;
-    let scenario = async |parts: u64| {
+    let scenario = |parts: u64| async move {
         let (cluster, fs) = TestCluster::mounted().await;
         put_large(&cluster, "a", SIZE);
         let hang = on_parts(FaultAction::Hang).on(S3Operation::CompleteMultipartUpload);
