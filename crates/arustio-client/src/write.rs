@@ -4,7 +4,8 @@
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
 //! final request, and `tee` copies the data to block nodes. `recorded` has the multipart uploads
-//! that other clients can continue (S7), and `copy` the writes whose data the store copies.
+//! that other clients can continue (S7), `upload_fill` caches their parts, and `copy` has the writes
+//! whose data the store copies.
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
 //! the intent stays until it has expired (P5).
@@ -16,6 +17,7 @@ mod rewrite;
 pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
+mod upload_fill;
 pub(crate) mod writer;
 
 use std::slice::from_ref;
@@ -29,7 +31,7 @@ use arustio_types::meta::command::{
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::path::check_target;
 use arustio_types::{ContentId, ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
-use arustio_ufs::{ObjectTags, Support, UfsError, WriteMode};
+use arustio_ufs::{ObjectTags, StorageOptions, Support, UfsError, WriteMode};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -75,8 +77,9 @@ pub(crate) struct PendingWrite {
     target: Option<String>,
     /// The headers that the caller specified, without reserved entries.
     headers: Option<Arc<ObjectHeaders>>,
-    /// The tags of the new object, if the write is a copy from another mount.
+    /// The tags of the new object, from the caller or from the source of a copy.
     tags: OnceLock<ObjectTags>,
+    storage: StorageOptions,
     /// Ownership of the intent, the metadata record of this write. While it is held, other tasks of
     /// this client wait instead of recovering the write as abandoned.
     intent: IntentGuard,
@@ -166,6 +169,7 @@ pub(crate) struct WritePath {
     config: WriteConfig,
     /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
     cache_timeout: Duration,
+    upload_fills: upload_fill::UploadFills,
 }
 
 /// The services that a [`WritePath`] uses.
@@ -198,6 +202,7 @@ impl WritePath {
             tasks: services.tasks,
             config: config.write.clone(),
             cache_timeout: config.read.node_timeout,
+            upload_fills: upload_fill::UploadFills::default(),
         }
     }
 
@@ -360,6 +365,7 @@ impl WritePath {
             proofs: Vec::new(),
             guards: guards.clone(),
             id: options.id,
+            md5: options.md5,
             replaces: edited,
             attributes: AttributeChange {
                 mode: options
@@ -371,10 +377,11 @@ impl WritePath {
             headers,
         };
         let started = Instant::now();
-        // An overwrite needs the current version, so it leaves the command to request a full sync.
-        let free_proofs = match begin.mode {
-            CreateMode::Exclusive => self.ufs_sync.prove_free(path).await.map_err(unguarded)?,
-            CreateMode::Overwrite => Vec::new(),
+        let free_proofs = match replaced {
+            None => Box::pin(self.ufs_sync.prove_free(path, begin.mode))
+                .await
+                .map_err(unguarded)?,
+            Some(_) => Vec::new(),
         };
         let build_command = |mut proofs: Vec<Proof>| {
             proofs.extend(free_proofs.iter().cloned());
@@ -428,9 +435,15 @@ impl WritePath {
             modified: options.attributes.modified,
             target,
             headers: begin.headers.clone(),
-            tags: OnceLock::new(),
+            tags: options.tags.clone().map(OnceLock::from).unwrap_or_default(),
+            storage: options.storage.clone(),
             intent,
         };
+        if let Err(error) = (write.mounted).check_attributes(path, write.tags.get(), &write.storage)
+        {
+            write.clear_intent().await?;
+            return Err(error);
+        }
         if changed {
             // A move of the file may have completed since, which gives the same content a new
             // object version.
@@ -465,7 +478,7 @@ pub(crate) fn checked_headers(
     headers: &ObjectHeaders,
 ) -> Result<Arc<ObjectHeaders>> {
     match headers.validate() {
-        Ok(()) => Ok(Arc::new(headers.clone().sanitized())),
+        Ok(()) => Ok(Arc::new(headers.clone().without_storage().sanitized())),
         Err(invalid) => Err(FsError::on(
             ErrorKind::InvalidArgument,
             path,

@@ -1,9 +1,11 @@
 //! Tests of the S3 endpoint, with signed HTTP requests against a server in this process.
 
 mod abuse;
+mod attributes;
 mod buckets;
 mod completion_retries;
 mod conformance;
+mod costs;
 mod deletes;
 mod fixture;
 mod http;
@@ -15,3 +17,4 @@ mod role;
 mod single_sign_on;
 mod tls;
 mod uploads;
+mod validators;

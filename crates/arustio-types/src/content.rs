@@ -5,6 +5,7 @@
 //! the file is renamed or persisted, while the content id stays the same. Cached blocks therefore
 //! never need to be invalidated for correctness; they are evicted only to free space.
 
+mod etag;
 mod local_version;
 mod stamp;
 
@@ -12,9 +13,10 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
+pub use self::etag::{ContentMd5, has_md5_form};
 pub use self::local_version::HARD_LINK_SUFFIX;
 pub use self::stamp::WriteStamp;
-use crate::id::{Incarnation, MountId, bits_id};
+use crate::id::{FileId, Incarnation, MountId, bits_id};
 
 /// The maximum length of an object key in bytes. It is well above what object stores accept; longer
 /// keys are rejected.
@@ -95,11 +97,17 @@ impl ContentId {
         Self(Self::from_hash(hash).0 & !WRITTEN_BIT).in_mount(mount)
     }
 
-    /// Returns the content id for an attempt to complete a multipart upload. It consists of 63 bits
-    /// of a SHA-256 hash of the upload's ID and the selected `parts` (numbers and ETags), and the
-    /// low 32 bits of `self`. If those are random, each attempt gets another ID.
-    #[must_use]
-    pub fn with_parts(self, upload: WriteId, parts: &[(u32, String)]) -> Self {
+    fn from_hash(hash: Sha256) -> Self {
+        let mut raw = [0; 16];
+        raw.copy_from_slice(&hash.finalize()[..16]);
+        Self(u128::from_be_bytes(raw))
+    }
+}
+
+impl FileId {
+    /// Returns the id of the file that results from completing the multipart upload `upload` with
+    /// `parts` (numbers and ETags). It is [minted](Self::MINTED) from a SHA-256 hash of both.
+    pub fn for_completion(upload: WriteId, parts: &[(u32, String)]) -> Self {
         let mut hash = Sha256::new();
         hash.update(b"arustio upload 1\0");
         hash.update(upload.get().to_be_bytes());
@@ -109,15 +117,8 @@ impl ContentId {
             hash.update((etag.len() as u64).to_be_bytes());
             hash.update(etag.as_bytes());
         }
-        let attempt_bits = u128::from(u32::MAX);
-        Self::for_write(Self::from_hash(hash).0 & !attempt_bits | self.0 & attempt_bits)
-            .in_mount(self.mount())
-    }
-
-    fn from_hash(hash: Sha256) -> Self {
-        let mut raw = [0; 16];
-        raw.copy_from_slice(&hash.finalize()[..16]);
-        Self(u128::from_be_bytes(raw))
+        let bits = ContentId::from_hash(hash).0 as u64;
+        Self::new(Self::MINTED.start + bits % (Self::MINTED.end - Self::MINTED.start))
     }
 }
 
@@ -180,6 +181,8 @@ pub struct ObjectVersion {
     pub version_id: Option<String>,
     /// What the store has reported about the write, if an identity can be a hash of the bytes.
     pub stamp: WriteStamp,
+    /// The S3 storage class, or `None` for `STANDARD`. It can change while the version stays.
+    pub storage_class: Option<Arc<str>>,
 }
 
 impl ObjectVersion {
@@ -189,6 +192,7 @@ impl ObjectVersion {
             identity: Identity::new(identity),
             version_id: None,
             stamp: WriteStamp::default(),
+            storage_class: None,
         }
     }
 
@@ -291,7 +295,6 @@ mod tests {
             assert!(derive("a", "etag", n).is_derived());
             let written = ContentId::for_write(n.into()).in_mount(MountId::new(1));
             assert!(!written.is_derived());
-            assert!(!written.with_parts(WriteId::new(n.into()), &[]).is_derived());
         }
     }
 

@@ -5,6 +5,7 @@
 //! per page instead of once per entry (ADR 0046).
 
 use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
+use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
 use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::status::{Content, Derivation, FileKind, Persistence};
@@ -220,6 +221,13 @@ fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous:
         non_default(entry.changed.millis().wrapping_sub(modified)),
     );
     to.unsigned(27, entry.replicas.map(u64::from));
+    to.bytes(40, source.and_then(|source| source.storage_class));
+    to.bytes(50, entry.recorded_etag);
+    let last_modified = entry.last_modified.millis();
+    to.signed(
+        51,
+        non_default(last_modified.wrapping_sub(entry.changed.millis())),
+    );
 }
 
 fn decode_entry<'a>(
@@ -236,6 +244,15 @@ fn decode_entry<'a>(
         "entry.version_id",
     )?;
     check_length(key.map_or(0, str::len), MAX_KEY, "entry.key")?;
+    let recorded_etag = from.recorded_etag.as_deref();
+    check_length(
+        recorded_etag.map_or(0, str::len),
+        MAX_IDENTITY,
+        "entry.recorded_etag",
+    )?;
+    let storage_class = from.storage_class.as_deref();
+    let class_bytes = storage_class.map_or(0, str::len);
+    check_length(class_bytes, MAX_STORAGE_CLASS_BYTES, "entry.storage_class")?;
     check_length(from.owner.len(), MAX_TEXT_LEN, "entry.owner")?;
     check_length(from.group.len(), MAX_TEXT_LEN, "entry.group")?;
     if let Some(target) = &from.target {
@@ -245,6 +262,7 @@ fn decode_entry<'a>(
     let inode = InodeId::new(from_delta(&mut previous.inode, from.inode_delta) as u64);
     let changed_at = from_delta(&mut previous.changed_at, from.changed_at_delta);
     let modified = from_delta(&mut previous.modified, from.modified_delta);
+    let changed = modified.wrapping_add(from.changed_offset);
     let checked_at = from
         .checked_at_delta
         .map(|delta| from_delta(&mut previous.checked_at, delta));
@@ -259,7 +277,9 @@ fn decode_entry<'a>(
         size: from.size,
         modified: Timestamp::from_millis(modified),
         id: from.id.map_or(inode.into(), FileId::new),
-        changed: Timestamp::from_millis(modified.wrapping_add(from.changed_offset)),
+        changed: Timestamp::from_millis(changed),
+        last_modified: Timestamp::from_millis(changed.wrapping_add(from.last_modified_offset)),
+        recorded_etag,
         maybe_link: from.maybe_link,
         target: from.target.as_deref(),
         mode: from.mode.unwrap_or(DEFAULT_MODE),
@@ -279,6 +299,7 @@ fn decode_entry<'a>(
             key,
             identity: &from.identity,
             version_id,
+            storage_class,
         }),
         persistence: match from.persistence {
             0 => Persistence::Persisted,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arustio_types::content::{Identity, MAX_IDENTITY};
+use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
@@ -33,6 +34,7 @@ impl From<&ObjectVersion> for wire::ObjectVersion {
             version_id: version.version_id.clone(),
             stamp_modified: version.stamp.modified.map(Timestamp::millis),
             stamp_writer: version.stamp.writer,
+            storage_class: version.storage_class.as_deref().map(str::to_owned),
         }
     }
 }
@@ -42,7 +44,14 @@ impl TryFrom<wire::ObjectVersion> for ObjectVersion {
     fn try_from(version: wire::ObjectVersion) -> Result<Self, ConvertError> {
         check_length(version.identity.len(), MAX_IDENTITY, "version.identity")?;
         let version_id = version.version_id;
+        let class_bytes = version.storage_class.as_ref().map_or(0, String::len);
+        check_length(
+            class_bytes,
+            MAX_STORAGE_CLASS_BYTES,
+            "version.storage_class",
+        )?;
         Ok(Self {
+            storage_class: version.storage_class.map(Into::into),
             identity: Identity::new(&version.identity),
             version_id: version_id
                 .map(|id| text(id, MAX_IDENTITY, "version.version_id"))
@@ -100,6 +109,9 @@ impl From<&FileStatus> for wire::FileStatus {
             id: (status.id != status.inode.into()).then_some(status.id.get()),
             changed: (status.changed != status.modified).then_some(status.changed.millis()),
             maybe_link: status.maybe_link,
+            recorded_etag: status.recorded_etag.clone(),
+            last_modified_offset: (status.last_modified.millis())
+                .wrapping_sub(status.changed.millis()),
             headers: status.headers.as_deref().map(Into::into),
         }
     }
@@ -141,6 +153,11 @@ impl TryFrom<wire::FileStatus> for FileStatus {
         converted.id = FileId::new(status.id.unwrap_or(status.inode));
         converted.changed = timestamp(status.changed.unwrap_or(status.modified));
         converted.maybe_link = status.maybe_link;
+        let changed = converted.changed.millis();
+        converted.last_modified = timestamp(changed.wrapping_add(status.last_modified_offset));
+        converted.recorded_etag = (status.recorded_etag)
+            .map(|etag| text(etag, MAX_IDENTITY, "status.recorded_etag"))
+            .transpose()?;
         converted.headers = decode_headers(status.headers)?;
         Ok(converted)
     }

@@ -460,7 +460,9 @@ pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
                 && (target.is_none() || status.target == *target)
                 && status.size == *size
                 && (status.source.as_ref()).is_some_and(|recorded| {
-                    recorded.version == *version && !version.is_rewrite_of(&recorded.version)
+                    recorded.version == *version
+                        && recorded.version.storage_class == version.storage_class
+                        && !version.is_rewrite_of(&recorded.version)
                 })
         }
     }

@@ -237,6 +237,13 @@ impl<'v> ListedDir<'v> {
             modified: Timestamp::from_millis(stored.modified),
             id: stored.id.map_or(dentry.child.into(), FileId::new),
             changed: stored.changed(),
+            last_modified: match mount_ctx.filter(|_| dir.is_none()) {
+                Some(mount_ctx) => {
+                    mount_ctx.last_modified(stored.last_modified(), stored.key.is_some())
+                }
+                None => stored.last_modified(),
+            },
+            recorded_etag: stored.recorded_etag.as_deref(),
             maybe_link: stored.maybe_link,
             target: stored.target.as_deref(),
             mode: stored
@@ -252,6 +259,7 @@ impl<'v> ListedDir<'v> {
                 key: stored.key.as_deref(),
                 identity,
                 version_id: stored.version_id.as_deref(),
+                storage_class: stored.storage_class.as_deref(),
             }),
             persistence: Persistence::Persisted,
             mount: self.status.mount,

@@ -436,8 +436,17 @@ impl MergeState<'_> {
         file.attributes.modified = listed.modified;
         inode::advance_ctime(&mut file.attributes, self.ctx.now);
         let id = Some(txn.next_inode()?.into());
+        // A copy that preserves an old mtime must still look newer than the version that it replaces.
+        let is_newer = listed.modified > file.last_modified;
+        let now = self.ctx.now;
+        let replaced_at = if is_newer {
+            listed.modified.min(now)
+        } else {
+            now
+        };
         let inode = InodeRecord::File(FileRecord {
             id,
+            last_modified: file.last_modified.max(replaced_at),
             ..listed.record(file.attributes)
         });
         dentry::link(
@@ -452,7 +461,8 @@ impl MergeState<'_> {
         Ok(())
     }
 
-    /// Updates the link target, the headers and the stamp of a file whose bytes have not changed.
+    /// Updates the link target, the headers, the storage class and the stamp of a file whose bytes
+    /// have not changed.
     fn merge_same_version(
         &mut self,
         txn: &mut Txn<'_>,
@@ -466,21 +476,24 @@ impl MergeState<'_> {
             file.target.clone_from(&listed.target);
             changed = true;
         }
-        let has_new_headers = match &listed.headers {
-            Some(stored) => {
-                inode::headers_of(&file)?.is_some_and(|known| !known.matches_stored(stored))
-            }
-            None => false,
+        let new_headers = match &listed.headers {
+            Some(stored) => inode::headers_of(&file)?
+                .filter(|known| !known.matches_stored(stored))
+                .map(|known| known.updated_from(stored)),
+            None => None,
         };
+        let class = &listed.version.storage_class;
+        let has_new_class = (file.version.as_ref()).is_some_and(|it| it.storage_class != *class);
         let is_rewrite =
             (file.version.as_ref()).is_some_and(|recorded| listed.version.is_rewrite_of(recorded));
-        if has_new_headers || is_rewrite {
+        if new_headers.is_some() || has_new_class || is_rewrite {
             // The ETag is the same, so only the log index shows whether the response is outdated.
             if self.is_trusted(txn, name, entry.changed_at)? {
-                if has_new_headers {
-                    file.headers = PackedHeaders::new(listed.headers.as_deref());
+                if new_headers.is_some() {
+                    file.headers = PackedHeaders::new(new_headers.as_ref());
                 }
                 file.version = Some(listed.version.clone());
+                inode::advance_last_modified(&mut file, listed.modified.min(self.ctx.now));
                 let inode = InodeRecord::File(file);
                 let index = self.ctx.log_index;
                 return dentry::link(txn, self.dir.id, name, entry.child, &inode, index);
@@ -723,7 +736,11 @@ impl MergeState<'_> {
     fn add_file(&self, txn: &mut Txn<'_>, dir: InodeId, name: &str, file: ListedFile) -> Read<()> {
         let attributes = inode::discovered_attributes(file.modified, inode::FILE_MODE);
         let id = txn.next_inode()?;
-        let inode = InodeRecord::File(file.record(attributes));
+        let inode = InodeRecord::File(FileRecord {
+            // An mtime in the future would hide every change until then.
+            last_modified: file.modified.min(self.ctx.now),
+            ..file.record(attributes)
+        });
         dentry::link(txn, dir, name, id, &inode, self.ctx.log_index)
     }
 

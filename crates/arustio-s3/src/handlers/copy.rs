@@ -10,16 +10,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::{
     CreateOptions, ErrorKind, FileCopyOptions, FileStatus, FileSystem as _, FsPath,
-    MultipartControl as _, ObjectTags, PartInfo, StatOptions,
+    MultipartControl as _, PartInfo, StatOptions,
 };
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use s3s::dto::{
-    self, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopyPartResult, CopySource, ETag,
+    self, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopyPartResult, CopySource,
     MetadataDirective, TaggingDirective, UploadPartCopyInput, UploadPartCopyOutput,
 };
 use s3s::{S3Error, S3Result, s3_error};
 
+use crate::attributes::{self, NewObject, with_checksum};
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
 use crate::context::Context;
 use crate::error::from_fs;
@@ -47,20 +48,28 @@ pub(crate) async fn copy_object(
             ));
         }
     };
-    let directive = input.tagging_directive.as_ref().map(|d| d.as_str());
-    let tags: Option<ObjectTags> = (directive == Some(TaggingDirective::REPLACE))
-        .then(|| object::requested_tags(input.tagging.as_deref()))
-        .transpose()?;
+    let tags = match input.tagging_directive.as_ref().map(|d| d.as_str()) {
+        None | Some(TaggingDirective::COPY) => None,
+        Some(TaggingDirective::REPLACE) => Some(attributes::requested_tags(&context.headers)?),
+        Some(_) => {
+            return Err(s3_error!(
+                InvalidArgument,
+                "x-amz-tagging-directive must be COPY or REPLACE"
+            ));
+        }
+    };
     let options = FileCopyOptions::new().headers(headers).tags(tags);
+    let options = options.storage(attributes::requested_storage(&context.headers)?);
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
     for _ in 0..MAX_VERSIONS_TRIED {
         let source = find_source(context, &input.copy_source).await?;
         if let Some(status) = copy_version(&destination, source, &options).await? {
+            attributes::report_written(context, &status);
             return Ok(CopyObjectOutput {
                 copy_object_result: Some(CopyObjectResult {
                     e_tag: Some(object::etag(&status)),
-                    last_modified: Some(object::timestamp(status.modified)),
-                    ..CopyObjectResult::default()
+                    last_modified: Some(object::last_modified(&status)),
+                    ..with_checksum!(CopyObjectResult::default(), attributes::stored(&status))
                 }),
                 ..CopyObjectOutput::default()
             });
@@ -75,16 +84,28 @@ async fn copy_version(
     source: Arc<FileStatus>,
     options: &FileCopyOptions,
 ) -> S3Result<Option<FileStatus>> {
-    if source.path == destination.path && options.headers.is_none() {
+    let storage = &options.storage;
+    let changes_storage = storage.encryption.is_some() || storage.class.is_some();
+    if source.path == destination.path && options.headers.is_none() && !changes_storage {
         return Err(s3_error!(
             InvalidRequest,
             "copying an object onto itself changes nothing unless x-amz-metadata-directive is \
-             REPLACE"
+             REPLACE, or the request sets a storage class or an encryption"
         ));
     }
     if source.is_dir() || (destination.is_directory && source.size == 0) {
-        let headers = options.headers.clone().unwrap_or_default();
-        return destination.write(Bytes::new(), headers).await.map(Some);
+        let headers = options.headers.as_ref().or(source.headers.as_deref());
+        let client = destination.context.client();
+        let has_tags = attributes::stored(&source).is_some_and(|it| it.tag_count > 0);
+        let new = NewObject {
+            headers: headers.cloned().unwrap_or_default().without_storage(),
+            tags: match options.tags.clone() {
+                None if has_tags => client.object_tags(&source).await.map_err(from_fs)?,
+                tags => tags.unwrap_or_default(),
+            },
+            storage: storage.clone(),
+        };
+        return destination.write(Bytes::new(), new).await.map(Some);
     }
     destination.require_file()?;
     let is_stale = AtomicBool::new(false);
@@ -153,11 +174,12 @@ pub(crate) async fn upload_part_copy(
             return Err(s3_error!(InvalidRange, "the source has only {size} bytes"));
         }
         if let Some(part) = part.copy(context, &source, range).await? {
+            attributes::report_encryption(context, part.storage.encryption.as_ref());
             return Ok(UploadPartCopyOutput {
                 copy_part_result: Some(CopyPartResult {
-                    e_tag: Some(ETag::Strong(part.etag)),
+                    e_tag: Some(object::part_etag(part.etag)),
                     last_modified: Some(object::timestamp(part.modified)),
-                    ..CopyPartResult::default()
+                    ..with_checksum!(CopyPartResult::default(), Some(&part.storage))
                 }),
                 ..UploadPartCopyOutput::default()
             });

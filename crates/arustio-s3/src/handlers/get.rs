@@ -1,4 +1,4 @@
-//! `GetObject`, `HeadObject` and `GetObjectTagging`.
+//! `GetObject` and `HeadObject`.
 //!
 //! A response describes and contains one version of the file. Its start is read before the
 //! headers are sent, so that most errors get a proper status, and `x-arustio-cache` reports what
@@ -11,14 +11,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client::{
-    ErrorKind, FileReader, FileStatus, FileSystem as _, OpenOptions, StatOptions,
+    ErrorKind, FileReader, FileStatus, FileSystem as _, KeyRequest, OpenOptions, StatOptions,
 };
 use arustio_types::headers::STANDARD_HEADERS;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use s3s::dto::{
-    self, GetObjectInput, GetObjectOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
-    HeadObjectInput, HeadObjectOutput, TimestampFormat,
+    self, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput, TimestampFormat,
 };
 use s3s::{S3Error, S3Response, S3Result, s3_error};
 
@@ -27,7 +26,7 @@ use crate::context::{Context, DataStream};
 use crate::error::{from_fs, is_missing};
 use crate::handlers::bucket;
 use crate::screen::header;
-use crate::{names, object, range_reader};
+use crate::{attributes, names, object, range_reader};
 
 /// `hit` if the start of a response was read without a request to the store, else `miss`.
 const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");
@@ -51,7 +50,8 @@ pub(crate) async fn find(
     key: &str,
     refresh: bool,
 ) -> S3Result<FileStatus> {
-    find_with(context, bucket, key, StatOptions::new().refresh(refresh)).await
+    let options = StatOptions::new().refresh(refresh);
+    find_with(context, bucket, key, options.key_request(KeyRequest::Head)).await
 }
 
 async fn find_with(
@@ -62,13 +62,23 @@ async fn find_with(
 ) -> S3Result<FileStatus> {
     // A key that is not a valid path cannot exist.
     if let Ok(path) = names::object_path(bucket, key) {
-        let options = options.resolve_headers(true);
-        match context.client().stat(&path, options).await {
+        let mut options = options.resolve_headers(true);
+        options.key_request.take_if(|_| key.ends_with('/'));
+        let mut found = context.client().stat(&path, options.clone()).await;
+        // A directory that is known only from the keys under it may have a marker.
+        let may_have_marker =
+            |dir: &FileStatus| dir.is_dir() && !dir.loaded && dir.source.is_none();
+        if key.ends_with('/') && !options.refresh && found.as_ref().is_ok_and(may_have_marker) {
+            found = context.client().stat(&path, options.refresh(true)).await;
+        }
+        match found {
             Ok(status) if !key.ends_with('/') && !status.is_dir() => return Ok(status),
             Ok(status) if key.ends_with('/') => {
                 let has_marker = context.client().has_marker(&status).await;
                 let marker = has_marker.map_err(from_fs)?.then_some(status);
-                return marker.ok_or_else(no_such_key);
+                let marker = marker.ok_or_else(no_such_key)?;
+                let described = context.client().with_marker_headers(marker).await;
+                return described.map_err(from_fs);
             }
             Ok(_) => return Err(no_such_key()),
             Err(error) if is_missing(&error) => {}
@@ -86,7 +96,10 @@ async fn find_revalidated(context: &Context, bucket: &str, key: &str) -> S3Resul
         return find(context, bucket, key, false).await.map(Arc::new);
     };
     let revalidate = async {
-        let options = OpenOptions::new().resolve_headers(true).revalidate(true);
+        let options = OpenOptions::new()
+            .resolve_headers(true)
+            .revalidate(true)
+            .key_request(KeyRequest::Head);
         let reader = context.client().open_with(&path, options).await?;
         reader.read_at(0, 0).await.map(|_| reader.status())
     };
@@ -111,7 +124,9 @@ pub(crate) async fn open<T>(
 ) -> S3Result<OpenObject<T>> {
     for _ in 0..MAX_VERSIONS_TRIED {
         // A read that has failed with `Stale` has refreshed the entry.
-        let lookup = StatOptions::new().defer_to_read(true);
+        let lookup = StatOptions::new()
+            .defer_to_read(true)
+            .key_request(key_request(context));
         let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
         let mut selected = select(&status);
         if selected.is_err() && status.headers.is_none() {
@@ -186,6 +201,16 @@ pub(crate) async fn read(
     Ok((reader.into(), data))
 }
 
+/// Returns the request that looks up an unknown key: a `GET` if all of its body will be needed.
+fn key_request(context: &Context) -> KeyRequest {
+    let is_selective = |name: &HeaderName| name == "range" || name.as_str().starts_with("if-");
+    if context.headers.keys().any(is_selective) {
+        KeyRequest::Head
+    } else {
+        KeyRequest::Get
+    }
+}
+
 /// Returns whether a request for `range` is one with which clients start to read an object: it
 /// starts at offset 0, or it is a suffix range, which needs no knowledge of the size.
 fn is_first_read(context: &Context, range: &Range<u64>) -> bool {
@@ -232,7 +257,12 @@ pub(crate) async fn head_object(
     input: HeadObjectInput,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
     object::check_version_id(input.version_id.as_deref())?;
-    let status = find_revalidated(context, &input.bucket, &input.key).await?;
+    let mut status = find_revalidated(context, &input.bucket, &input.key).await?;
+    if attributes::requests_checksum(&context.headers)
+        && attributes::stored(&status).is_some_and(|it| it.checksum_unknown)
+    {
+        status = Arc::new(find(context, &input.bucket, &input.key, true).await?);
+    }
     let (_, headers) = describe(context, &status, input.range, input.part_number)?;
     let cached_reads = &context.exchange.resources.cached_reads;
     cached_reads.record_size(&context.account.user, &status);
@@ -241,28 +271,6 @@ pub(crate) async fn head_object(
         ..HeadObjectOutput::default()
     };
     Ok(S3Response::with_headers(output, headers))
-}
-
-/// Returns the tags that the object has in its store. The AWS CLI reads those of a large object, and
-/// sets them on the upload of its copy.
-pub(crate) async fn get_object_tagging(
-    context: &Context,
-    input: GetObjectTaggingInput,
-) -> S3Result<GetObjectTaggingOutput> {
-    object::check_version_id(input.version_id.as_deref())?;
-    let status = find(context, &input.bucket, &input.key, false).await?;
-    let tags = match context.client().object_tags(&status).await {
-        Err(error) if error.kind() == ErrorKind::Stale => return Err(no_such_key()),
-        tags => tags.map_err(from_fs)?,
-    };
-    let to_tag = |(key, value)| dto::Tag {
-        key: Some(key),
-        value: Some(value),
-    };
-    Ok(GetObjectTaggingOutput {
-        tag_set: tags.into_iter().map(to_tag).collect(),
-        ..GetObjectTaggingOutput::default()
-    })
 }
 
 /// Evaluates the request's conditions, and returns the selected bytes and the response's headers.
@@ -307,6 +315,9 @@ fn describe(
         let text = format!("bytes {}-{}/{size}", range.start, range.end - 1);
         headers.insert(CONTENT_RANGE, header_value(text.as_bytes())?);
     }
+    if range.is_none() && attributes::requests_checksum(&context.headers) {
+        attributes::describe_checksum(status, &mut headers);
+    }
     let range = range.unwrap_or(0..size);
     headers.insert(CONTENT_LENGTH, HeaderValue::from(range.end - range.start));
     Ok((range, headers))
@@ -318,23 +329,25 @@ fn object_headers(context: &Context, status: &FileStatus) -> S3Result<HeaderMap>
     let etag = object::etag(status).to_http_header();
     headers.insert(ETAG, etag.map_err(S3Error::internal_error)?);
     let mut modified = Vec::with_capacity(32);
-    let formatted =
-        object::timestamp(status.modified).format(TimestampFormat::HttpDate, &mut modified);
+    let formatted = object::last_modified(status).format(TimestampFormat::HttpDate, &mut modified);
     formatted.map_err(S3Error::internal_error)?;
     headers.insert(LAST_MODIFIED, header_value(&modified)?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     let default_type = if status.is_dir() {
         "application/x-directory"
     } else {
-        "application/octet-stream"
+        "binary/octet-stream"
     };
     headers.insert("content-type", HeaderValue::from_static(default_type));
     let stored = status.headers.iter().flat_map(|stored| stored.standard());
     for (name, value) in STANDARD_HEADERS.into_iter().zip(stored) {
-        if let Some(value) = value {
+        // A store reports a generic type for a marker that was written without one.
+        let is_generic = |value: &str| status.is_dir() && value.ends_with("/octet-stream");
+        if let Some(value) = value.as_deref().filter(|value| !is_generic(value)) {
             headers.insert(name, header_value(value.as_bytes())?);
         }
     }
+    attributes::describe(status, &mut headers);
     for (parameter, value) in &context.exchange.query {
         let overridden = parameter.strip_prefix("response-");
         if let Some(name) = (STANDARD_HEADERS.into_iter()).find(|name| overridden == Some(name)) {

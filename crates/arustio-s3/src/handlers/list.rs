@@ -9,7 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::dto::{
     CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object,
-    ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass,
+    ObjectStorageClass, ObjectVersion,
 };
 use s3s::{S3Result, s3_error};
 
@@ -17,7 +17,7 @@ use crate::account::Account;
 use crate::context::Context;
 use crate::error::from_fs;
 use crate::handlers::bucket;
-use crate::{names, object};
+use crate::{attributes, names, object};
 
 /// The default and maximum number of keys and common prefixes in a response.
 const MAX_KEYS: i32 = 1000;
@@ -141,11 +141,12 @@ fn describe(account: &Account, key: Option<String>, status: &FileStatus) -> Obje
     Object {
         key,
         e_tag: Some(object::etag(status)),
-        last_modified: Some(object::timestamp(status.modified)),
+        last_modified: Some(object::last_modified(status)),
         size: i64::try_from(status.size).ok(),
-        storage_class: Some(ObjectStorageClass::from_static(
-            ObjectStorageClass::STANDARD,
-        )),
+        storage_class: Some(match attributes::storage_class(status) {
+            Some(class) => class.to_owned().into(),
+            None => ObjectStorageClass::from_static(ObjectStorageClass::STANDARD),
+        }),
         owner: Some(bucket::owner(account)),
         ..Object::default()
     }
@@ -240,14 +241,13 @@ pub(crate) async fn list_object_versions(
         ..KeyQuery::default()
     };
     let page = Page::read(context, &input.bucket, query, input.max_keys, encoding).await?;
-    let standard = ObjectVersionStorageClass::from_static(ObjectVersionStorageClass::STANDARD);
     let version = |object: Object| ObjectVersion {
         key: object.key,
         e_tag: object.e_tag,
         last_modified: object.last_modified,
         size: object.size,
         owner: object.owner,
-        storage_class: Some(standard.clone()),
+        storage_class: (object.storage_class).map(|class| class.as_str().to_owned().into()),
         is_latest: Some(true),
         version_id: Some("null".to_owned()),
         ..ObjectVersion::default()

@@ -4,18 +4,19 @@
 //! it. This module adds S3's rules and error codes.
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileStatus, FsError, FsPath, MultipartControl as _, PartInfo,
-    UploadInfo, UploadOptions,
+    ChecksumAlgorithm, CreateOptions, ErrorKind, FileStatus, FsError, FsPath,
+    MultipartControl as _, PartInfo, UploadInfo,
 };
 use s3s::dto::{
-    AbortMultipartUploadInput, AbortMultipartUploadOutput, CommonPrefix,
+    AbortMultipartUploadInput, AbortMultipartUploadOutput, ChecksumType, CommonPrefix,
     CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart,
-    CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Initiator,
-    ListMultipartUploadsInput, ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput,
-    MultipartUpload, Owner, Part, StorageClass, UploadPartInput, UploadPartOutput,
+    CreateMultipartUploadInput, CreateMultipartUploadOutput, Initiator, ListMultipartUploadsInput,
+    ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput, MultipartUpload, Owner, Part,
+    StorageClass, UploadPartInput, UploadPartOutput,
 };
 use s3s::{S3Error, S3Result, s3_error};
 
+use crate::attributes::{self, NewObject, with_checksum};
 use crate::context::Context;
 use crate::error::from_fs;
 use crate::handlers::bucket;
@@ -30,34 +31,36 @@ pub(crate) const MAX_PARTS: u32 = 10_000;
 const MIN_PART_BYTES: u64 = 5 << 20;
 /// The default and maximum number of parts or uploads in a listing.
 const MAX_LISTED: i32 = 1000;
-/// The checksum algorithms that s3s can parse in the list of parts.
-const PART_ALGORITHMS: [&str; 5] = ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"];
 
 pub(crate) async fn create_multipart_upload(
     context: &Context,
     input: CreateMultipartUploadInput,
 ) -> S3Result<CreateMultipartUploadOutput> {
-    let headers = object::requested_headers(&context.headers, input.metadata)?;
-    let algorithm = input.checksum_algorithm.as_ref();
-    let algorithm = algorithm.map(|name| name.as_str().to_ascii_uppercase());
-    if (algorithm.as_deref()).is_some_and(|name| !PART_ALGORITHMS.contains(&name)) {
+    let new = NewObject::from_request(&context.headers, input.metadata)?;
+    if input.checksum_algorithm.is_some() && new.storage.checksum_algorithm.is_none() {
         return Err(s3_error!(
             NotImplemented,
             "the checksum algorithm of a multipart upload must be one of {}",
-            PART_ALGORITHMS.join(", ")
+            ChecksumAlgorithm::ALL
+                .map(ChecksumAlgorithm::name)
+                .join(", ")
         ));
     }
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
     destination.require_file()?;
-    let tags = object::requested_tags(input.tagging.as_deref())?;
-    let options = UploadOptions::new().headers(headers).tags(tags);
+    attributes::report_encryption(context, new.storage.encryption.as_ref());
+    let default_type = new.storage.checksum_algorithm.map(|algorithm| {
+        let is_whole = algorithm == ChecksumAlgorithm::Crc64Nvme;
+        ChecksumType::from_static(if is_whole { "FULL_OBJECT" } else { "COMPOSITE" })
+    });
+    let options = new.upload_options();
     let upload = context.client().create_upload(&destination.path, options);
     Ok(CreateMultipartUploadOutput {
         upload_id: Some(upload.await.map_err(from_fs)?.id),
         bucket: Some(input.bucket),
         key: Some(input.key),
         checksum_algorithm: input.checksum_algorithm,
-        checksum_type: input.checksum_type,
+        checksum_type: input.checksum_type.or(default_type),
         ..CreateMultipartUploadOutput::default()
     })
 }
@@ -71,8 +74,9 @@ pub(crate) async fn upload_part(
     let (length, data) = context.body()?;
     let length = put::streamed_length(length)?;
     let part = put::send_part(context, &path, &input.upload_id, number, length, data).await?;
+    attributes::report_encryption(context, part.storage.encryption.as_ref());
     Ok(UploadPartOutput {
-        e_tag: Some(ETag::Strong(part.etag)),
+        e_tag: Some(object::part_etag(part.etag)),
         ..UploadPartOutput::default()
     })
 }
@@ -90,8 +94,8 @@ pub(crate) async fn complete_multipart_upload(
     let path = upload_path(&input.bucket, &input.key)?;
     let status = match client.list_parts(&path, id).await {
         Ok(stored) => {
-            let sizes = part_sizes(&parts, &stored)?;
-            let size = i64::try_from(sizes.iter().sum::<u64>()).ok();
+            let selected = selected_parts(&parts, &stored)?;
+            let size = i64::try_from(selected.iter().map(|part| part.size).sum::<u64>()).ok();
             if input
                 .mpu_object_size
                 .is_some_and(|wanted| Some(wanted) != size)
@@ -101,7 +105,7 @@ pub(crate) async fn complete_multipart_upload(
                     "the parts do not add up to x-amz-mp-object-size"
                 ));
             }
-            check_object_checksum(context, &listed, &sizes)?;
+            check_checksums(context, &listed, &selected)?;
             match destination.complete(id, &parts).await {
                 Ok(status) => status,
                 // The object that fails the conditions may be the result of a concurrent retry.
@@ -119,8 +123,12 @@ pub(crate) async fn complete_multipart_upload(
         }
         Err(error) => return Err(from_fs(error)),
     };
-    Ok(CompleteMultipartUploadOutput {
-        location: Some(path.to_string()),
+    attributes::report_written(context, &status);
+    let stored = attributes::stored(&status);
+    let checksum = stored.and_then(|it| it.checksum.as_ref());
+    let output = CompleteMultipartUploadOutput {
+        checksum_type: checksum.map(|it| ChecksumType::from_static(attributes::checksum_type(it))),
+        location: Some(context.url()),
         bucket: Some(input.bucket),
         key: Some(input.key),
         e_tag: Some(object::etag(&status)),
@@ -130,7 +138,8 @@ pub(crate) async fn complete_multipart_upload(
         checksum_sha1: input.checksum_sha1,
         checksum_sha256: input.checksum_sha256,
         ..CompleteMultipartUploadOutput::default()
-    })
+    };
+    Ok(with_checksum!(output, stored))
 }
 
 /// Returns the result of the request that completed an upload. If none did, fails with `closed`,
@@ -171,18 +180,23 @@ pub(crate) async fn list_parts(
         part_number: i32::try_from(part.number).ok(),
         size: i64::try_from(part.size).ok(),
         last_modified: Some(object::timestamp(part.modified)),
-        e_tag: Some(ETag::Strong(part.etag)),
-        ..Part::default()
+        e_tag: Some(object::part_etag(part.etag)),
+        ..with_checksum!(Part::default(), Some(&part.storage))
     };
     let marker = input.part_number_marker.unwrap_or(0);
     let rest = stored.map_err(from_upload)?.into_iter().map(describe);
     let mut rest = rest.filter(|part| part.part_number > Some(marker));
     let parts = Vec::from_iter(rest.by_ref().take(limit));
+    let owner = bucket::owner(&context.account);
     Ok(ListPartsOutput {
+        initiator: Some(Initiator {
+            display_name: owner.display_name.clone(),
+            id: owner.id.clone(),
+        }),
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),
-        owner: Some(bucket::owner(&context.account)),
+        owner: Some(owner),
         storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
         max_parts: Some(max_parts),
         part_number_marker: Some(marker),
@@ -299,58 +313,69 @@ fn numbered_parts(listed: &[CompletedPart]) -> S3Result<Vec<(u32, String)>> {
                 "list the parts in ascending order of their numbers"
             ));
         }
-        parts.push((number, etag.value().to_owned()));
+        parts.push((number, object::stored_part_etag(etag)));
     }
     (!parts.is_empty()).then_some(parts).ok_or_else(malformed)
 }
 
-/// Checks `parts` against the `stored` ones, and returns their sizes in bytes.
-fn part_sizes(parts: &[(u32, String)], stored: &[PartInfo]) -> S3Result<Vec<u64>> {
-    let size = |(number, etag): &(u32, String)| {
+/// Checks `parts` against the `stored` ones, and returns those.
+fn selected_parts<'a>(
+    parts: &[(u32, String)],
+    stored: &'a [PartInfo],
+) -> S3Result<Vec<&'a PartInfo>> {
+    let find = |(number, etag): &(u32, String)| {
         // SeaweedFS also lists the parts that were replaced.
         let first = stored.partition_point(|part| part.number < *number);
         let rest = stored.iter().skip(first);
         let mut sent = rest.take_while(|part| part.number == *number);
-        let size = sent.find(|part| part.etag == *etag).map(|part| part.size);
-        size.ok_or_else(|| s3_error!(InvalidPart, "part {number} is missing or has another ETag"))
+        let part = sent.find(|part| part.etag == *etag);
+        part.ok_or_else(|| s3_error!(InvalidPart, "part {number} is missing or has another ETag"))
     };
-    let sizes = parts
+    let selected = parts
         .iter()
-        .map(size)
+        .map(find)
         .collect::<Result<Vec<_>, S3Error>>()?;
-    if sizes
+    if selected
         .iter()
         .rev()
         .skip(1)
-        .any(|size| *size < MIN_PART_BYTES)
+        .any(|part| part.size < MIN_PART_BYTES)
     {
         return Err(s3_error!(
             EntityTooSmall,
             "every part except the last must have at least 5 MiB"
         ));
     }
-    Ok(sizes)
+    Ok(selected)
 }
 
-/// Checks the request's checksum of the whole object, if any, against those of the listed parts.
-fn check_object_checksum(
+/// Checks the `listed` checksums against those of the `stored` parts, if the store has any, and the
+/// request's checksum of the whole object against those of the parts.
+fn check_checksums(
     context: &Context,
     listed: &[CompletedPart],
-    sizes: &[u64],
+    stored: &[&PartInfo],
 ) -> S3Result<()> {
+    for (listed, stored) in listed.iter().zip(stored) {
+        if let Some(checksum) = &stored.storage.checksum
+            && listed_checksum(listed, checksum.algorithm).is_some_and(|it| it != checksum.value)
+        {
+            let number = stored.number;
+            return Err(s3_error!(InvalidPart, "part {number} has another checksum"));
+        }
+    }
     for name in context.headers.keys().map(|name| name.as_str()) {
         let Some(algorithm) = checksum::algorithm_of(name) else {
             continue;
         };
-        let checksums = listed.iter().map(|part| match algorithm {
-            "crc32" => part.checksum_crc32.as_deref(),
-            "crc32c" => part.checksum_crc32c.as_deref(),
-            "crc64nvme" => part.checksum_crc64nvme.as_deref(),
-            "sha1" => part.checksum_sha1.as_deref(),
-            "sha256" => part.checksum_sha256.as_deref(),
-            _ => None,
+        let parts = listed.iter().zip(stored).map(|(listed, stored)| {
+            let algorithm = ChecksumAlgorithm::from_name(algorithm)?;
+            let checksum = match &stored.storage.checksum {
+                Some(it) => (it.algorithm == algorithm).then_some(it.value.as_str()),
+                None => listed_checksum(listed, algorithm),
+            };
+            Some((checksum?, stored.size))
         });
-        let parts = checksums.zip(sizes).map(|(sum, size)| Some((sum?, *size)));
         let expected = header(&context.headers, name).unwrap_or_default();
         let matches = |parts: Vec<_>| checksum::matches_parts(algorithm, expected, &parts);
         if !parts.collect::<Option<_>>().is_some_and(matches) {
@@ -361,6 +386,16 @@ fn check_object_checksum(
         }
     }
     Ok(())
+}
+
+fn listed_checksum(part: &CompletedPart, algorithm: ChecksumAlgorithm) -> Option<&str> {
+    match algorithm {
+        ChecksumAlgorithm::Crc32 => part.checksum_crc32.as_deref(),
+        ChecksumAlgorithm::Crc32c => part.checksum_crc32c.as_deref(),
+        ChecksumAlgorithm::Crc64Nvme => part.checksum_crc64nvme.as_deref(),
+        ChecksumAlgorithm::Sha1 => part.checksum_sha1.as_deref(),
+        ChecksumAlgorithm::Sha256 => part.checksum_sha256.as_deref(),
+    }
 }
 
 /// Returns the effective value of `max-parts` or `max-uploads`, for the response and as a count.

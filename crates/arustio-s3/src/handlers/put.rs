@@ -9,17 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, MultipartControl as _,
-    PartInfo, Precondition, StatOptions, UploadOptions,
+    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, KeyRequest,
+    MultipartControl as _, PartInfo, Precondition, StatOptions,
 };
-use arustio_types::ObjectHeaders;
+use arustio_types::ContentMd5;
 use arustio_types::meta::command::CreateMode;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{PutObjectInput, PutObjectOutput};
 use s3s::{S3Error, S3Result, s3_error};
 
+use crate::attributes::{self, NewObject};
 use crate::budget::Reservation;
 use crate::conditions::{Conditions, Evaluation, precondition_failed};
 use crate::context::{Context, DataStream, UNRESERVED_BODY_BYTES, collect};
@@ -48,6 +50,8 @@ pub(crate) struct Destination<'a> {
     /// Whether the key ends in `/`, and so names a directory.
     pub(crate) is_directory: bool,
     conditions: Conditions,
+    /// The MD5 of the data so far, if the request is a `PutObject`.
+    md5: Option<Arc<Mutex<Md5>>>,
 }
 
 impl<'a> Destination<'a> {
@@ -60,22 +64,34 @@ impl<'a> Destination<'a> {
             path,
             is_directory: key.ends_with('/'),
             conditions: Conditions::for_write(&context.headers),
+            md5: None,
         })
     }
 
+    /// Returns `data`, and makes its MD5 the ETag of the object (S14). The store's ETag is not an MD5
+    /// if the data is streamed to an upload, or if the store is not S3.
+    fn with_md5_etag(&mut self, data: DataStream) -> DataStream {
+        let md5 = Arc::clone(self.md5.insert(Arc::default()));
+        data.inspect_ok(move |bytes| md5.lock().update(bytes))
+            .boxed()
+    }
+
     /// Reserves memory for an object of `length` bytes, or returns `None` if it must be streamed.
-    pub(crate) fn try_reserve(&self, length: u64) -> Option<Reservation> {
-        try_reserve_body(self.context, length, MAX_BUFFERED_BYTES)
+    async fn reserve(&self, length: u64) -> Option<Reservation> {
+        if length <= UNRESERVED_BODY_BYTES || length > MAX_BUFFERED_BYTES {
+            return (length <= UNRESERVED_BODY_BYTES).then(Reservation::default);
+        }
+        self.context.admitted().reserve_object(length).await
     }
 
     /// Stores `data` as the object, and returns its status.
-    pub(crate) async fn write(&self, data: Bytes, headers: ObjectHeaders) -> S3Result<FileStatus> {
+    pub(crate) async fn write(&self, data: Bytes, new: NewObject) -> S3Result<FileStatus> {
         if self.is_directory && data.is_empty() {
-            return self.create_directory().await;
+            return self.create_directory(&new).await;
         }
         self.require_file()?;
         let write = |options: CreateOptions| {
-            let options = options.length(data.len() as u64).headers(headers.clone());
+            let options = new.create_options(self.context, options.length(data.len() as u64));
             let data = data.clone();
             async move {
                 let mut writer = self
@@ -91,17 +107,14 @@ impl<'a> Destination<'a> {
     }
 
     /// Starts an upload for an object that is too large for memory.
-    pub(crate) async fn start_upload(
-        &self,
-        headers: ObjectHeaders,
-    ) -> S3Result<InternalUpload<'_>> {
+    pub(crate) async fn start_upload(&self, new: NewObject) -> S3Result<InternalUpload<'_>> {
         self.require_file()?;
         if !self.conditions.is_empty() {
             // Fail before the data is transferred, if possible.
             self.evaluate_conditions().await?;
         }
-        let options = UploadOptions::new()
-            .headers(headers)
+        let options = new
+            .single_part_options(&self.context.headers)
             .expires_in(INTERNAL_UPLOAD_LIFETIME)
             .tag(INTERNAL_UPLOAD_TAG);
         let upload = self.context.client().create_upload(&self.path, options);
@@ -115,7 +128,8 @@ impl<'a> Destination<'a> {
     /// Completes a multipart upload with `parts`, which are numbers and ETags.
     pub(crate) async fn complete(&self, id: &str, parts: &[(u32, String)]) -> S3Result<FileStatus> {
         let client = self.context.client();
-        let complete = |options| async move {
+        let complete = |mut options: CreateOptions| async move {
+            options.storage.checksum = attributes::body_checksum(self.context);
             let committed = client.complete_upload(&self.path, id, parts.to_vec(), options);
             Ok(committed.await?.status)
         };
@@ -143,6 +157,8 @@ impl<'a> Destination<'a> {
     where
         F: Future<Output = arustio_client::Result<FileStatus>>,
     {
+        let digest = |md5: &Arc<Mutex<Md5>>| std::mem::take(&mut *md5.lock()).finalize();
+        let md5 = (self.md5.as_ref()).map(|md5| ContentMd5::new(u128::from_be_bytes(digest(md5))));
         for attempt in 0..MAX_PUBLISH_ATTEMPTS {
             let mut precondition = Precondition::overwrite_if(self.conditions.is_empty());
             if (attempt > 0 || self.conditions.needs_version())
@@ -153,6 +169,7 @@ impl<'a> Destination<'a> {
             }
             let options = CreateOptions::new()
                 .parents(true)
+                .md5(md5)
                 .precondition(precondition);
             match write(options).await {
                 Ok(status) => return Ok(status),
@@ -173,7 +190,11 @@ impl<'a> Destination<'a> {
 
     /// Checks the conditions against the object that the store has now, and returns its status.
     async fn evaluate_conditions(&self) -> S3Result<Option<FileStatus>> {
-        let options = StatOptions::new().refresh(true);
+        let mut options = StatOptions::new().refresh(true);
+        if !self.is_directory {
+            // With these, the check of a file is one `HEAD`.
+            options = options.resolve_headers(true).key_request(KeyRequest::Head);
+        }
         let current = match self.context.client().stat(&self.path, options).await {
             Ok(status) if status.is_dir() && !self.is_directory => {
                 let error = FsError::on(ErrorKind::IsADirectory, &self.path, "it is a directory");
@@ -196,7 +217,7 @@ impl<'a> Destination<'a> {
         }
     }
 
-    async fn create_directory(&self) -> S3Result<FileStatus> {
+    async fn create_directory(&self, new: &NewObject) -> S3Result<FileStatus> {
         let is_exclusive =
             !self.conditions.is_empty() && self.evaluate_conditions().await?.is_none();
         let mode = if is_exclusive {
@@ -204,7 +225,9 @@ impl<'a> Destination<'a> {
         } else {
             CreateMode::Overwrite
         };
-        match self.context.client().write_marker(&self.path, mode).await {
+        let options = new.create_options(self.context, CreateOptions::new());
+        let client = self.context.client();
+        match client.write_marker_with(&self.path, mode, options).await {
             Err(error) if is_exclusive && error.kind() == ErrorKind::AlreadyExists => {
                 Err(precondition_failed())
             }
@@ -266,41 +289,45 @@ pub(crate) async fn put_object(
     context: &Context,
     input: PutObjectInput,
 ) -> S3Result<PutObjectOutput> {
-    let headers = object::requested_headers(&context.headers, input.metadata)?;
+    let new = NewObject::from_request(&context.headers, input.metadata)?;
     let (length, data) = context.body()?;
-    let destination = Destination::new(context, &input.bucket, &input.key).await?;
-    let reserve = |limit| Some((limit, destination.try_reserve(limit)?));
-    // A body of unknown length cannot be streamed, because the store needs the length of a part.
-    let buffer = match length {
-        Some(length) => reserve(length),
-        None => reserve(MAX_BUFFERED_BYTES).or_else(|| reserve(UNRESERVED_BODY_BYTES)),
+    let mut destination = Destination::new(context, &input.bucket, &input.key).await?;
+    let data = destination.with_md5_etag(data);
+    let limit = length.unwrap_or(MAX_BUFFERED_BYTES);
+    let buffer = match destination.reserve(limit).await {
+        Some(reservation) => Some((limit, reservation)),
+        // A body of unknown length cannot be streamed, because the store needs the length of a part.
+        None if length.is_none() => Some((UNRESERVED_BODY_BYTES, Reservation::default())),
+        None => None,
     };
     let status = if let Some((limit, reservation)) = buffer {
         let data = collect(data, limit, reservation).await?;
         let data = data.ok_or_else(missing_length)?;
-        destination.write(data, headers).await?
+        let status = destination.write(data, new).await?;
+        if limit > UNRESERVED_BODY_BYTES {
+            context.admitted().count_stored_object();
+        }
+        status
     } else {
         let length = streamed_length(length)?;
-        let upload = destination.start_upload(headers).await?;
+        let upload = destination.start_upload(new).await?;
         let part = upload.add_part(1, length, data).await?;
         upload.complete(&[part]).await?
     };
+    attributes::report_written(context, &status);
     Ok(PutObjectOutput {
         e_tag: Some(object::etag(&status)),
         ..PutObjectOutput::default()
     })
 }
 
-/// Reserves memory for a body of `length` bytes, unless it exceeds `max_bytes` or memory is short.
-fn try_reserve_body(context: &Context, length: u64, max_bytes: u64) -> Option<Reservation> {
+/// Reserves memory for a part of `length` bytes, unless it is too large or memory is short.
+fn try_reserve_part(context: &Context, length: u64) -> Option<Reservation> {
     if length <= UNRESERVED_BODY_BYTES {
         return Some(Reservation::default());
     }
-    // The last quarter is left for XML bodies, which cannot be streamed.
-    let budget = context.admitted().upload_budget();
-    let fits =
-        length <= max_bytes && budget.available().saturating_sub(length) >= budget.capacity() / 4;
-    fits.then(|| budget.try_reserve(length)).flatten()
+    let reserve = || context.admitted().try_reserve_body(length);
+    (length <= MAX_BUFFERED_PART_BYTES).then(reserve).flatten()
 }
 
 /// Checks the declared length of a body that is streamed to the store.
@@ -324,7 +351,7 @@ pub(crate) async fn send_part(
     length: u64,
     mut data: DataStream,
 ) -> S3Result<PartInfo> {
-    if let Some(reservation) = try_reserve_body(context, length, MAX_BUFFERED_PART_BYTES) {
+    if let Some(reservation) = try_reserve_part(context, length) {
         let whole = async move {
             let whole = collect(data, length, reservation).await?;
             whole.ok_or_else(|| s3_error!(InvalidRequest, "the part exceeds its declared length"))

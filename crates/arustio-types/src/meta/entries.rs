@@ -95,6 +95,8 @@ pub struct EntrySource<'a> {
     pub identity: &'a str,
     /// The store's version ID, if the bucket has versioning enabled.
     pub version_id: Option<&'a str>,
+    /// The storage class, or `None` for `STANDARD`.
+    pub storage_class: Option<&'a str>,
 }
 
 /// A borrowed directory entry. Its fields have the same meaning as in [`FileStatus`].
@@ -114,6 +116,10 @@ pub struct Entry<'a> {
     pub id: FileId,
     /// The change time (ctime), which usually equals `modified`.
     pub changed: Timestamp,
+    /// The time that S3 reports as `Last-Modified`, which usually equals `changed`.
+    pub last_modified: Timestamp,
+    /// The file's entity tag, if it differs from that of its object.
+    pub recorded_etag: Option<&'a str>,
     /// Whether the file could be a symbolic link whose target is not known yet; see
     /// [`FileStatus::maybe_link`].
     pub maybe_link: bool,
@@ -157,6 +163,7 @@ impl<'a> Entry<'a> {
                 .filter(|key| !shared.is_default_key(key, name, status.kind)),
             identity: source.version.identity.as_str(),
             version_id: source.version.version_id.as_deref(),
+            storage_class: source.version.storage_class.as_deref(),
         });
         Self {
             name,
@@ -166,6 +173,8 @@ impl<'a> Entry<'a> {
             modified: status.modified,
             id: status.id,
             changed: status.changed,
+            last_modified: status.last_modified,
+            recorded_etag: status.recorded_etag.as_deref(),
             maybe_link: status.maybe_link,
             target: status.target.as_deref(),
             mode: status.mode,
@@ -203,6 +212,8 @@ struct Row {
     modified: Timestamp,
     id: FileId,
     changed: Timestamp,
+    last_modified: Timestamp,
+    recorded_etag: Option<u32>,
     maybe_link: bool,
     changed_at: LogIndex,
     checked_at: Option<Timestamp>,
@@ -228,6 +239,7 @@ struct SourceRow {
     identity: u32,
     key: Option<u32>,
     version_id: Option<u32>,
+    storage_class: Option<u32>,
 }
 
 impl Entries {
@@ -270,11 +282,13 @@ impl Entries {
             identity: self.push_text(source.identity),
             key: source.key.map(|key| self.push_text(key)),
             version_id: source.version_id.map(|id| self.push_text(id)),
+            storage_class: source.storage_class.map(|class| self.push_text(class)),
         });
         let name = self.push_text(entry.name);
         let owner = self.push_text(entry.owner);
         let group = self.push_text(entry.group);
         let target = entry.target.map(|target| self.push_text(target));
+        let recorded_etag = entry.recorded_etag.map(|etag| self.push_text(etag));
         self.rows.push(Row {
             inode: entry.inode,
             size: entry.size,
@@ -292,6 +306,8 @@ impl Entries {
             owner,
             group,
             target,
+            recorded_etag,
+            last_modified: entry.last_modified,
             mode: entry.mode,
             kind: entry.kind,
             persistence: entry.persistence,
@@ -411,6 +427,7 @@ impl Row {
             identity: take(source.identity),
             key: source.key.map(&mut take),
             version_id: source.version_id.map(&mut take),
+            storage_class: source.storage_class.map(&mut take),
         });
         Entry {
             source,
@@ -418,6 +435,8 @@ impl Row {
             owner: take(self.owner),
             group: take(self.group),
             target: self.target.map(&mut take),
+            recorded_etag: self.recorded_etag.map(&mut take),
+            last_modified: self.last_modified,
             inode: self.inode,
             kind: self.kind,
             size: self.size,
@@ -477,6 +496,8 @@ impl StatusBuilder {
             maybe_link: entry.maybe_link,
             headers: None,
             target: entry.target.map(str::to_owned),
+            recorded_etag: entry.recorded_etag.map(str::to_owned),
+            last_modified: entry.last_modified,
             mode: entry.mode,
             owner: entry.owner.to_owned(),
             group: entry.group.to_owned(),
@@ -508,6 +529,7 @@ impl StatusBuilder {
             key,
             version: ObjectVersion {
                 version_id: source.version_id.map(str::to_owned),
+                storage_class: source.storage_class.map(Into::into),
                 ..ObjectVersion::new(source.identity)
             },
         }

@@ -106,6 +106,10 @@ pub struct FileRecord {
     pub maybe_link: bool,
     /// The HTTP headers and user metadata of this version, if they are known.
     pub headers: PackedHeaders,
+    /// The entity tag of this version, if it differs from that of its object (guarantee S14).
+    pub recorded_etag: Option<String>,
+    /// When this version got its path. It is never earlier than that of the version that it replaced.
+    pub last_modified: Timestamp,
     /// The entry that names this file. To keep records small, it is stored only once a rename has
     /// started to move the file's object. Like a directory's pointer, it can be outdated.
     pub parent: Option<Parent>,
@@ -304,6 +308,13 @@ pub struct StoredInode {
     pub(crate) file_parent: Option<u64>,
     #[prost(string, tag = "21")]
     pub(crate) file_name: String,
+    #[prost(string, optional, tag = "30")]
+    pub(crate) storage_class: Option<String>,
+    #[prost(string, optional, tag = "50")]
+    pub(crate) recorded_etag: Option<String>,
+    /// A file's `last_modified` minus its ctime, in milliseconds.
+    #[prost(sint64, tag = "51")]
+    pub(crate) last_modified_offset: i64,
 }
 
 /// The fields of a [`StoredInode`] that only a directory has.
@@ -335,6 +346,15 @@ impl StoredInode {
     /// Returns the ctime.
     pub(crate) fn changed(&self) -> Timestamp {
         Timestamp::from_millis(self.modified.wrapping_add(self.changed_offset))
+    }
+
+    /// Returns a file's `last_modified`, or a directory's ctime.
+    pub(crate) fn last_modified(&self) -> Timestamp {
+        Timestamp::from_millis(
+            self.changed()
+                .millis()
+                .wrapping_add(self.last_modified_offset),
+        )
     }
 
     /// Returns the block size that the file's writer chose. Fails if it is out of range.
@@ -376,6 +396,7 @@ impl Record for InodeRecord {
             group: attributes.group.clone(),
             identity: version.map(|version| version.identity.as_str().to_owned()),
             version_id: version.and_then(|version| version.version_id.clone()),
+            storage_class: version.and_then(|it| it.storage_class.as_deref().map(str::to_owned)),
             key: key.map(|key| key.as_str().to_owned()),
             ..StoredInode::default()
         };
@@ -387,6 +408,9 @@ impl Record for InodeRecord {
                 target: file.target.clone(),
                 id: file.id.map(FileId::get),
                 maybe_link: file.maybe_link,
+                recorded_etag: file.recorded_etag.clone(),
+                last_modified_offset: (file.last_modified.millis())
+                    .wrapping_sub(attributes.changed.millis()),
                 headers_code: file.headers.code,
                 headers_rest: file.headers.rest.clone(),
                 file_parent: file.parent.as_ref().map(|parent| parent.dir.get()),
@@ -402,6 +426,7 @@ impl Record for InodeRecord {
 
     fn from_message(stored: StoredInode) -> Result<Self, ConvertError> {
         let block_size = stored.block_size()?;
+        let last_modified = stored.last_modified();
         let attributes = Attributes {
             modified: Timestamp::from_millis(stored.modified),
             changed: stored.changed(),
@@ -416,6 +441,7 @@ impl Record for InodeRecord {
         };
         let version = stored.identity.map(|identity| ObjectVersion {
             version_id: stored.version_id,
+            storage_class: stored.storage_class.map(Into::into),
             stamp,
             ..ObjectVersion::new(&identity)
         });
@@ -431,6 +457,8 @@ impl Record for InodeRecord {
                 target: stored.target,
                 id: stored.id.map(FileId::new),
                 maybe_link: stored.maybe_link,
+                recorded_etag: stored.recorded_etag,
+                last_modified,
                 headers: PackedHeaders {
                     code: stored.headers_code,
                     rest: stored.headers_rest,
