@@ -4,6 +4,7 @@
 //! fails if the other user or a health check gets an error, or if there is an election. In the part
 //! `clients`, the load is 2,000 ordinary clients, which must not get an error either.
 
+mod http2;
 mod load;
 
 use std::path::Path;
@@ -75,10 +76,10 @@ async fn measure_part(
     let add_writer = async |name: &str| {
         let token = add_user(&admin, NewUser::new(name)).await?;
         cli.run(&["admin", "grant", name, "/data", "write"]).await?;
-        anyhow::Ok(config.clone().token(token.as_str()))
+        anyhow::Ok(token)
     };
-    let other = Builder::new().config(add_writer("other").await?);
-    let other = other.connect().await?;
+    let other = config.clone().token(add_writer("other").await?.as_str());
+    let other = Builder::new().config(other).connect().await?;
     other.write(SMALL_FILE, [1; 4096]).await?;
     other.write(LARGE_FILE, vec![1; 64 << 20]).await?;
     other.read(LARGE_FILE).await?;
@@ -86,8 +87,10 @@ async fn measure_part(
     let before = admin.group().await?;
     let leader = before.leader.context("there is no leader")?;
     let leader = cluster.plan().find_member(leader.get())?;
+    let token = add_writer("flooder").await?;
     let target = Target {
-        config: add_writer("flooder").await?,
+        config: config.clone().token(token.as_str()),
+        token,
         grpc: leader.grpc,
         frames: leader.frames.context("no frame port")?,
         s3: leader.s3.context("no S3 port")?,

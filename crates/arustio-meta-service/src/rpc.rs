@@ -11,6 +11,7 @@ mod audit_entries;
 pub(crate) mod block_token;
 pub(crate) mod cluster;
 pub(crate) mod forward;
+mod header_memory;
 mod incoming;
 mod limited_stream;
 pub(crate) mod metadata;

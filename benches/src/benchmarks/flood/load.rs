@@ -16,7 +16,7 @@ use arustio_proto::meta::v1 as wire;
 use arustio_testkit::direct_s3;
 use arustio_transport::net;
 use arustio_types::meta::Consistency;
-use arustio_types::token::BLOCK_NAME;
+use arustio_types::token::{BLOCK_NAME, METADATA_NAME};
 use arustio_types::{BlockExtent, BlockKey, LogIndex};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -31,10 +31,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 
-pub(super) const PARTS: [&str; 10] = [
+use super::http2;
+
+pub(super) const PARTS: [&str; 11] = [
     "queries",
     "large-queries",
     "deletes",
+    "header-tables",
     "block-reads",
     "block-scans",
     "unread-pings",
@@ -51,11 +54,14 @@ const CLIENTS: usize = 2_000;
 const FRAME_CONNECTIONS: usize = 500;
 /// The number of connections of a flood on the S3 port. It exceeds one user's limit on requests.
 const S3_CONNECTIONS: usize = 3_000;
+/// The number of connections that fill the server's HTTP/2 header tables.
+const HEADER_CONNECTIONS: usize = 2_000;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The server to flood, and the user who does it.
 pub(super) struct Target {
     pub(super) config: ClientConfig,
+    pub(super) token: String,
     pub(super) grpc: SocketAddr,
     pub(super) frames: SocketAddr,
     pub(super) s3: SocketAddr,
@@ -86,6 +92,7 @@ pub(super) async fn run(part: &str, target: Target, duration: Duration) -> Resul
             flood.queries(&stats(never, 63), 16)?;
         }
         "deletes" => flood.deletes().await?,
+        "header-tables" => flood.header_tables()?,
         "block-reads" | "unread-blocks" => flood.frames(FrameOperation::Read).await?,
         "block-scans" => flood.frames(FrameOperation::Stat).await?,
         "unread-pings" => flood.frames(FrameOperation::Ping).await?,
@@ -138,6 +145,38 @@ impl Flood {
                     }
                 });
             }
+        }
+        Ok(())
+    }
+
+    /// Makes HTTP/2 retain a receive buffer for each entry of its header table, on many connections.
+    fn header_tables(&mut self) -> Result<()> {
+        let config = &self.target.config;
+        let trust = config.credentials()?.trust();
+        let trust = trust.context("the user has no CA")?;
+        let login = Bytes::from(http2::preface_and_whoami(&self.target.token));
+        let crafted = Bytes::from(http2::requests_that_fill_the_header_table());
+        for _ in 0..HEADER_CONNECTIONS {
+            let address = self.target.grpc;
+            let trust = trust.clone();
+            let login = login.clone();
+            let crafted = crafted.clone();
+            let sent = Arc::clone(&self.sent);
+            let flood = async move {
+                let socket = TcpStream::connect(address).await?;
+                let mut stream = trust.connect(socket, METADATA_NAME).await?;
+                stream.write_all(&login).await?;
+                sleep(Duration::from_secs(1)).await;
+                stream.write_all(&crafted).await?;
+                sent.fetch_add(1, Ordering::Relaxed);
+                // An acknowledgment is all that the server's keepalive needs.
+                http2::acknowledge_pings(stream).await
+            };
+            let delay = Duration::from_millis(10) * u32::try_from(self.tasks.len())?;
+            self.tasks.spawn(async move {
+                sleep(delay).await;
+                drop(flood.await);
+            });
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 //!
 //! The HTTP/2 layer retains received bytes in ways that no request limit sees: in partial frames, in
 //! flow control windows, and in the header compression table, whose entries refer to whole frames.
-//! Limiting the bytes that are read from an anonymous peer bounds all of them.
+//! Limiting the bytes that are read from an anonymous peer bounds all of them. For a user, what is
+//! retained for headers counts against a share, and a connection that exceeds it is closed.
 //!
 //! Every request that is read becomes a task, even if it is then rejected. Reads are therefore paced
 //! for each user, and for all anonymous peers together.
@@ -15,18 +16,22 @@ use std::time::Duration;
 
 use arustio_service::auth::peer::Peer;
 use arustio_service::net::connection_limit::ConnectionSlot;
-use arustio_transport::fair_share::Pacer;
+use arustio_transport::fair_share::{Pacer, SharePermit};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::rpc::header_memory::HeaderMemory;
 use crate::rpc::user_limits::UserLimits;
 
 /// The number of bytes after which an anonymous connection is no longer read. It exceeds the
 /// maximum size of a request's headers.
 const MAX_ANONYMOUS_BYTES: usize = 80 << 10;
+/// Maximum memory that HTTP/2 may retain for the headers of an anonymous connection. It suffices for
+/// one request with headers of the maximum size.
+const MAX_ANONYMOUS_HEADER_MEMORY_BYTES: u64 = 256 << 10;
 /// The number of bytes that a pacer counts as one small request.
 const BYTES_PER_COST: u64 = 256;
 /// How long a connection at its limit waits for a request that it has already sent to be
@@ -51,6 +56,9 @@ pub(crate) struct LimitedStream<S> {
     delayed: Bytes,
     /// The wait for a pacer. It is a task, because HTTP/2 stops reading while it cannot write.
     pacing: Option<AbortOnDropHandle<()>>,
+    headers: HeaderMemory,
+    /// The bytes of the user's share that this connection holds for `headers`, and their permit.
+    header_permit: Option<(u64, SharePermit)>,
 }
 
 impl<S> LimitedStream<S> {
@@ -71,7 +79,36 @@ impl<S> LimitedStream<S> {
             anonymous_pacer,
             delayed: Bytes::new(),
             pacing: None,
+            headers: HeaderMemory::default(),
+            header_permit: None,
         }
+    }
+
+    /// Accounts for the headers in the next `bytes` of the connection. Servers are exempt.
+    fn count_headers(&mut self, bytes: &[u8]) -> io::Result<()> {
+        // A user is set before its connection is authenticated, so read them in the other order.
+        let is_authenticated = self.slot.authentication.is_complete();
+        let user = self.user.get();
+        if is_authenticated && user.is_none() {
+            return Ok(());
+        }
+        self.headers.scan(bytes)?;
+        let retained = self.headers.retained_bytes();
+        let is_allowed = match (user, &self.header_permit) {
+            (None, _) => retained <= MAX_ANONYMOUS_HEADER_MEMORY_BYTES,
+            (Some(_), Some((held, _))) if *held == retained => true,
+            (Some(user), _) => {
+                self.header_permit = None;
+                let permit = user.header_memory.try_acquire(retained);
+                self.header_permit = permit.map(|permit| (retained, permit));
+                self.header_permit.is_some()
+            }
+        };
+        if is_allowed {
+            return Ok(());
+        }
+        let message = "the connection's headers exceed the memory limit of its user";
+        Err(io::Error::new(io::ErrorKind::QuotaExceeded, message))
     }
 
     /// Fails with `ConnectionAborted` if the slot is closed. Otherwise registers the task to be
@@ -94,8 +131,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {
         this.check_open(cx)?;
         if this.delayed.is_empty() {
             let start = buf.filled().len();
-            ready!(this.poll_read_within_limit(cx, buf))?;
+            let polled = this.poll_read_within_limit(cx, buf)?;
             let read = &buf.filled()[start..];
+            // This also runs without new bytes, for a connection that has just been authenticated.
+            this.count_headers(read)?;
+            ready!(polled);
             let cost = (read.len() as u64).div_ceil(BYTES_PER_COST);
             let Some(pacer) = this.pacer().filter(|pacer| !pacer.try_spend(cost)).cloned() else {
                 return Poll::Ready(Ok(()));
@@ -187,16 +227,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedStream<S> {
 
 #[cfg(test)]
 mod tests {
-    use arustio_transport::fair_share::UserClass;
+    use arustio_transport::fair_share::{UserClass, UserKey};
+    use arustio_types::access::Authority;
     use tokio::io::{AsyncReadExt as _, Repeat, Take, copy, repeat, sink};
     use tokio::time::Instant;
 
     use super::*;
+    use crate::rpc::header_memory::tests::{AUTHORITY, connection_with};
+    use crate::rpc::user_limits::PortLimits;
     use arustio_service::net::connection_limit::ConnectionLimiter;
 
     const SENT_BYTES: u64 = 4 * MAX_ANONYMOUS_BYTES as u64;
 
     async fn connection() -> LimitedStream<Take<Repeat>> {
+        limit(repeat(0).take(SENT_BYTES)).await
+    }
+
+    async fn limit<S>(stream: S) -> LimitedStream<S> {
         let peer = Peer {
             address: ([10, 0, 0, 1], 4_000).into(),
             encrypted: true,
@@ -207,7 +254,45 @@ mod tests {
         };
         let slot = ConnectionLimiter::new("test", 1).admit(None).await;
         let pacer = Arc::new(Pacer::new(UserClass::Ordinary));
-        LimitedStream::new(repeat(0).take(SENT_BYTES), peer, slot.unwrap(), pacer)
+        LimitedStream::new(stream, peer, slot.unwrap(), pacer)
+    }
+
+    /// Reads all of `input` on a connection of `user`, and returns the connection.
+    async fn read_as<'a>(
+        user: Option<&Arc<UserLimits>>,
+        input: &'a [u8],
+    ) -> io::Result<LimitedStream<&'a [u8]>> {
+        let mut connection = limit(input).await;
+        if let Some(user) = user {
+            connection.user.set(Arc::clone(user)).unwrap();
+            connection.slot.authentication.complete();
+        }
+        copy(&mut connection, &mut sink()).await?;
+        Ok(connection)
+    }
+
+    #[tokio::test]
+    async fn a13_retained_headers_count_against_their_user() {
+        let port = PortLimits::default();
+        let user = |name| port.of(&UserKey::new(Authority::User, name), UserClass::Ordinary);
+        let eve = user("eve");
+        // Each connection retains 2 MiB.
+        let crafted = connection_with(&[AUTHORITY; 128]);
+        let mut open = Vec::new();
+        let error = loop {
+            match read_as(Some(&eve), &crafted).await {
+                Ok(connection) if open.len() < 1_000 => open.push(connection),
+                other => break other.unwrap_err(),
+            }
+        };
+        assert_eq!(error.kind(), io::ErrorKind::QuotaExceeded);
+        assert_eq!(open.len(), 127);
+        read_as(Some(&user("ann")), &crafted).await.unwrap();
+        open.pop();
+        read_as(Some(&eve), &crafted).await.unwrap();
+
+        let error = read_as(None, &crafted).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::QuotaExceeded);
     }
 
     #[tokio::test(start_paused = true)]

@@ -227,6 +227,8 @@ where
     let slot = user.requests.try_acquire(1);
     let slot = slot.ok_or_else(|| over_limit("requests"))?;
     let (mut head, body) = request.into_parts();
+    // Copy the path, because the URI keeps the much larger buffers alive in which it has arrived.
+    head.uri = (head.uri.path().parse()).map_err(|_| Status::unimplemented("invalid path"))?;
     let _headers = reserve(
         &user.request_bytes,
         header_bytes(&head.headers),

@@ -29,6 +29,9 @@ pub(super) const MAX_REQUESTS: u64 = 3_000;
 pub(super) const MAX_REQUEST_BYTES: u64 = 32 << 20;
 /// Maximum total size of one user's large responses that have not been sent.
 pub(super) const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+/// Maximum memory that HTTP/2 retains for the headers of one user's connections. An ordinary
+/// connection counts with about 33 KiB at most, or 90 KiB with a JWT of 500 groups.
+pub(super) const MAX_HEADER_MEMORY_BYTES: u64 = 256 << 20;
 /// Maximum weight of one user's batches and large commands that have been decoded. A single small
 /// command is exempt, so that a session's keepalive does not wait behind all bulk work.
 const MAX_BATCH_WEIGHT: u64 = 512;
@@ -55,6 +58,7 @@ pub(super) struct PortLimits {
     requests: SharedLimit,
     request_bytes: SharedLimit,
     response_bytes: SharedLimit,
+    header_memory: SharedLimit,
     batches: SharedLimit,
     forwarded: SharedLimit,
 }
@@ -67,6 +71,7 @@ impl Default for PortLimits {
             requests: limit(MAX_REQUESTS),
             request_bytes: limit(MAX_REQUEST_BYTES),
             response_bytes: limit(MAX_RESPONSE_BYTES),
+            header_memory: limit(MAX_HEADER_MEMORY_BYTES),
             batches: limit(MAX_BATCH_WEIGHT),
             forwarded: SharedLimit::new(MAX_FORWARDED, MAX_TOTAL_FORWARDED),
         }
@@ -90,6 +95,7 @@ impl PortLimits {
                 requests: self.requests.share(class),
                 request_bytes: self.request_bytes.share(class),
                 response_bytes: self.response_bytes.share(class),
+                header_memory: self.header_memory.share(class),
                 batches: self.batches.share(class),
                 forwarded: self.forwarded.share(class),
             }
@@ -108,6 +114,7 @@ pub(crate) struct UserLimits {
     pub(super) requests: Share,
     pub(super) request_bytes: Share,
     pub(super) response_bytes: Share,
+    pub(super) header_memory: Share,
     batches: Share,
     forwarded: Share,
 }
