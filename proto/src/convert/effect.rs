@@ -7,7 +7,9 @@
 use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey};
+use arustio_types::{
+    ContentMd5, EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey,
+};
 
 use super::ConvertError;
 use super::command::{decode_attribute_change, encode_attribute_change};
@@ -81,6 +83,7 @@ impl From<&Intent> for wire::Intent {
             attributes: encode_attribute_change(&intent.attributes),
             started_time: intent.recorded_time,
             headers: intent.headers.as_deref().map(Into::into),
+            md5: intent.md5.and_then(|md5| bits(md5.get())),
             parents: intent.parents,
         }
     }
@@ -107,6 +110,7 @@ impl TryFrom<wire::Intent> for Intent {
             attributes: decode_attribute_change(intent.attributes)?,
             recorded_time: intent.started_time,
             headers: decode_headers(intent.headers)?,
+            md5: intent.md5.map(|md5| ContentMd5::new(md5.into())),
             parents: intent.parents,
         })
     }

@@ -167,6 +167,7 @@ async fn commands(m: &Matrix, foreign_file: &FileStatus) {
             guards: Vec::new(),
             id: None,
             replaces: None,
+            md5: None,
             attributes: AttributeChange::default(),
             headers: None,
         });

@@ -265,6 +265,8 @@ fn file(file: &FileRecord) -> Value {
         "target": file.target,
         "id": file.id.map(|id| id.get()),
         "maybe_link": file.maybe_link,
+        "recorded_etag": file.recorded_etag,
+        "last_modified": file.last_modified.millis(),
         "headers": file.headers.unpack().ok().flatten().as_ref().map(headers),
     })
 }

@@ -147,7 +147,13 @@ fn set_source(
     };
     let version = version.clone();
     match &mut inode {
-        InodeRecord::File(file) => (file.key, file.version) = (key, Some(version)),
+        InodeRecord::File(file) => {
+            // The copy can have another ETag, but the file keeps its own (guarantee S14).
+            let of_source = || Some(file.version.as_ref()?.identity.etag());
+            let etag = file.recorded_etag.clone().or_else(of_source);
+            file.recorded_etag = etag.filter(|etag| *etag != version.identity.etag());
+            (file.key, file.version) = (key, Some(version));
+        }
         InodeRecord::Dir(dir) => dir.marker = Some(Marker { version, key }),
     }
     txn.put_inode(id, &inode);

@@ -60,6 +60,12 @@ pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
     attributes.changed = next_time(attributes.changed, now);
 }
 
+/// Advances the `last_modified` of a file that gets a path at `now`, so that it does not decrease for
+/// that path (guarantee S14).
+pub(crate) fn advance_last_modified(file: &mut FileRecord, now: Timestamp) {
+    file.last_modified = file.last_modified.max(now);
+}
+
 /// Returns the record of a new, empty directory. Store listings that started before the log index
 /// `listed_since` are not allowed to add entries to the directory, because they could bring back
 /// entries that were deleted before it was created.
@@ -84,6 +90,8 @@ pub(crate) fn persisted_file(
     version: ObjectVersion,
 ) -> FileRecord {
     FileRecord {
+        last_modified: attributes.modified,
+        recorded_etag: None,
         attributes,
         size,
         version: Some(version),
@@ -194,6 +202,7 @@ pub(crate) fn status(
     let mut status = FileStatus::new(resolved.path.clone(), resolved.id, resolved.inode.kind());
     status.id = resolved.file_id();
     status.changed = resolved.inode.attributes().changed;
+    status.last_modified = status.changed;
     status.block_size = conf.effective_block_size();
     status.replicas = conf.cache_replicas;
     status.mount = mount_ctx.map(MountContext::id);
@@ -203,6 +212,10 @@ pub(crate) fn status(
         InodeRecord::File(file) => {
             status.size = file.size;
             status.maybe_link = file.maybe_link;
+            status.recorded_etag.clone_from(&file.recorded_etag);
+            status.last_modified = mount_ctx.map_or(file.last_modified, |mount_ctx| {
+                mount_ctx.last_modified(file.last_modified, file.key.is_some())
+            });
             status.target.clone_from(&file.target);
             status.block_size = file.block_size.unwrap_or(status.block_size);
             status.source =

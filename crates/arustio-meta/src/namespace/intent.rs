@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use arustio_types::content::has_md5_form;
 use arustio_types::headers::{KeptEncoding, ObjectHeaders};
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
@@ -88,6 +89,7 @@ pub(crate) fn begin(
         attributes,
         headers: requested_headers(request, current.as_ref().ok())?,
         parents: request.parents && upload.is_none(),
+        md5: request.md5,
     };
     pending_ops::put_intent(txn, &intent);
     Ok(Outcome::WriteStarted(WriteGrant {
@@ -475,14 +477,19 @@ fn publish(
     if inode::change_attributes(&mut with_requested, &request.attributes, &intent.path).is_ok() {
         attributes = with_requested;
     }
+    let replaced = old.and_then(ResolvedPath::file);
+    // An identity of that form is what S3 itself returns, which for SSE-KMS is not the MD5.
+    let md5 = (intent.md5).filter(|_| !has_md5_form(request.version.identity.as_str()));
     let mut file = FileRecord {
+        recorded_etag: md5.map(|md5| md5.to_string()),
+        last_modified: replaced.map_or(ctx.now, |file| file.last_modified.max(ctx.now)),
         content: Some(intent.content),
         id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: request.target.clone(),
         headers: committed_headers(request, intent),
         // Readers that opened the file before a rename also follow its appends.
-        parent: old.and_then(|old| old.file()?.parent.clone()),
+        parent: replaced.and_then(|file| file.parent.clone()),
         ..inode::persisted_file(attributes.clone(), request.length, request.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;

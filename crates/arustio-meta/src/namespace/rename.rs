@@ -232,6 +232,8 @@ fn move_file(
         file.content = inode::content_of(file, request.from, mount_ctx, ctx.incarnation);
         file.key = Some(object.key.clone());
         let replaced = target.replaced.as_ref().and_then(ResolvedPath::file);
+        let now = replaced.map_or(ctx.now, |replaced| replaced.last_modified.max(ctx.now));
+        inode::advance_last_modified(file, now);
         // If the move is undone, the entry returns to the path of its object. That differs from
         // `request.from` if an enclosing directory move has not reached the object yet.
         let object_path = mount_ctx.path_of(&object.key);
@@ -456,6 +458,7 @@ fn pin_source(
             file.content = inode::content_of(file, &resolved.path, mount_ctx, ctx.incarnation);
             file.key = source.as_ref().map(|source| source.key.clone());
             file.parent = resolved.parent_pointer();
+            inode::advance_last_modified(file, ctx.now);
             (source, mount_ctx.file_key(&new_path))
         }
         InodeRecord::Dir(dir) => {

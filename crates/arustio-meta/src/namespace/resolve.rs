@@ -10,7 +10,7 @@ use arustio_types::meta::FileKind;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::path::MAX_PATH;
-use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
+use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, Timestamp, UfsKey};
 
 use super::txn::{Read, Step, Txn};
 use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Parent};
@@ -32,6 +32,8 @@ struct MoveOrigin {
     dir: FsPath,
     /// The key prefix that the directory had before the rename, which its objects still have.
     prefix: UfsKey,
+    /// The directory's ctime, which is not earlier than the rename.
+    changed: Timestamp,
 }
 
 impl MountContext {
@@ -53,12 +55,13 @@ impl MountContext {
     }
 
     /// Updates this context when path resolution descends into `dir`. If the directory was renamed
-    /// and its objects are still being moved, `origin` is their old key prefix.
-    fn enter_dir(&mut self, dir: &FsPath, origin: Option<&UfsKey>) {
-        if let Some(prefix) = origin {
+    /// and its objects are still being moved, its `record` has their old key prefix.
+    fn enter_dir(&mut self, dir: &FsPath, record: &DirRecord) {
+        if let Some(prefix) = &record.origin {
             self.origin = Some(Arc::new(MoveOrigin {
                 dir: dir.clone(),
                 prefix: prefix.clone(),
+                changed: record.attributes.changed,
             }));
         }
     }
@@ -66,6 +69,13 @@ impl MountContext {
     /// Returns the directory, at or above the resolved path, whose objects are still being moved.
     pub(crate) fn moving_dir(&self) -> Option<&FsPath> {
         self.origin.as_ref().map(|origin| &origin.dir)
+    }
+
+    /// Returns the `last_modified` of a file whose inode has the value `stored`. A large directory
+    /// move updates that value only when it reaches the file, and gives it an explicit key.
+    pub(crate) fn last_modified(&self, stored: Timestamp, has_explicit_key: bool) -> Timestamp {
+        let origin = self.origin.as_ref().filter(|_| !has_explicit_key);
+        origin.map_or(stored, |origin| stored.max(origin.changed))
     }
 
     /// Returns the current object key of a file whose inode stores no explicit key. This is the old
@@ -337,7 +347,7 @@ pub(crate) fn resolve_entry(
     }
     if let (Some(mount_ctx), InodeRecord::Dir(record)) = (&mut resolved.mount_ctx, &resolved.inode)
     {
-        mount_ctx.enter_dir(&resolved.path, record.origin.as_ref());
+        mount_ctx.enter_dir(&resolved.path, record);
     }
     Ok(resolved)
 }

@@ -89,6 +89,7 @@ impl Restorer<'_> {
         file.version = Some(source.version.clone());
         file.attributes.mode = self.restored_bits(file.attributes.mode);
         inode::advance_ctime(&mut file.attributes, self.ctx.now);
+        inode::advance_last_modified(&mut file, self.ctx.now);
         let inode = InodeRecord::File(file);
         dentry::link(txn, parent.id, name, id, &inode, self.ctx.log_index)?;
         dentry::entries_changed(txn, self.ctx, parent.id)?;

@@ -617,3 +617,55 @@ fn freshness_reports_the_inherited_append_delay_and_a_read_only_mount() {
         [(0, false), (5, false), (0, true)]
     );
 }
+
+#[test]
+fn s14_a_file_keeps_its_etag_and_last_modified_never_decreases_for_a_path() {
+    let in_batches = Limits {
+        max_inline_move_entries: 1,
+        max_entries_per_move_step: 1,
+        ..Limits::SERVER
+    };
+    for limits in [Limits::SERVER, in_batches] {
+        let mut world = populated(limits);
+        let md5 = "0123456789abcdef0123456789abcdef";
+        world.run("stop-clock 5000000");
+        write(&mut world, "/data/d/x", &format!("md5={md5}"), "");
+        let etags = ["/data/d/x", "/data/d/s/y"].map(|at| stat(&world, at).etag());
+        assert_eq!(etags[0].as_deref(), Some(md5));
+
+        // Files under the new path may have existed until now.
+        world.run("stop-clock 9000000");
+        expect(
+            &mut world,
+            "c1 mv /data/d /data/e proof=/data/d proof=/data/e",
+            "renamed",
+        );
+        let check = |world: &mut World| {
+            for (at, etag) in ["/data/e/x", "/data/e/s/y"].into_iter().zip(&etags) {
+                let file = stat(world, at);
+                assert_eq!(
+                    (&file.etag(), file.last_modified.millis()),
+                    (etag, 9_000_000),
+                    "{at}"
+                );
+            }
+        };
+        check(&mut world);
+        drain(&mut world, check);
+
+        // Neither the clock of a writer nor that of the store moves it back.
+        world.run("stop-clock 100");
+        let rewritten = write(&mut world, "/data/e/x", "", "");
+        assert_ne!(rewritten.etag(), etags[0]);
+        expect(&mut world, "c1 mv /data/a /data/e/x replace", "renamed");
+        drain(&mut world, |_| ());
+        assert_eq!(
+            stat(&world, "/data/e/x").last_modified,
+            rewritten.last_modified
+        );
+        world.run("c1 merge /data/e s/ x=OTHER");
+        let replaced = stat(&world, "/data/e/x");
+        assert_eq!(replaced.source.unwrap().version.identity.as_str(), "OTHER");
+        assert!(replaced.last_modified >= Timestamp::from_millis(9_000_000));
+    }
+}

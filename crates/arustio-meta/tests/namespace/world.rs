@@ -167,7 +167,8 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 34] = [
+const PAIR_KEYS: [&str; 35] = [
+    "md5",
     "leaf",
     "bytes",
     "files",

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
+use crate::content::{ContentId, ContentMd5, ObjectVersion, UfsKey, WriteId};
 use crate::headers::ObjectHeaders;
 use crate::id::{FileId, IntentId, LogIndex, MountId, SessionId};
 use crate::meta::command::AttributeChange;
@@ -59,4 +59,6 @@ pub struct Intent {
     pub headers: Option<Arc<ObjectHeaders>>,
     /// Whether the write may have created parent directories, which an abort removes again.
     pub parents: bool,
+    /// The MD5 of the data, if it is to be the file's entity tag.
+    pub md5: Option<ContentMd5>,
 }

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
-
 use super::setting::SyncInterval;
 use crate::block::BlockSize;
 use crate::content::{ContentId, Source};
@@ -101,6 +99,11 @@ pub struct FileStatus {
     pub modified: Timestamp,
     /// The ctime. It increases with every change of content or attributes, and with a rename.
     pub changed: Timestamp,
+    /// When this version got its path, which S3 reports as `Last-Modified`. Unlike the mtime, it
+    /// cannot be set and never decreases for a path (guarantee S14). For a directory, the ctime.
+    pub last_modified: Timestamp,
+    /// The file's entity tag, if it differs from that of its object. Use [`FileStatus::etag`].
+    pub recorded_etag: Option<String>,
     /// The link target, if the file is a symbolic link. It equals the file's content, so the file
     /// need not be read.
     pub target: Option<String>,
@@ -204,6 +207,8 @@ impl FileStatus {
             size: 0,
             modified: Timestamp::default(),
             changed: Timestamp::default(),
+            last_modified: Timestamp::default(),
+            recorded_etag: None,
             target: None,
             maybe_link: false,
             headers: None,
@@ -262,16 +267,11 @@ impl FileStatus {
     /// Returns the entity tag of a file or of a directory's marker, without quotes, or `None` if
     /// the entry has no object.
     ///
-    /// This is the store's ETag. If the store has none, or one that is weak or has unusual
-    /// characters, it is a hash of the object's version followed by `-1`. S3 clients take that for
-    /// the ETag of a multipart upload, and do not compare it with the MD5 digest of the data.
+    /// It is the MD5 that the writer specified, or else [that of the object](crate::Identity::etag)
+    /// which first held this version. A rename does not change it (guarantee S14).
     pub fn etag(&self) -> Option<String> {
-        let identity = self.source.as_ref()?.version.identity.as_str();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_+/=".contains(c);
-        if !identity.is_empty() && identity.chars().all(is_plain) {
-            return Some(identity.to_owned());
-        }
-        Some(hex::encode(&Sha256::digest(identity)[..16]) + "-1")
+        let identity = &self.source.as_ref()?.version.identity;
+        Some((self.recorded_etag.clone()).unwrap_or_else(|| identity.etag()))
     }
 
     /// Returns the fields that equality compares, other than the content id.
@@ -286,7 +286,8 @@ impl FileStatus {
             self.persistence,
         );
         let mount_state = (self.mount, self.mount_point, self.loaded);
-        let identity = (self.id, self.changed, self.maybe_link);
+        let validators = (self.last_modified, &self.recorded_etag);
+        let identity = (self.id, self.changed, self.maybe_link, validators);
         (about, identity, change, permissions, bytes, mount_state)
     }
 }
@@ -301,23 +302,6 @@ impl PartialEq for FileStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn s8_an_etag_is_the_stores_or_does_not_look_like_an_md5() {
-        let etag = |identity: &str| {
-            let mut status = FileStatus::new(FsPath::root(), InodeId::new(1), FileKind::File);
-            let key = crate::UfsKey::new("k");
-            let version = crate::ObjectVersion::new(identity);
-            status.source = Some(Source { key, version });
-            status.etag().unwrap()
-        };
-        for stored in ["d41d8cd98f00b204e9800998ecf8427e", "d41d8cd9-12"] {
-            assert_eq!(etag(stored), stored);
-        }
-        assert_eq!(etag(""), "e3b0c44298fc1c149afbf4c8996fb924-1");
-        assert!(etag("W/\"a\"").ends_with("-1"));
-        assert_ne!(etag("W/\"a\""), etag("W/\"b\""));
-    }
 
     #[test]
     fn r3_metadata_that_is_too_old_or_of_unknown_age_is_not_fresh() {

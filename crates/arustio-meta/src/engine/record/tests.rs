@@ -45,6 +45,8 @@ fn file() -> InodeRecord {
         target: None,
         id: None,
         maybe_link: false,
+        recorded_etag: None,
+        last_modified: Timestamp::from_millis(1_700_000_000_123),
         headers: Default::default(),
         parent: None,
     })
@@ -63,6 +65,8 @@ fn moved_file() -> InodeRecord {
         target: None,
         id: None,
         maybe_link: false,
+        recorded_etag: None,
+        last_modified: Timestamp::from_millis(1_700_000_000_123),
         headers: Default::default(),
         parent: None,
     })
@@ -141,6 +145,7 @@ fn intent() -> Intent {
         attributes: AttributeChange::default(),
         headers: None,
         parents: false,
+        md5: None,
     }
 }
 
@@ -429,6 +434,7 @@ fn records_with_ids_ctimes_and_parent_pointers_match_their_golden_files() {
     let id = Some(FileId::new(FileId::MINTED.start));
     (file.id, file.maybe_link) = (id, true);
     file.attributes.changed = Timestamp::from_millis(1_700_000_000_000);
+    file.last_modified = file.attributes.changed;
     golden("file-with-id", &InodeRecord::File(file));
     dir.parent = Some(Parent {
         dir: InodeId::new(6),

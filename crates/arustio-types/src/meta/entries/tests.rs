@@ -12,6 +12,8 @@ fn status(path: &str, kind: FileKind, key: &str) -> FileStatus {
         modified: Timestamp::from_millis(-3),
         id: FileId::new(8),
         changed: Timestamp::from_millis(4),
+        last_modified: Timestamp::from_millis(2),
+        recorded_etag: Some("earlier-2".to_owned()),
         maybe_link: true,
         headers: None,
         target: None,
