@@ -220,7 +220,7 @@ impl<'a> KeyWalk<'a> {
         let (key, name_prefix) = query.prefix.split_at(name_start);
         let mut names = key.split_terminator('/');
         let top = match names.try_fold(bucket.clone(), |path, name| path.join(name)) {
-            Ok(path) => stat_directory(client, &path).await?,
+            Ok(path) => stat_top_directory(client, &path).await?,
             Err(_) => None,
         };
         match top.zip(walk.start_within(key)) {
@@ -460,8 +460,22 @@ fn name_before(name: &str) -> Option<String> {
     Some(before)
 }
 
+/// Returns the directory that a prefix names. If the namespace has a file there, checks the store,
+/// because a lone lookup does not find a directory that hides a file (R3).
+async fn stat_top_directory(client: &Client, path: &FsPath) -> Result<Option<FileStatus>> {
+    let mut found = client.stat(path, StatOptions::new()).await;
+    if found.as_ref().is_ok_and(|status| !status.is_dir()) {
+        found = client.stat(path, StatOptions::new().refresh(true)).await;
+    }
+    if_directory(found)
+}
+
 async fn stat_directory(client: &Client, path: &FsPath) -> Result<Option<FileStatus>> {
-    match client.stat(path, StatOptions::new()).await {
+    if_directory(client.stat(path, StatOptions::new()).await)
+}
+
+fn if_directory(found: Result<FileStatus>) -> Result<Option<FileStatus>> {
+    match found {
         Ok(status) => Ok(status.is_dir().then_some(status)),
         Err(error) if is_missing(&error) => Ok(None),
         Err(error) => Err(error),

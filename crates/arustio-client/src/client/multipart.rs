@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
-use arustio_ufs::{PartBody, PartInfo};
+use arustio_ufs::PartInfo;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -52,9 +52,8 @@ impl MultipartControl for Client {
         body: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo> {
         let id = id.to_owned();
-        let body = PartBody::new(length, body);
         let stored = self.query(path, |it, path| async move {
-            it.write.upload_part(&path, &id, number, body).await
+            it.write.upload_part(&path, &id, number, length, body).await
         });
         stored
             .await

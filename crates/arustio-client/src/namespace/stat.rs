@@ -83,7 +83,9 @@ impl NamespaceOps {
         };
         let guards = &options.guards;
         let headers = options.resolve_headers;
-        let mut status = self.lookup(path, policy, guards, headers).await?;
+        let mut status = self
+            .lookup(path, policy, guards, headers, options.key_request)
+            .await?;
         self.ufs_sync.complete_from_reads(&mut status, headers);
         let has_requested_headers =
             headers && !options.defer_to_read && !status.is_dir() && status.headers.is_none();

@@ -10,16 +10,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::meta::query::Absent;
+use arustio_types::meta::status::is_within;
 use arustio_types::meta::store_access::{ListingHint, RefreshReport, RefreshRequest, RefreshScope};
+use arustio_types::meta::sync::SyncUnit;
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId, UfsKey};
 use arustio_ufs::{KeyLocation, UfsError};
 use futures::FutureExt as _;
 
 use super::revalidate::is_listable_in_outage;
-use super::{HeaderCheck, SyncDir, SyncOutcome, UfsSync};
+use super::{EntryCheck, HeaderCheck, SyncDir, SyncOutcome, UfsSync, max_age_of_absence};
 use crate::error::{FsError, Result, not_found};
-use crate::fs::SyncSummary;
+use crate::fs::{KeyRequest, SyncSummary};
 
 /// How often a listing that a server is running counts as progress (M14).
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,6 +88,28 @@ impl UfsSync {
         result.map_err(|error| FsError::from_store(error).at(path))?
     }
 
+    /// Requests that a server [look up](Self::sync_by_key) the file `path` with a `HEAD`. A reader has
+    /// no URL for an unknown key, so it cannot send the `GET` itself. With `may_list`, it
+    /// requests a page of the following keys first, which spares their `HEAD` requests.
+    pub(super) async fn delegate_by_key(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        may_list: bool,
+    ) -> Result<SyncOutcome> {
+        self.reader_credit.earn(1);
+        let hint = ListingHint {
+            walk_depth: may_list.then(|| path.depth()),
+            ..ListingHint::default()
+        };
+        let report = self.delegate_with(mount, path, RefreshScope::Headers, hint);
+        Ok(if report.await?.exists {
+            SyncOutcome::Updated
+        } else {
+            SyncOutcome::Unchanged
+        })
+    }
+
     /// Requests that a server list `dir`, and returns what changed.
     pub(super) async fn delegate_listing(
         &self,
@@ -113,11 +138,17 @@ impl UfsSync {
         let force = scope == RefreshScope::Entry;
         let status = match self.stat_in_mount(request).await? {
             Some(QueryResponse::Status(status)) => status,
+            Some(QueryResponse::Absent(absent)) if scope == RefreshScope::Headers => {
+                return Ok(RefreshReport {
+                    exists: self.find_for_reader(request, absent).await?,
+                    ..RefreshReport::default()
+                });
+            }
             Some(QueryResponse::Absent(absent)) => {
                 let outcome = if force {
                     Some(self.sync_missing(&absent, true).await?)
                 } else {
-                    self.revalidate_missing(&absent, false).await?
+                    self.revalidate_missing(&absent, None, false).await?
                 };
                 let exists = outcome.is_some_and(|it| it != SyncOutcome::Unchanged)
                     && matches!(
@@ -179,6 +210,30 @@ impl UfsSync {
             directories: summary.directories,
             unusable: summary.unusable,
         })
+    }
+
+    /// Executes [`delegate_by_key`](Self::delegate_by_key), and returns whether the file may exist.
+    async fn find_for_reader(&self, request: &RefreshRequest, mut absent: Absent) -> Result<bool> {
+        let mounted = self.mounts.mounted(request.mount).await?;
+        let lookup = self.lookup_in_run(&mounted, &absent)?;
+        if request.hint.walk_depth.is_some() && lookup.unit == Some(SyncUnit::Range) {
+            let check = EntryCheck::new(max_age_of_absence(&absent), HeaderCheck::Skip);
+            let list = || self.sync_entry(&mounted, absent.dir_inode, lookup.clone(), None, check);
+            self.unless_outage(request.mount, &request.path, list)
+                .await?;
+            match self.stat_in_mount(request).await? {
+                Some(QueryResponse::Absent(now)) => absent = now,
+                _ => return Ok(true),
+            }
+        } else if is_within(absent.age, max_age_of_absence(&absent)) {
+            let recheck = self.recheck_by_key(&mounted, &request.path, &absent, KeyRequest::Head);
+            return Ok(recheck
+                .await?
+                .is_some_and(|it| it != SyncOutcome::Unchanged));
+        }
+        let by_key = Some((&request.path, KeyRequest::Head));
+        let outcome = self.revalidate_missing(&absent, by_key, false).await?;
+        Ok(outcome.is_some_and(|it| it != SyncOutcome::Unchanged))
     }
 
     async fn list_for_reader(

@@ -56,10 +56,17 @@ impl NewPaths {
         self.empty.lock().put((mount, path.clone()), empty);
     }
 
-    /// Returns whether `path` or one of its ancestors was found empty within `max_age`.
-    pub(super) fn is_free(&self, mount: MountId, path: &FsPath, max_age: Duration) -> bool {
+    /// Returns when `path` or one of its ancestors was found empty, if that was within `max_age`.
+    pub(super) fn free_since(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        max_age: Duration,
+    ) -> Option<Instant> {
+        let mut empty = self.empty.lock();
         std::iter::successors(Some(path.clone()), FsPath::parent)
-            .any(|path| self.was_empty(mount, path, max_age))
+            .filter_map(|path| Some(empty.get(&(mount, path))?.checked_at))
+            .find(|checked_at| checked_at.elapsed() < max_age)
     }
 
     /// Returns whether `path` itself was found empty within `max_age`. Whatever the namespace has
@@ -157,10 +164,16 @@ mod tests {
     fn l3_a_path_is_free_at_and_under_an_empty_one() {
         let paths = NewPaths::default();
         let max_age = Duration::from_secs(60);
-        let free = |text| paths.is_free(MOUNT, &path(text), max_age);
+        let free = |text| paths.free_since(MOUNT, &path(text), max_age).is_some();
         paths.record_empty(MOUNT, &path("/new"), Instant::now());
         assert!(free("/new") && free("/new/f") && free("/new/deep/er/f") && !free("/newer"));
-        assert!(!paths.is_free(MountId::new(2), &path("/new/f"), max_age));
-        assert!(!paths.is_free(MOUNT, &path("/new/f"), Duration::ZERO));
+        assert_eq!(
+            paths.free_since(MountId::new(2), &path("/new/f"), max_age),
+            None
+        );
+        assert_eq!(
+            paths.free_since(MOUNT, &path("/new/f"), Duration::ZERO),
+            None
+        );
     }
 }

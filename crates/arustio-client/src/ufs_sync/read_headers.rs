@@ -43,7 +43,6 @@ type ResponseHeaders = Option<Arc<ObjectHeaders>>;
 /// The regular files that this client has recently read from a store.
 #[derive(Debug)]
 pub(crate) struct ReadHeaders {
-    records_for_readers: bool,
     /// Held during a flush. Locked before `state`.
     flushing: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -61,7 +60,6 @@ struct State {
 impl Default for ReadHeaders {
     fn default() -> Self {
         Self {
-            records_for_readers: false,
             flushing: tokio::sync::Mutex::default(),
             state: Mutex::new(State {
                 recent: LruCache::unbounded(),
@@ -94,7 +92,7 @@ impl State {
 impl UfsSync {
     /// Sets the kind of the client. Only an S3 endpoint may record headers with a read grant.
     pub(crate) fn for_client(mut self, kind: ClientKind) -> Self {
-        self.read_headers.records_for_readers = kind == ClientKind::S3;
+        self.is_s3_endpoint = kind == ClientKind::S3;
         self
     }
 
@@ -124,7 +122,7 @@ impl UfsSync {
             return;
         };
         let headers = shows_headers.then(|| headers.unwrap_or_default());
-        let may_record = !mounted.is_reader() || self.read_headers.records_for_readers;
+        let may_record = !mounted.is_reader() || self.is_s3_endpoint;
         let mut state = self.read_headers.state.lock();
         if state.insert(content, headers) && may_record && state.queue.len() < MAX_QUEUED_FILES {
             state.queue.push(file.path.clone());

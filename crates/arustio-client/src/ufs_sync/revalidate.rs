@@ -6,22 +6,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::MountId;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::path::name_fault;
+use arustio_types::{FsPath, MountId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::listing::{DirWalk, WalkScope};
+use super::scan_credit::ScanCredit;
 use super::{
     EntryCheck, HeaderCheck, SyncDir, SyncLock, SyncOutcome, UNLIMITED_AGE, UfsSync,
     max_age_of_absence,
 };
 use crate::error::{Result, not_found};
+use crate::fs::KeyRequest;
 
 /// The maximum number of key ranges that are listed for one directory of a walk. A larger directory
 /// gets a listing of its own, which returns its first entries sooner.
@@ -40,6 +42,12 @@ impl UfsSync {
         let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
             return Ok(false);
         };
+        if let Some(credit) = self.known_file_credit.get().filter(|_| !status.is_dir()) {
+            credit.earn(1);
+        }
+        if !status.is_dir() {
+            self.reader_credit.earn(2);
+        }
         if status.mount_point || self.use_if_fresh(status) {
             return Ok(false);
         }
@@ -118,10 +126,12 @@ impl UfsSync {
     }
 
     /// Checks the store for a name that the namespace does not have. Returns `None` if the name
-    /// counts as missing without that. With `is_strict`, an outage is an error.
+    /// counts as missing without that. With `is_strict`, an outage is an error. `by_key` is the whole
+    /// path and its request, for a [lookup by key](Self::sync_by_key).
     pub(crate) async fn revalidate_missing(
         &self,
         absent: &Absent,
+        by_key: Option<(&FsPath, KeyRequest)>,
         is_strict: bool,
     ) -> Result<Option<SyncOutcome>> {
         let Some(mount) = absent.mount else {
@@ -132,16 +142,32 @@ impl UfsSync {
         mounted.check_key_len(&path)?;
         self.new_paths.record_missing(&path, absent);
         let max_age = max_age_of_absence(absent);
+        let recheck = by_key.filter(|(file, _)| self.must_recheck(file, absent));
         if is_within(absent.age, max_age)
             || self.new_paths.is_being_filled(mount, &absent.dir, max_age)
         {
+            if let Some((file, request)) =
+                recheck.filter(|(file, _)| mounted.check_key_len(file).is_ok())
+            {
+                return Box::pin(self.recheck_by_key(&mounted, file, absent, request)).await;
+            }
             return Ok(None);
         }
-        let sync = || self.sync_missing(absent, is_strict && mounted.is_reader());
+        let force = is_strict && mounted.is_reader();
+        let sync = || match by_key {
+            Some((file, request)) => self.sync_by_key(file, absent, request, force),
+            None => self.sync_missing(absent, force),
+        };
         if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {
             return sync().await.map(Some);
         }
         self.unless_outage(mount, &path, sync).await
+    }
+
+    /// Records that a lookup of this client's own has added a file by key.
+    pub(crate) fn expect_scattered_files(&self) {
+        self.known_file_credit
+            .get_or_init(ScanCredit::for_known_files);
     }
 
     /// Returns the current status of the directory `dir`, which must still be in its mount.

@@ -2,9 +2,10 @@
 //! (S7, ADR 0058).
 //!
 //! The store holds the parts, and the record holds the store's upload ID. Completion is an ordinary
-//! write whose write ID is the upload's ID, and whose only store request joins the parts. Its content
-//! id includes a hash of the selected parts, which shows whether a second completion is a retry.
+//! write whose write ID is the upload's ID, and whose only store request joins the parts. Its file id
+//! is a hash of the selected parts, which shows whether a second completion is a retry.
 
+use std::io;
 use std::sync::Arc;
 
 use arustio_types::meta::FileStatus;
@@ -13,11 +14,14 @@ use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::upload::{
     MAX_UPLOAD_TAG_LEN, UploadChange, UploadQuery, UploadRecord, UploadStep,
 };
-use arustio_types::{ErrorKind, FsPath, WriteId};
+use arustio_types::{ErrorKind, FileId, FsPath, ObjectChecksum, WriteId};
 use arustio_ufs::{
     AbortOptions, CompleteOptions, PartBody, PartInfo, ResumedUpload, UfsError, UfsUploadOptions,
     UploadId,
 };
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::{PendingWrite, WritePath, checked_headers};
@@ -31,19 +35,41 @@ use crate::runtime::cancellation;
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.
 const RANDOM_ID_BITS: u32 = 80;
+/// The value of the checksum in the record of an open upload, which has only its algorithm.
+const PENDING_CHECKSUM: &str = "pending";
 
 impl WritePath {
     /// Records an upload, starts it in the store, and returns its record.
     pub(crate) async fn create_upload(
         &self,
         path: &FsPath,
-        options: UploadOptions,
+        mut options: UploadOptions,
+    ) -> Result<UploadRecord> {
+        let created = self.try_create_upload(path, &options).await;
+        // SDKs request a checksum by default, so a store that lacks its algorithm must still work.
+        if (created.as_ref()).is_err_and(|error| error.kind() == ErrorKind::Unsupported)
+            && options.storage.checksum_algorithm.take().is_some()
+        {
+            return self.try_create_upload(path, &options).await;
+        }
+        created
+    }
+
+    async fn try_create_upload(
+        &self,
+        path: &FsPath,
+        options: &UploadOptions,
     ) -> Result<UploadRecord> {
         if options.tag.len() > MAX_UPLOAD_TAG_LEN {
             let message = format!("the tag exceeds {MAX_UPLOAD_TAG_LEN} bytes; shorten it");
             return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
         }
-        let headers = checked_headers(path, &options.headers)?;
+        let mut headers = Arc::unwrap_or_clone(checked_headers(path, &options.headers)?);
+        let algorithm = options.storage.checksum_algorithm;
+        headers.storage.checksum = algorithm.map(|algorithm| ObjectChecksum {
+            algorithm,
+            value: PENDING_CHECKSUM.to_owned(),
+        });
         let time = u128::try_from(self.clock.now().millis()).unwrap_or(0);
         let random = self.entropy.bits() >> (u128::BITS - RANDOM_ID_BITS);
         let create = UploadChange {
@@ -51,13 +77,13 @@ impl WritePath {
             id: WriteId::new(time << RANDOM_ID_BITS | random),
             step: UploadStep::Create {
                 tag: options.tag.clone(),
-                headers: Box::new(Arc::unwrap_or_clone(headers)),
+                headers: Box::new(headers),
             },
         };
         let created = self.namespace.change_upload(&create).await;
         created.map_err(not_committed)?;
         let (upload, _) = self.find_upload(path, create.id).await?;
-        let started = self.start_in_store(&upload, &options).await;
+        let started = self.start_in_store(&upload, options).await;
         started.map_err(not_committed)?;
         Ok(upload)
     }
@@ -65,12 +91,17 @@ impl WritePath {
     async fn start_in_store(&self, upload: &UploadRecord, options: &UploadOptions) -> Result<()> {
         let deadline = SMALL_REQUEST_DEADLINE;
         let mounted = self.mounts.mounted_for_write(upload.mount).await?;
-        if let Err(error) = mounted.check_tags(&upload.path, Some(&options.tags)) {
+        if let Err(error) =
+            mounted.check_attributes(&upload.path, Some(&options.tags), &options.storage)
+        {
             self.remove_unused_record(upload).await;
             return Err(error);
         }
+        let mut storage = options.storage.clone();
+        (storage.checksum_algorithm).take_if(|_| !mounted.ufs.capabilities().trailing_checksums);
         let store_options = UfsUploadOptions {
-            headers: Some(Arc::new(upload.headers.clone())),
+            headers: Some(Arc::new(upload.headers.clone().without_storage())),
+            storage,
             tags: Some(options.tags.clone()),
             ..UfsUploadOptions::new(upload.id, deadline)
         };
@@ -125,19 +156,32 @@ impl WritePath {
         path: &FsPath,
         id: &str,
         number: u32,
-        body: PartBody,
+        length: u64,
+        mut data: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo> {
-        let (mounted, resumed) = self.resume(&self.open_upload(path, id).await?).await?;
+        let upload = self.open_upload(path, id).await?;
+        let (mounted, resumed) = self.resume(&upload).await?;
         let limits = mounted.ufs.capabilities();
-        if !(1..=limits.max_parts).contains(&number) || body.length() > limits.max_part {
+        if !(1..=limits.max_parts).contains(&number) || length > limits.max_part {
             let message = format!(
                 "the store accepts part numbers from 1 to {}, and at most {} bytes per part",
                 limits.max_parts, limits.max_part
             );
             return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
         }
+        let fill = self.begin_part_fill(&upload, number, length).await;
+        if let Some(fill) = &fill {
+            data = fill.observe(data);
+        }
+        let mut body = PartBody::new(length, data);
+        let checksum = upload.headers.storage.checksum.as_ref();
+        let checksum = checksum.filter(|_| limits.trailing_checksums);
+        body.checksum_algorithm = checksum.map(|checksum| checksum.algorithm);
         let stored = resumed.stream_part(number, body).await;
         let stored = stored.map_err(|error| self.upload_failed(&mounted, path, error))?;
+        if let Some(fill) = fill {
+            fill.set_stored(&stored.etag);
+        }
         // The transfer can take long. The upload may have ended, or the caller lost access to it.
         self.open_upload(path, id).await?;
         Ok(stored)
@@ -190,6 +234,7 @@ impl WritePath {
         }
         let abort = UploadChange::of(&upload, UploadStep::Abort);
         self.namespace.change_upload(&abort).await?;
+        drop(self.upload_fills.take(upload.id));
         if let Err(error) = self.effects.free_upload(&upload).await {
             tracing::debug!(%path, %error, "cannot free the parts of an aborted upload yet");
         }
@@ -239,13 +284,23 @@ impl WritePath {
                 error => return Err(error),
             },
         };
+        let fill = self.upload_fills.take(upload.id);
+        let mut cached_content = None;
+        if let Some(fill) = &fill {
+            cached_content = fill.finish(parts, self.cache_timeout).await;
+        }
         let options = CreateOptions {
+            id: Some(FileId::for_completion(upload.id, parts)),
+            block_size: (options.block_size).or(fill.as_ref().map(|fill| fill.block_size)),
             headers: Some(upload.headers.clone()),
             length,
             ..options
         };
+        // Each intent needs its own content id, so only the first attempt gets the cached blocks.
+        let cached_content = Mutex::new(cached_content);
         let attempt = || {
-            let content = self.entropy.content_id().with_parts(upload.id, parts);
+            let content = cached_content.lock().take();
+            let content = content.unwrap_or_else(|| self.entropy.content_id());
             self.record_intent(path, options.clone(), None, Some((upload.id, content)))
         };
         let write = self.effects.store_retry().run(attempt).await;
@@ -269,6 +324,9 @@ impl WritePath {
         let version = written.version.clone();
         let published = write.publish(length, written, in_doubt, &change);
         let status = published.await.map_err(maybe_committed)?;
+        if let Some(fill) = fill {
+            fill.set_published(write.grant.content);
+        }
         Ok(Committed::new(status, write.grant.content, version))
     }
 
@@ -363,8 +421,7 @@ fn recorded_completion(
     let Some(status) = upload.completed.as_deref() else {
         return Ok(None);
     };
-    let content = status.content_id();
-    if content.is_some_and(|content| content != content.with_parts(upload.id, parts)) {
+    if status.id != FileId::for_completion(upload.id, parts) {
         let message =
             "the multipart upload was already completed with other parts; start a new one";
         return Err(FsError::on(ErrorKind::NotFound, &upload.path, message));

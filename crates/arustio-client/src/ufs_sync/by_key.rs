@@ -1,0 +1,355 @@
+//! Looks up a file that the namespace lacks with the request that its caller needs anyway (ADR 0117).
+//!
+//! The response to a `HEAD` or `GET` of the whole key shows the object, and proves that all of its
+//! ancestors are directories. The body of a `GET` is retained for the read that follows. A cold read
+//! therefore costs one request, as it does in the store. Like any lone lookup (R3), it does not find
+//! a directory that hides the file, unless the object is empty.
+//!
+//! A large file is read in parts, so the body of its lookup would be wasted. A lookup therefore sends
+//! a `GET` only if the previous file with the same extension was small.
+
+use std::collections::HashMap;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::QueryResponse;
+use arustio_types::meta::query::Absent;
+use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncLookup, SyncRequest, SyncTarget};
+use arustio_types::{Classify as _, ErrorKind, FsPath, LogIndex, MountId, UfsKey};
+use arustio_ufs::{ObjectEntry, ReadBody, UfsReadOptions};
+use futures::future::BoxFuture;
+use lru::LruCache;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::probe::{ProbeResult, link_target, merge_for_probe};
+use super::{SyncDir, SyncOutcome, UfsSync, max_age_of_absence};
+use crate::error::Result;
+use crate::fs::KeyRequest;
+use crate::mounts::OpenedMount;
+
+/// The size of the largest body that is retained. By default, a larger file is read in parts.
+const MAX_RETAINED_BYTES: u64 = 16 << 20;
+/// How long a response holds its connection if the read that should follow never starts.
+const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of missing names, and of extensions, that are remembered. Losing one costs a request.
+const MAX_REMEMBERED_NAMES: NonZeroUsize = NonZeroUsize::new(4_096).unwrap();
+
+/// The responses whose bodies have not been read yet, each with the guard of its timeout.
+type UnreadResponses = HashMap<(MountId, UfsKey), (ReadBody, DropGuard)>;
+
+/// What earlier lookups by key have left for later calls.
+#[derive(derive_more::Debug)]
+#[debug("KeyLookups {{ .. }}")]
+pub(super) struct KeyLookups {
+    unread: Arc<Mutex<UnreadResponses>>,
+    /// The first missing component of each path whose key the store did not have.
+    missed: Mutex<LruCache<FsPath, ()>>,
+    /// When an S3 endpoint last requested each path that the namespace lacked.
+    requested: Mutex<LruCache<FsPath, Instant>>,
+    /// The extensions whose last file was small enough to be read with one request.
+    small_types: Mutex<LruCache<(MountId, String), ()>>,
+}
+
+impl Default for KeyLookups {
+    fn default() -> Self {
+        Self {
+            unread: Arc::default(),
+            missed: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
+            requested: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
+            small_types: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
+        }
+    }
+}
+
+impl UfsSync {
+    /// Checks the store for the file `path`, whose first missing component `absent` describes, and
+    /// adds it to the namespace. Returns `Unchanged` if the store has no such object.
+    ///
+    /// A missing key proves nothing about the keys under it, so it is not cached. The second miss of
+    /// the same component therefore syncs that component.
+    pub(crate) fn sync_by_key<'a>(
+        &'a self,
+        path: &'a FsPath,
+        absent: &'a Absent,
+        request: KeyRequest,
+        force: bool,
+    ) -> BoxFuture<'a, Result<SyncOutcome>> {
+        Box::pin(async move {
+            let Some(mount) = absent.mount else {
+                return Ok(SyncOutcome::Unchanged);
+            };
+            let mounted = self.mounts.mounted(mount).await?;
+            if mounted.is_reader() && !force && mounted.check_key_len(path).is_ok() {
+                return self
+                    .delegate_by_key(mount, path, self.reader_credit.try_spend())
+                    .await;
+            }
+            let capabilities = mounted.ufs.capabilities();
+            // A web store has only the files that it lists, and checking a directory is free.
+            let is_bucket = capabilities.max_write > 0 && !capabilities.atomic_rename;
+            if !is_bucket || mounted.is_reader() || mounted.check_key_len(path).is_err() {
+                return self.sync_missing(absent, force).await;
+            }
+            let missing = absent.dir.join(&absent.name)?;
+            let max_age = if force {
+                Duration::ZERO
+            } else {
+                max_age_of_absence(absent)
+            };
+            let lookup = SyncLookup {
+                unloaded_since: absent.unloaded_since,
+                unit: None,
+                ..self.lookup(&mounted, &missing, LookupKind::Missing, max_age)
+            };
+            let target = SyncTarget::entry(absent.dir_inode, &absent.name);
+            let lock_request = SyncRequest {
+                lookup: Some(lookup),
+                ..SyncRequest::new(target, Some(max_age))
+            };
+            let lock = match self.acquire_lock(lock_request, true).await {
+                Ok(Some(lock)) => lock,
+                Ok(None) => return Ok(SyncOutcome::SyncedByPeer),
+                Err(error) if self.mounts.became_reader(mount, &error).await => {
+                    return self.sync_missing(absent, force).await;
+                }
+                Err(error) => return Err(error),
+            };
+            if !max_age.is_zero() && self.key_lookups.missed.lock().contains(&missing) {
+                lock.release().await;
+                let synced = self.sync_with_following_keys(&mounted, absent).await;
+                self.key_lookups.missed.lock().pop(&missing);
+                return synced;
+            }
+            let is_added = match self.request_key(&mounted, path, request).await {
+                // Some tools write an empty object with the name of each directory.
+                Ok(Some(object)) if object.size == 0 => {
+                    lock.release().await;
+                    if force {
+                        return self.sync_missing(absent, true).await;
+                    }
+                    return self.sync_with_following_keys(&mounted, absent).await;
+                }
+                Ok(Some(object)) => {
+                    self.add_object(&mounted, path, absent, lock.seen, object)
+                        .await?
+                }
+                Ok(None) => {
+                    self.key_lookups.missed.lock().put(missing, ());
+                    lock.release().await;
+                    return Ok(SyncOutcome::Unchanged);
+                }
+                Err(error) if error.is_transient() => {
+                    return Err(self.mounts.ufs_failed(&mounted, path, error));
+                }
+                // The object may be archived, for example.
+                Err(_) => false,
+            };
+            let completion = SyncCompletion {
+                complete: is_added,
+                keys: 0,
+                found_directory: missing != *path,
+            };
+            lock.release_with(completion).await;
+            if is_added {
+                return Ok(SyncOutcome::Updated);
+            }
+            self.sync_missing(absent, force).await
+        })
+    }
+
+    /// Records a request for the missing file `path`, and returns whether it has to reach the store
+    /// although a listing has shown the file to be missing. For an S3 endpoint, the first one in each
+    /// `sync.interval` does: the listing may have been for a neighbor, and S3 shows a new key immediately.
+    pub(super) fn must_recheck(&self, path: &FsPath, absent: &Absent) -> bool {
+        let Some(max_age) = absent.interval.max_age().filter(|_| self.is_s3_endpoint) else {
+            return false;
+        };
+        let mut requested = self.key_lookups.requested.lock();
+        let is_first = requested.get(path).is_none_or(|at| at.elapsed() >= max_age);
+        if is_first {
+            requested.put(path.clone(), Instant::now());
+        }
+        is_first
+    }
+
+    /// Looks up `path` by key although it is known to be missing. Returns `None` during an outage.
+    pub(super) async fn recheck_by_key(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        absent: &Absent,
+        request: KeyRequest,
+    ) -> Result<Option<SyncOutcome>> {
+        if mounted.is_reader() {
+            return self
+                .delegate_by_key(mounted.id(), path, false)
+                .await
+                .map(Some);
+        }
+        let sync = || self.sync_by_key(path, absent, request, true);
+        self.unless_outage(mounted.id(), path, sync).await
+    }
+
+    /// Returns the response with which a lookup found the object `key`, if its body is `range`. The
+    /// caller must check its version.
+    pub(crate) fn take_unread_response(
+        &self,
+        mount: MountId,
+        key: &UfsKey,
+        range: &Range<u64>,
+    ) -> Option<ReadBody> {
+        if range.start > 0 {
+            return None;
+        }
+        let (response, _) = self
+            .key_lookups
+            .unread
+            .lock()
+            .remove(&(mount, key.clone()))?;
+        (response.range == *range).then_some(response)
+    }
+
+    /// Adds `object` to the namespace as the file `path`, with the directories from `absent` down to
+    /// it. `seen` is a log index from before the request for `object`. Returns `false` if a newer
+    /// change or a pending operation prevents that.
+    pub(super) async fn add_object(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        absent: &Absent,
+        seen: LogIndex,
+        object: ObjectEntry,
+    ) -> Result<bool> {
+        let mut absent = absent.clone();
+        let mut has_added_directory = false;
+        while absent.dir.depth() + 1 < path.depth() {
+            self.add_entry(mounted, &absent, seen, &ProbeResult::Directory(None))
+                .await?;
+            match self.metadata.query_stat(path).await {
+                Ok(QueryResponse::Absent(next))
+                    if next.dir.depth() > absent.dir.depth() && next.mount == absent.mount =>
+                {
+                    absent = next;
+                }
+                _ => return Ok(false),
+            }
+            has_added_directory = true;
+        }
+        let target = link_target(&*mounted.ufs, &object).await;
+        let target = target.map_err(|error| self.mounts.ufs_failed(mounted, path, error))?;
+        // Releasing the lock of the file records its sync. The caller could not know its directory.
+        let mut lock = None;
+        if has_added_directory {
+            let entry = SyncTarget::entry(absent.dir_inode, &absent.name);
+            let request = SyncRequest::new(entry, Some(Duration::ZERO));
+            lock = self.acquire_lock(request, false).await?;
+        }
+        let file = ProbeResult::File(object, target);
+        let complete = self.add_entry(mounted, &absent, seen, &file).await?;
+        if let Some(lock) = lock {
+            let completion = SyncCompletion {
+                complete,
+                ..SyncCompletion::default()
+            };
+            lock.release_with(completion).await;
+        }
+        Ok(complete)
+    }
+
+    /// Merges `found` as the entry that `absent` describes, and returns whether that was applied.
+    async fn add_entry(
+        &self,
+        mounted: &OpenedMount,
+        absent: &Absent,
+        seen: LogIndex,
+        found: &ProbeResult,
+    ) -> Result<bool> {
+        let Some((range, entries)) = merge_for_probe(&absent.name, None, found) else {
+            return Ok(false);
+        };
+        let dir = SyncDir {
+            path: absent.dir.clone(),
+            inode: absent.dir_inode,
+            mount: mounted.id(),
+            seen,
+            status: None,
+            restamp: false,
+        };
+        let report = self.merge(&dir, range, entries).await?;
+        Ok(report.skipped.is_empty() && !report.moved_on && !report.stale)
+    }
+
+    /// Sends `request` for the key of `path`, and returns the object if there is one.
+    async fn request_key(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        request: KeyRequest,
+    ) -> arustio_ufs::Result<Option<ObjectEntry>> {
+        let Ok(key) = mounted.file_key(path) else {
+            return Ok(None);
+        };
+        let name = path.name().unwrap_or_default();
+        let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+        // A number, as in the name of a Zarr chunk, is not an extension.
+        let extension = extension.trim_end_matches(|c: char| c.is_ascii_digit());
+        let file_type = (mounted.id(), extension.to_owned());
+        let small_types = &self.key_lookups.small_types;
+        // Cloud Storage adds headers to a download, so only a `HEAD` shows those of the object.
+        let reads = request == KeyRequest::Get
+            && !mounted.entry.spec.uri.starts_with("gs://")
+            && small_types.lock().contains(&file_type);
+        let found = if reads {
+            self.start_read(mounted, key).await?
+        } else {
+            mounted.ufs.head(&key).await?
+        };
+        match &found {
+            Some(object) if object.size <= MAX_RETAINED_BYTES => {
+                small_types.lock().put(file_type, ())
+            }
+            Some(_) => small_types.lock().pop(&file_type),
+            None => None,
+        };
+        Ok(found)
+    }
+
+    /// Sends a `GET` for `key`, retains its body, and returns the object if there is one.
+    async fn start_read(
+        &self,
+        mounted: &OpenedMount,
+        key: UfsKey,
+    ) -> arustio_ufs::Result<Option<ObjectEntry>> {
+        // With a range, S3 would omit the checksum, and reject the request for an empty object.
+        let options = UfsReadOptions {
+            is_whole: true,
+            ..UfsReadOptions::default()
+        };
+        let response = match mounted.ufs.read(&key, options).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            response => response?,
+        };
+        let object = response.entry.clone();
+        if (1..=MAX_RETAINED_BYTES).contains(&object.size) {
+            self.retain_response((mounted.id(), key), response);
+        }
+        Ok(Some(object))
+    }
+
+    fn retain_response(&self, object: (MountId, UfsKey), response: ReadBody) {
+        let unread = Arc::clone(&self.key_lookups.unread);
+        let removed = CancellationToken::new();
+        let entry = (response, removed.clone().drop_guard());
+        unread.lock().insert(object.clone(), entry);
+        self.tasks.background(async move {
+            let timeout = removed.run_until_cancelled(sleep(UNREAD_RESPONSE_TIMEOUT));
+            if timeout.await.is_some() {
+                unread.lock().remove(&object);
+            }
+        });
+    }
+}
