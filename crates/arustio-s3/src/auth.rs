@@ -17,6 +17,7 @@ use s3s::{S3Error, S3Result, s3_error};
 use crate::account::Accounts;
 use crate::budget::{Budget, Reservation, classify};
 use crate::context::{Exchange, UNRESERVED_BODY_BYTES, collect};
+use crate::error::ErrorSubject;
 use crate::operation::Operation;
 use crate::payload::Payload;
 use crate::screen::{anonymous, header};
@@ -48,6 +49,8 @@ impl S3Access for Hooks {
             exchange.operation.get_or_init(|| operation);
         }
         exchange.target.get_or_init(|| target(request));
+        let subject = || ErrorSubject::new(request.s3_path(), request.headers());
+        exchange.error_subject.get_or_init(subject);
 
         let key_id = &credentials.access_key;
         let account = self.0.account(key_id).await;

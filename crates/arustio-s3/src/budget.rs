@@ -1,9 +1,10 @@
 //! What one user can occupy on an endpoint, over all of that user's keys (ADR 0105).
 //!
-//! A request waits until it may start, but never for memory: without a reservation it continues
-//! with less, so slow clients cannot stall the others.
+//! A request waits until it may start, but for memory only while other requests keep releasing it.
+//! Without a reservation it continues with less, so slow clients cannot stall the others.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_transport::fair_share::{
@@ -14,7 +15,7 @@ use arustio_types::meta::s3_keys::SYSTEM_USER;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use s3s::{S3Result, s3_error};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::settings::Settings;
 
@@ -29,6 +30,11 @@ const BULK_WEIGHT: u64 = 16;
 const FULL_SHARES: u64 = 4;
 /// How long a request waits to start. The shortest default read timeout among the SDKs is 30 s.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a body waits for the upload buffer after the last object in it was stored.
+const BUFFER_STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a body waits for the upload buffer in total.
+const MAX_BUFFER_WAIT: Duration = Duration::from_secs(15);
+const BUFFER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The CPU time of a request of weight 1, in the units of a [`Pacer`].
 const REQUEST_COST: u64 = 4;
 
@@ -61,6 +67,8 @@ struct UserLimits {
     uploads: Share,
     reads: Share,
     documents: Share,
+    /// The number of objects that have left the upload buffer for the store.
+    stored_objects: AtomicU64,
 }
 
 impl PortLimits {
@@ -91,6 +99,7 @@ impl PortLimits {
             uploads: self.uploads.share(class),
             reads: self.reads.share(class),
             documents: self.documents.share(class),
+            stored_objects: AtomicU64::new(0),
         });
         let weight = match name {
             // An upload runs at its client's speed.
@@ -136,6 +145,43 @@ impl Admitted {
         self.budget(&self.user.uploads)
     }
 
+    /// Reserves `bytes` of the upload budget, unless memory is short.
+    pub(crate) fn try_reserve_body(&self, bytes: u64) -> Option<Reservation> {
+        let budget = self.upload_budget();
+        let fits = bytes <= budget.for_bodies(budget.available());
+        fits.then(|| budget.try_reserve(bytes)).flatten()
+    }
+
+    /// Reserves memory for an object, and waits for it while other objects are being stored.
+    /// Streaming the object instead would cost the store four requests.
+    pub(crate) async fn reserve_object(&self, bytes: u64) -> Option<Reservation> {
+        let budget = self.upload_budget();
+        let can_fit = bytes <= budget.for_bodies(budget.capacity());
+        let started = Instant::now();
+        let mut progress_at = started;
+        loop {
+            let stored_objects = self.user.stored_objects.load(Ordering::Relaxed);
+            let reservation = self.try_reserve_body(bytes);
+            let is_stalled = progress_at.elapsed() >= BUFFER_STALL_TIMEOUT;
+            if reservation.is_some()
+                || !can_fit
+                || is_stalled
+                || started.elapsed() >= MAX_BUFFER_WAIT
+            {
+                return reservation;
+            }
+            sleep(BUFFER_POLL_INTERVAL).await;
+            if self.user.stored_objects.load(Ordering::Relaxed) != stored_objects {
+                progress_at = Instant::now();
+            }
+        }
+    }
+
+    /// Records that an object in the upload buffer has been stored.
+    pub(crate) fn count_stored_object(&self) {
+        self.user.stored_objects.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Returns the user's budget for object data that has not been sent.
     pub(crate) fn read_budget(&self) -> Budget<'_> {
         self.budget(&self.user.reads)
@@ -168,6 +214,12 @@ impl Budget<'_> {
     /// Returns the number of bytes that can be reserved now.
     pub(crate) fn available(self) -> u64 {
         self.share.available()
+    }
+
+    /// Returns the part of `bytes` that object data may take. The last quarter of the budget is left
+    /// for XML bodies, which cannot be streamed.
+    fn for_bodies(self, bytes: u64) -> u64 {
+        bytes.saturating_sub(self.capacity() / 4)
     }
 
     /// Reserves `bytes`, or returns `None` if they are not available.
@@ -209,6 +261,29 @@ mod tests {
     async fn admit(port: &PortLimits, user: &str, name: &str) -> S3Result<Admitted> {
         let (key, class) = classify(user);
         port.admit(&key, class, name).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn s15_an_object_waits_for_the_upload_buffer_only_while_others_are_stored() {
+        let port = PortLimits::new(&Settings::default());
+        let request = admit(&port, "ann", "PutObject").await.unwrap();
+        let all = request.upload_budget().capacity() / 4 * 3;
+        let held = request.reserve_object(all).await.unwrap();
+        let started = Instant::now();
+        assert!(request.reserve_object(all + 1).await.is_none());
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert!(request.reserve_object(1 << 20).await.is_none());
+        assert_eq!(started.elapsed(), BUFFER_STALL_TIMEOUT);
+
+        let store_others = async {
+            for _ in 0..10 {
+                sleep(BUFFER_STALL_TIMEOUT / 2).await;
+                request.count_stored_object();
+            }
+            drop(held);
+        };
+        let (reserved, ()) = tokio::join!(request.reserve_object(1 << 20), store_others);
+        assert!(reserved.is_some());
     }
 
     #[tokio::test]

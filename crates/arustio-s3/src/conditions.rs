@@ -116,10 +116,10 @@ fn has_etag(status: &FileStatus, tag: &str) -> bool {
     tag == "*" || tag.trim_matches('"') == object::etag(status).value()
 }
 
-/// Returns the mtime in whole seconds, as `Last-Modified` reports it.
+/// Returns the time of the last change in whole seconds, as `Last-Modified` reports it.
 fn http_time(status: &FileStatus) -> dto::Timestamp {
     object::timestamp(Timestamp::from_millis(
-        status.modified.millis() / 1000 * 1000,
+        status.last_modified.millis() / 1000 * 1000,
     ))
 }
 

@@ -8,7 +8,7 @@ use arustio_transport::fair_share::{UserClass, UserKey};
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
-use http::HeaderMap;
+use http::{HeaderMap, Uri};
 use parking_lot::Mutex;
 use s3s::S3Result;
 use tokio_util::task::TaskTracker;
@@ -16,10 +16,11 @@ use tokio_util::task::TaskTracker;
 use crate::account::Account;
 use crate::budget::{Admitted, PortLimits, Reservation};
 use crate::cached_reads::CachedReads;
+use crate::error::ErrorSubject;
 use crate::incoming::IncomingBody;
 use crate::operation::Operation;
 use crate::payload::Payload;
-use crate::screen::Query;
+use crate::screen::{Query, header};
 
 /// The largest request body that is held in memory without a reservation. It is comparable to the
 /// buffers that every connection has anyway.
@@ -36,6 +37,8 @@ type OnAuthenticated = dyn Fn(&UserKey, UserClass) + Send + Sync;
 pub struct S3Peer {
     /// The client's address.
     pub address: SocketAddr,
+    /// Whether the connection uses TLS.
+    pub is_encrypted: bool,
     /// Called for each request whose signature is valid, before its body is read.
     pub on_authenticated: Arc<OnAuthenticated>,
 }
@@ -58,6 +61,8 @@ pub(crate) struct Exchange {
     pub(crate) operation: OnceLock<Operation>,
     /// The decoded bucket and key, for the request's record.
     pub(crate) target: OnceLock<String>,
+    /// The parts of the request that an error document repeats.
+    pub(crate) error_subject: OnceLock<ErrorSubject>,
     /// The id of the key that signed the request, and its account.
     pub(crate) caller: OnceLock<(String, Arc<Account>)>,
     /// The request's part of its user's limits.
@@ -66,6 +71,8 @@ pub(crate) struct Exchange {
     pub(crate) xml: Mutex<Option<Bytes>>,
     /// The checksum headers of a successful response.
     pub(crate) checksums: OnceLock<HeaderMap>,
+    /// The encryption headers of the response to a successful write.
+    pub(crate) encryption: OnceLock<HeaderMap>,
     /// The file that a `GetObject` reads.
     pub(crate) reader: OnceLock<Arc<dyn FileReader>>,
     /// The body of a `GetObject` response, until the endpoint takes it.
@@ -87,10 +94,12 @@ impl Exchange {
             query,
             operation: OnceLock::new(),
             target: OnceLock::new(),
+            error_subject: OnceLock::new(),
             caller: OnceLock::new(),
             admitted: OnceLock::new(),
             xml: Mutex::default(),
             checksums: OnceLock::new(),
+            encryption: OnceLock::new(),
             reader: OnceLock::new(),
             data: Mutex::default(),
         }
@@ -102,6 +111,7 @@ pub(crate) struct Context {
     pub(crate) exchange: Arc<Exchange>,
     pub(crate) account: Arc<Account>,
     pub(crate) headers: HeaderMap,
+    pub(crate) uri: Uri,
     pub(crate) secret: s3s::auth::SecretKey,
 }
 
@@ -109,6 +119,19 @@ impl Context {
     /// Returns the client that acts as the request's user.
     pub(crate) fn client(&self) -> &Client {
         &self.account.client
+    }
+
+    /// Returns the URL of the request without its query, as the client sees it.
+    pub(crate) fn url(&self) -> String {
+        // A load balancer may have terminated TLS.
+        let is_forwarded_tls = header(&self.headers, "x-forwarded-proto") == Some("https");
+        let scheme = if self.exchange.peer.is_encrypted || is_forwarded_tls {
+            "https"
+        } else {
+            "http"
+        };
+        let host = header(&self.headers, "host").unwrap_or_default();
+        format!("{scheme}://{host}{}", self.uri.path())
     }
 
     /// Returns the request's part of its user's limits.

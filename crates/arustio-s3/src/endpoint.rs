@@ -236,6 +236,8 @@ impl Endpoint {
         if head.status.is_success() {
             let checksums = recorder.exchange.checksums.get().cloned();
             head.headers.extend(checksums.unwrap_or_default());
+            let encryption = recorder.exchange.encryption.get().cloned();
+            head.headers.extend(encryption.unwrap_or_default());
         } else if head.status == StatusCode::NOT_MODIFIED {
             body.clear();
         } else {
@@ -248,7 +250,14 @@ impl Endpoint {
             {
                 self.0.accounts.invalidate(key_id);
             }
-            let end = format!("<RequestId>{}</RequestId></Error>", recorder.request_id);
+            let exchange = &recorder.exchange;
+            let subject = exchange.error_subject.get();
+            let fields = subject.map(|it| it.elements(code, &exchange.query, &head.headers));
+            let fields = fields.unwrap_or_default().replace(char::is_control, "?");
+            let end = format!(
+                "{fields}<RequestId>{}</RequestId></Error>",
+                recorder.request_id
+            );
             body = document.replace("</Error>", &end).into();
             head.headers.insert(CONTENT_TYPE, XML_CONTENT_TYPE);
         }

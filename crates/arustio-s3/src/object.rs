@@ -2,11 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use arustio_client::{FileStatus, ObjectTags};
+use arustio_client::FileStatus;
+use arustio_types::content::has_md5_form;
 use arustio_types::headers::{InvalidHeaders, STANDARD_HEADERS, is_reserved_metadata};
 use arustio_types::{ObjectHeaders, Timestamp};
 use http::HeaderMap;
-use percent_encoding::percent_decode_str;
 use s3s::dto::{self, ETag, Metadata};
 use s3s::{S3Result, s3_error};
 
@@ -14,6 +14,8 @@ use crate::screen::header;
 
 /// The MD5 of no bytes, which is the ETag of a directory marker.
 const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+/// The suffix that shows that the ETag of a part is not its MD5.
+const PART_SUFFIX: &str = "-part";
 /// The last millisecond of the year 9999. s3s panics on later times.
 const MAX_TIMESTAMP_MILLIS: i64 = 253_402_300_799_999;
 /// The prefix under which a metadata key is stored if Arustio reserves it.
@@ -42,6 +44,26 @@ pub(crate) fn metadata(status: &FileStatus) -> Option<Metadata> {
 pub(crate) fn etag(status: &FileStatus) -> ETag {
     let etag = (!status.is_dir()).then(|| status.etag()).flatten();
     ETag::Strong(etag.unwrap_or_else(|| EMPTY_ETAG.to_owned()))
+}
+
+/// Returns the `Last-Modified` of a file or directory.
+pub(crate) fn last_modified(status: &FileStatus) -> dto::Timestamp {
+    timestamp(status.last_modified)
+}
+
+/// Returns the ETag that clients see for a part whose ETag in the store is `stored`. Like that of an
+/// object, it has the form of an MD5 or contains a hyphen (S14).
+pub(crate) fn part_etag(stored: String) -> ETag {
+    if has_md5_form(&stored) || stored.contains('-') {
+        return ETag::Strong(stored);
+    }
+    ETag::Strong(stored + PART_SUFFIX)
+}
+
+/// Returns the ETag that the store has for a part, given the result of [`part_etag`].
+pub(crate) fn stored_part_etag(etag: &ETag) -> String {
+    let etag = etag.value();
+    etag.strip_suffix(PART_SUFFIX).unwrap_or(etag).to_owned()
 }
 
 /// Converts a time, clamping it to the years 1970 to 9999. Users can set any mtime.
@@ -80,21 +102,6 @@ pub(crate) fn requested_headers(
     Ok(headers)
 }
 
-/// Decodes the value of an `x-amz-tagging` header. The store checks its own limits.
-pub(crate) fn requested_tags(header: Option<&str>) -> S3Result<ObjectTags> {
-    let decode = |text: &str| -> S3Result<String> {
-        let text = text.replace('+', " ");
-        let decoded = percent_decode_str(&text).decode_utf8();
-        let decoded = decoded.map_err(|_| s3_error!(InvalidTag, "a tag is not valid UTF-8"))?;
-        Ok(decoded.into_owned())
-    };
-    let pairs = header.unwrap_or_default().split_terminator('&');
-    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    pairs
-        .map(|(key, value)| Ok((decode(key)?, decode(value)?)))
-        .collect()
-}
-
 /// Fails unless `version_id` is absent or `null`, which is the only version of an object.
 pub(crate) fn check_version_id(version_id: Option<&str>) -> S3Result<()> {
     match version_id {
@@ -124,6 +131,20 @@ mod tests {
             let sent = Metadata::from_iter([(key.to_owned(), value.to_owned())]);
             let headers = requested_headers(&HeaderMap::new(), Some(sent)).unwrap();
             assert_eq!(Vec::from_iter(headers.metadata.keys()), [stored]);
+        }
+    }
+
+    #[test]
+    fn s14_the_etag_of_a_part_has_the_form_of_an_md5_or_contains_a_hyphen() {
+        for (stored, shown) in [
+            (EMPTY_ETAG, EMPTY_ETAG),
+            ("2f-6a.1c-5", "2f-6a.1c-5"),
+            ("0x8DCF1A2B3C4D5E6", "0x8DCF1A2B3C4D5E6-part"),
+            ("1767133426000123", "1767133426000123-part"),
+        ] {
+            let etag = part_etag(stored.to_owned());
+            assert_eq!(etag.value(), shown);
+            assert_eq!(stored_part_etag(&etag), stored);
         }
     }
 

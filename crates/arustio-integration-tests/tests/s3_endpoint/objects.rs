@@ -168,16 +168,13 @@ async fn unsupported_features_are_rejected_instead_of_ignored() {
     s3.put(KEY, "old").await.success();
     let put = || s3.request("PUT", KEY).body("new");
     for request in [
-        put().header("x-amz-server-side-encryption", "AES256"),
         put().header("x-amz-server-side-encryption-customer-key", "a2V5"),
         put().header("x-amz-object-lock-mode", "COMPLIANCE"),
         put().header("x-amz-acl", "public-read"),
         put().header("x-amz-grant-read", "id=bob"),
-        put().header("x-amz-tagging", "a=b"),
         put().header("x-amz-write-offset-bytes", "3"),
         put().header("x-amz-checksum-adler32", "AAAAAA=="),
         put().query("x-amz-acl", "public-read"),
-        put().query("tagging", ""),
         put().query("renameObject", ""),
         put().query("uploadId", "1"),
         s3.request("DELETE", KEY).query("annotation", ""),
@@ -729,10 +726,9 @@ async fn a_large_copy_has_several_parts_and_retries_each() {
     s3.cluster.put("bucket/key", data.clone());
     let copy = s3.request("PUT", "/bucket/copy");
     let response = copy.header("x-amz-copy-source", "bucket/key").send().await;
-    assert!(
-        response.elements("ETag")[0].ends_with("-2\""),
-        "{response:?}"
-    );
+    let stored = |key| s3.cluster.bucket().stat("test-bucket", key).unwrap().etag;
+    assert!(stored("bucket/copy").contains("-2"));
+    assert!(response.elements("ETag")[0].contains(&stored("bucket/key")));
     assert!(
         s3.cluster
             .bucket()

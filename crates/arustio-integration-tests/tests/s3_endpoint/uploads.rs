@@ -13,14 +13,14 @@ const KEY: &str = "/bucket/key";
 const MIN_PART_BYTES: usize = 5 << 20;
 
 /// A multipart upload.
-struct Upload<'a> {
+pub(crate) struct Upload<'a> {
     s3: &'a Fixture,
     path: &'a str,
     id: String,
 }
 
 impl<'a> Upload<'a> {
-    async fn create(s3: &'a Fixture, path: &'a str) -> Self {
+    pub(crate) async fn create(s3: &'a Fixture, path: &'a str) -> Self {
         let request = s3.request("POST", path).query("uploads", "");
         let response = request.header("content-type", "a/b").send().await.success();
         let id = response.elements("UploadId").remove(0);
@@ -33,17 +33,17 @@ impl<'a> Upload<'a> {
             .query("uploadId", &self.id)
     }
 
-    fn part(&self, number: u32) -> Request {
+    pub(crate) fn part(&self, number: u32) -> Request {
         self.request("PUT").query("partNumber", &number.to_string())
     }
 
     /// Uploads a part and returns its ETag.
-    async fn add(&self, number: u32, data: impl Into<Bytes>) -> String {
+    pub(crate) async fn add(&self, number: u32, data: impl Into<Bytes>) -> String {
         let response = self.part(number).body(data).send().await.success();
         response.header("etag").unwrap().to_owned()
     }
 
-    fn complete(&self, parts: &[(u32, &str)]) -> Request {
+    pub(crate) fn complete(&self, parts: &[(u32, &str)]) -> Request {
         let part = |(number, etag): &(u32, &str)| {
             format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
         };

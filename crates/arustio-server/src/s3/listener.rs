@@ -98,6 +98,7 @@ impl Listener {
         let authentication = Arc::clone(&slot.authentication);
         let peer = S3Peer {
             address,
+            is_encrypted: false,
             on_authenticated: Arc::new(move |user, class| {
                 authentication.complete_as(user, class);
             }),
@@ -112,14 +113,15 @@ impl Listener {
     async fn serve_connection(
         &self,
         stream: TcpStream,
-        peer: S3Peer,
+        mut peer: S3Peer,
         stop: CancellationToken,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
         net::use_cubic_on_loopback(&stream);
         let stream = accept(stream, self.tls.clone()).await?;
+        peer.is_encrypted = matches!(stream, Accepted::Tls(_));
         let is_allowed = self.allows_plaintext
-            || matches!(stream, Accepted::Tls(_))
+            || peer.is_encrypted
             || peer.address.ip().to_canonical().is_loopback();
         let mut stream = StallLimit::new(stream, self.config.stall_timeout);
         let mut http = http1::Builder::new();

@@ -1,0 +1,486 @@
+//! S15 and S16: what reads and writes through the endpoint cost the store.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
+use arustio_fake_s3::{DataSetLayout, S3Operation, SyntheticDataSet};
+use arustio_testkit::test_cluster::{BUCKET, eventually, p};
+use arustio_types::access::Access;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt as _, stream};
+
+use crate::s3_endpoint::fixture::{Fixture, s3_address};
+use crate::s3_endpoint::http::Request;
+use crate::s3_endpoint::objects::{pattern, without_buffers};
+use crate::s3_endpoint::uploads::Upload;
+
+const MIB: usize = 1 << 20;
+/// The number of requests in a run.
+const RUN: u64 = 40;
+
+/// The requests that the store has received.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Requests {
+    gets: u64,
+    heads: u64,
+    lists: u64,
+    puts: u64,
+    others: u64,
+}
+
+impl Requests {
+    /// Returns the requests since the last call.
+    fn take(s3: &Fixture) -> Self {
+        let stats = s3.cluster.s3.stats().snapshot_and_reset();
+        let gets = stats.requests(S3Operation::GetObject);
+        let heads = stats.requests(S3Operation::HeadObject);
+        let lists = stats.requests(S3Operation::ListObjectsV2);
+        let puts = stats.requests(S3Operation::PutObject);
+        let others = stats.total().requests - gets - heads - lists - puts;
+        Self {
+            gets,
+            heads,
+            lists,
+            puts,
+            others,
+        }
+    }
+
+    /// Returns the price on Amazon S3, as a multiple of that of a `GET`.
+    fn price(&self) -> f64 {
+        (self.gets + self.heads) as f64 + 12.5 * (self.lists + self.puts + self.others) as f64
+    }
+}
+
+/// Starts an endpoint whose store has `keys` in the bucket, and whose namespace has none of them.
+async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fixture {
+    let s3 = Fixture::start().await;
+    // A bucket that is not a mount point is revalidated like any directory.
+    s3.request("HEAD", "/bucket").send().await.success();
+    for key in keys {
+        s3.cluster.put(&format!("bucket/{key}"), key);
+    }
+    Requests::take(&s3);
+    s3
+}
+
+/// Returns the numbers below [`RUN`] in an order that is neither ascending nor descending.
+fn shuffled() -> impl Iterator<Item = u64> {
+    (0..RUN).map(|n| (n * 17 + 23) % RUN)
+}
+
+/// Sends `requests`, `concurrency` at a time, and asserts that all succeed.
+async fn send_all(requests: impl Iterator<Item = Request>, concurrency: usize) {
+    let send = async |request: Request| drop(request.send().await.success());
+    stream::iter(requests)
+        .for_each_concurrent(concurrency, send)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() {
+    let key = |n: u64| format!("table/year={}/part={n}/file", n % 3);
+    for (method, gets, heads) in [("GET", RUN, 1), ("HEAD", 0, RUN)] {
+        let s3 = with_unlisted((0..RUN).map(key)).await;
+        for n in shuffled() {
+            let request = s3.request(method, &format!("/bucket/{}", key(n)));
+            let response = request.send().await.success();
+            assert!(method == "HEAD" || response.body == key(n));
+        }
+        let expected = Requests {
+            gets,
+            heads,
+            ..Requests::default()
+        };
+        assert_eq!(Requests::take(&s3), expected, "{method}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
+    let s3 = with_unlisted(["a/b/other".to_owned(), "a/next".to_owned()]).await;
+    s3.request("HEAD", "/bucket/a/next").send().await.success();
+    Requests::take(&s3);
+    for size in [1, 9 * MIB] {
+        let data = pattern(size);
+        s3.cluster.put(&format!("bucket/a/b/{size}"), data.clone());
+        let path = format!("/bucket/a/b/{size}");
+        assert!(s3.get(&path).await.success().body == data);
+        let expected = Requests {
+            gets: 1,
+            ..Requests::default()
+        };
+        assert_eq!(Requests::take(&s3), expected, "{size}");
+        eventually_cached(&s3, &path).await;
+        assert!(s3.get(&path).await.body == data);
+        assert_eq!(Requests::take(&s3), Requests::default(), "{size}");
+    }
+    let keys = ["a/b/1", "a/b/9437184", "a/b/other", "a/next"];
+    assert_eq!(s3.get("/bucket").await.elements("Key"), keys);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_cold_read_of_a_large_object_moves_its_bytes_once() {
+    let s3 = with_unlisted(["config.json".to_owned()]).await;
+    s3.get("/bucket/config.json").await.success();
+    let data = pattern(17 * MIB);
+    for path in ["/bucket/first.bin", "/bucket/second.bin"] {
+        s3.cluster.put(&path[1..], data.clone());
+        Requests::take(&s3);
+        assert!(s3.get(path).await.body == data);
+        let gets = s3.cluster.s3.stats().snapshot().of(S3Operation::GetObject);
+        assert_eq!([gets.requests, gets.bytes_out], [3, data.len() as u64]);
+    }
+}
+
+#[tokio::test]
+async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
+    let keys = ["file", "file/1", "empty/1", "p/q/f"];
+    let s3 = with_unlisted(keys.map(str::to_owned)).await;
+    s3.cluster.put("bucket/empty", "");
+    s3.cluster.put("bucket/p/q/", "");
+    s3.get("/bucket/p/q/f").await.success();
+    s3.get("/bucket/p/q/").await.success();
+    s3.get("/bucket/p/").await.assert_error(404, "NoSuchKey");
+
+    s3.get("/bucket/file").await.success();
+    let listing = s3.request("GET", "/bucket").query("prefix", "file/");
+    assert_eq!(listing.send().await.elements("Key"), ["file/1"]);
+
+    s3.get("/bucket/empty").await.assert_error(404, "NoSuchKey");
+    assert!(s3.fs.metadata("/bucket/empty").await.unwrap().is_dir());
+}
+
+#[tokio::test]
+async fn s15_a_copy_of_an_unlisted_key_adds_three_heads_and_one_list() {
+    let s3 = with_unlisted(["a/b/c/source".to_owned()]).await;
+    let copy = s3.request("PUT", "/bucket/copy");
+    let copy = copy.header("x-amz-copy-source", "/bucket/a/b/c/source");
+    copy.send().await.success();
+    let requests = Requests::take(&s3);
+    assert!(requests.heads <= 3 && requests.lists <= 1, "{requests:?}");
+}
+
+/// Waits until the fills of an earlier read of `path` have arrived.
+async fn eventually_cached(s3: &Fixture, path: &str) {
+    let is_cached = async || {
+        let explained = s3.fs.explain(&p(path)).await.unwrap();
+        let missing = explained.cost.map_or(0, |cost| cost.store_bytes);
+        (missing == 0).then_some(()).ok_or(missing)
+    };
+    eventually(is_cached).await;
+}
+
+#[tokio::test]
+async fn s15_a_missing_key_costs_one_request_until_it_is_requested_again() {
+    let s3 = with_unlisted([]).await;
+    for n in shuffled() {
+        s3.get(&format!("/bucket/{n}"))
+            .await
+            .assert_error(404, "NoSuchKey");
+    }
+    assert_eq!(
+        Requests::take(&s3),
+        Requests {
+            heads: RUN,
+            ..Requests::default()
+        }
+    );
+    for _ in 0..5 {
+        s3.get("/bucket/7").await.assert_error(404, "NoSuchKey");
+    }
+    assert_eq!(
+        Requests::take(&s3),
+        Requests {
+            lists: 1,
+            ..Requests::default()
+        }
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_run_of_new_keys_costs_at_most_half_as_much_again() {
+    let layouts: [fn(u64) -> String; 4] = [
+        |n| format!("flat/{n}"),
+        |n| format!("new/{n}/deep/file"),
+        |n| format!("{n}/file"),
+        |n| format!("old/{n}/file"),
+    ];
+    for (layout, key) in layouts.into_iter().enumerate() {
+        for (concurrency, condition) in [(1, None), (8, None), (1, Some("*"))] {
+            let old = (0..RUN).map(|n| format!("old/{n}/earlier"));
+            let s3 = with_unlisted(old.chain(["flat/earlier".to_owned()])).await;
+            let put = |n| {
+                let put = s3
+                    .request("PUT", &format!("/bucket/{}", key(n)))
+                    .body("data");
+                condition
+                    .into_iter()
+                    .fold(put, |put, etag| put.header("if-none-match", etag))
+            };
+            send_all(shuffled().map(put), concurrency).await;
+            let requests = Requests::take(&s3);
+            let case =
+                format!("layout {layout}, concurrency {concurrency}, {condition:?}: {requests:?}");
+            assert_eq!(requests.puts, RUN, "{case}");
+            assert!(requests.price() <= 1.5 * 12.5 * RUN as f64, "{case}");
+        }
+    }
+}
+
+/// Starts an endpoint whose store has 1,000 unlisted keys for each of `pages`, and returns one key of
+/// each page.
+async fn with_pages(pages: u32) -> (Fixture, Vec<String>) {
+    let s3 = Fixture::without_mounts(|_| ()).await;
+    let data_set = SyntheticDataSet {
+        layout: DataSetLayout::Flat,
+        objects: pages * 1_000,
+        object_bytes: 10,
+    };
+    s3.cluster.bucket().put_synthetic(BUCKET, data_set);
+    let mounted = s3.cluster.mount(&s3.fs, "/bucket", "s3://test-bucket");
+    mounted.await.unwrap();
+    let key = |page| format!("/bucket/set/{:010}.jpg", page * 1_000);
+    (s3, (0..pages).map(key).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_scattered_new_keys_stop_listing_their_neighbors() {
+    let (s3, keys) = with_pages(400).await;
+    let put = |key: &String| s3.request("PUT", &format!("{key}.new"));
+    send_all(keys.iter().skip(200).step_by(5).map(put), 1).await;
+    Requests::take(&s3);
+    send_all(keys.iter().skip(50).step_by(5).take(16).map(put), 1).await;
+    let lists = s3
+        .cluster
+        .s3
+        .stats()
+        .snapshot()
+        .of(S3Operation::ListObjectsV2);
+    // A page has over 100 KB. The 16 keys earn one scan, which has up to two pages.
+    assert!(
+        lists.requests <= 17 && lists.bytes_out < 1 << 20,
+        "{lists:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_scattered_files_are_revalidated_individually() {
+    let (s3, keys) = with_pages(RUN as u32).await;
+    let read_all = async || send_all(keys.iter().map(|key| s3.request("HEAD", key)), 1).await;
+    read_all().await;
+    let interval = Duration::from_secs(1);
+    let conf = PathConf {
+        sync_interval: Some(SyncInterval::Every(interval)),
+        ..PathConf::default()
+    };
+    s3.fs
+        .set_conf(&p("/bucket"), conf, Vec::new())
+        .await
+        .unwrap();
+    let last = p(keys.last().unwrap());
+    let has_expired = async || {
+        let explained = s3.fs.explain(&last).await.unwrap();
+        explained.is_metadata_expired.then_some(()).ok_or("fresh")
+    };
+    eventually(has_expired).await;
+    Requests::take(&s3);
+    read_all().await;
+    assert_eq!(Requests::take(&s3).lists, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_reader_lists_a_small_table_once_and_checks_scattered_keys_individually() {
+    let key = |n: u64| format!("table/part={n}/file");
+    let s3 = with_unlisted((0..RUN).map(key)).await;
+    let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
+    let get = |n| {
+        s3.request("GET", &format!("/bucket/{}", key(n)))
+            .key(&reader)
+    };
+    Requests::take(&s3);
+    send_all(shuffled().map(get), 1).await;
+    let requests = Requests::take(&s3);
+    assert!(requests.price() <= 1.5 * RUN as f64, "{requests:?}");
+
+    let (s3, keys) = with_pages(2 * RUN as u32).await;
+    let reader = s3.user_key("reader", &[("/bucket", Access::Read)]).await;
+    let get = |key: &String| s3.request("GET", key).key(&reader);
+    Requests::take(&s3);
+    send_all(keys.iter().step_by(2).map(get), 1).await;
+    let requests = Requests::take(&s3);
+    assert!(
+        requests.gets == RUN && requests.heads <= RUN && requests.lists <= 2,
+        "{requests:?}"
+    );
+}
+
+#[tokio::test]
+async fn s15_the_listing_for_a_new_key_hides_no_later_object() {
+    let s3 = with_unlisted([]).await;
+    s3.put("/bucket/a", "data").await.success();
+    s3.cluster.put("bucket/b/direct", "direct");
+    assert_eq!(s3.get("/bucket/b/direct").await.body, "direct");
+}
+
+#[tokio::test]
+async fn s15_a_lone_write_adds_at_most_one_head_and_one_list() {
+    for key in ["new", "x/y/z/new", "a/b/c/new", "a/b/c/old"] {
+        let s3 = with_unlisted(["a/b/c/old".to_owned()]).await;
+        let path = format!("/bucket/{key}");
+        // The second request is an overwrite of a known file.
+        for data in ["first", "second"] {
+            s3.put(&path, data).await.success();
+            let requests = Requests::take(&s3);
+            assert!(
+                requests.heads <= 1 && requests.lists <= 1,
+                "{key}: {requests:?}"
+            );
+            assert_eq!([requests.puts, requests.gets, requests.others], [1, 0, 0]);
+            assert_eq!(s3.cluster.object(&path[1..]).unwrap(), data);
+        }
+        let copy = s3
+            .request("PUT", "/bucket/copy")
+            .header("x-amz-copy-source", &path);
+        copy.send().await.success();
+        let requests = Requests::take(&s3);
+        assert!(
+            requests.heads <= 3 && requests.lists <= 1,
+            "{key}: {requests:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
+    let s3 = with_unlisted(["dir/file".to_owned(), "file".to_owned()]).await;
+    s3.put("/bucket/dir", "data")
+        .await
+        .assert_error(400, "InvalidRequest");
+    s3.put("/bucket/file/below", "data")
+        .await
+        .assert_error(400, "InvalidRequest");
+    // These appear after the listing that has shown their names to be free.
+    s3.put("/bucket/a", "data").await.success();
+    for key in ["replaced", "x/y/replaced", "spared"] {
+        s3.cluster.put(&format!("bucket/{key}"), "direct");
+    }
+    Requests::take(&s3);
+    for path in ["/bucket/replaced", "/bucket/x/y/replaced"] {
+        s3.put(path, "new").await.success();
+        assert_eq!(s3.cluster.object(&path[1..]).unwrap(), "new");
+    }
+    assert_eq!(
+        Requests::take(&s3),
+        Requests {
+            heads: 2,
+            puts: 2,
+            ..Requests::default()
+        }
+    );
+    let exclusive = s3
+        .request("PUT", "/bucket/spared")
+        .header("if-none-match", "*");
+    exclusive
+        .body("new")
+        .send()
+        .await
+        .assert_error(412, "PreconditionFailed");
+    assert_eq!(s3.cluster.object("bucket/spared").unwrap(), "direct");
+}
+
+#[tokio::test]
+async fn l3_the_library_writes_a_new_tree_with_one_head_for_each_file() {
+    let s3 = with_unlisted([]).await;
+    for n in 0..RUN {
+        let options = CreateOptions::new()
+            .parents(true)
+            .precondition(Precondition::Any);
+        let writer = s3
+            .fs
+            .create_with(&p(&format!("/tree/{n}/file")), options)
+            .await;
+        writer.unwrap().commit().await.unwrap();
+    }
+    let expected = Requests {
+        heads: RUN,
+        lists: 1,
+        puts: RUN,
+        ..Requests::default()
+    };
+    assert_eq!(Requests::take(&s3), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s16_large_uploads_fill_the_cache_and_move_their_bytes_once() {
+    for s3 in [Fixture::start().await, without_buffers().await] {
+        Requests::take(&s3);
+        let data = pattern(10 * MIB + 1_000);
+        let parts =
+            Vec::from_iter((1..).zip(data.chunks(5 * MIB).map(|part| data.slice_ref(part))));
+        s3.put("/bucket/put", data.clone()).await.success();
+        let mut paths = vec!["/bucket/put"];
+        // A short last part can arrive before any part that shows its offset.
+        for (path, is_concurrent) in [("/bucket/reversed", false), ("/bucket/concurrent", true)] {
+            let upload = Upload::create(&s3, path).await;
+            let add = async |(number, part): &(u32, Bytes)| {
+                (*number, upload.add(*number, part.clone()).await)
+            };
+            let mut etags = Vec::new();
+            if is_concurrent {
+                etags = join_all(parts.iter().map(add)).await;
+            } else {
+                for part in parts.iter().rev() {
+                    etags.insert(0, add(part).await);
+                }
+            }
+            let etags = Vec::from_iter(etags.iter().map(|(number, etag)| (*number, &**etag)));
+            upload.complete(&etags).send().await.success();
+            paths.push(path);
+        }
+        for path in paths {
+            eventually_cached(&s3, path).await;
+            assert!(s3.get(path).await.body == data, "{path}");
+        }
+        let stats = s3.cluster.s3.stats().snapshot_and_reset();
+        let sent = stats.of(S3Operation::UploadPart).bytes_in as f64 / data.len() as f64;
+        assert!((3.0..3.01).contains(&sent), "{sent}");
+        assert_eq!(stats.of(S3Operation::GetObject).bytes_out, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s16_a_wrong_prediction_of_the_parts_never_changes_the_data() {
+    let s3 = Fixture::start().await;
+    let second = s3.second_endpoint().await;
+    // Each part is a number, a size in MiB, and whether it goes to the other endpoint.
+    for (sent, selected) in [
+        (
+            &[(1, 5, false), (2, 8, false), (3, 4, false)][..],
+            &[1, 2, 3][..],
+        ),
+        (&[(1, 8, false), (2, 8, false), (3, 4, false)], &[1, 3]),
+        (&[(2, 8, false), (3, 4, false)], &[2, 3]),
+        (&[(1, 8, false), (2, 4, false), (1, 8, false)], &[1, 2]),
+        (&[(1, 8, false), (2, 4, false), (1, 8, true)], &[1, 2]),
+    ] {
+        let upload = Upload::create(&s3, "/bucket/key").await;
+        let mut stored = BTreeMap::new();
+        for (fill, (number, mib, is_elsewhere)) in (1..).zip(sent) {
+            let data = Bytes::from(vec![fill; mib * MIB]);
+            let mut part = upload.part(*number).body(data.clone());
+            if *is_elsewhere {
+                part.address = s3_address(&second);
+            }
+            let response = part.send().await.success();
+            stored.insert(*number, (response.header("etag").unwrap().to_owned(), data));
+        }
+        let etags = Vec::from_iter(selected.iter().map(|number| (*number, &*stored[number].0)));
+        upload.complete(&etags).send().await.success();
+        let expected = Vec::from_iter(selected.iter().map(|number| &*stored[number].1)).concat();
+        assert!(s3.get("/bucket/key").await.body == expected, "{sent:?}");
+    }
+}
