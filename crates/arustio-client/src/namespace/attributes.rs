@@ -138,7 +138,12 @@ impl NamespaceOps {
         let (Some(mount), Some(source)) = (status.mount, &status.source) else {
             return Err(not_found(path));
         };
-        let mounted = self.mounts.mounted_for_write(mount).await?;
+        let mounted = self.mounts.confirm_write_access(mount).await?;
+        let spec = &mounted.entry.spec;
+        if spec.readonly {
+            let message = format!("the mount {} is read-only", spec.path);
+            return Err(FsError::on(ErrorKind::ReadOnly, path, message));
+        }
         let key = if status.is_dir() {
             mounted.directory_key(path)?
         } else {

@@ -30,6 +30,7 @@ use arustio_types::meta::sync::{SyncCompletion, SyncProgress};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::path::{MAX_NAME, MAX_PATH};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
+use arustio_ufs::probe::PROBE_NAME_PREFIX;
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -412,12 +413,15 @@ impl<'a> DirWalk<'a> {
         let Some((requested_at, page)) = stage.pages.recv().await else {
             return Ok(None);
         };
-        let page = page.map_err(|error| {
+        let mut page = page.map_err(|error| {
             self.sync
                 .mounts
                 .ufs_failed(&self.mounted, &self.path(), error)
         })?;
         self.result.keys += page.key_count();
+        // With versioning, MinIO still lists a probe's directory after its objects are deleted.
+        page.common_prefixes
+            .retain(|prefix| !order::dir_name(prefix).starts_with(PROBE_NAME_PREFIX));
         self.result.found_directory |= !page.common_prefixes.is_empty();
         self.start_range(requested_at);
         Ok(Some(page))

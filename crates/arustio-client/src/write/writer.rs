@@ -523,6 +523,7 @@ impl WriteState {
                     kept_encoding: write.kept_encoding(),
                     headers: write.headers.clone(),
                     tags: write.tags.get().cloned(),
+                    storage: write.storage.clone(),
                     ..UfsWriteOptions::new(write.mode(), write.write_id, deadline)
                 };
                 let key = &write.grant.key;

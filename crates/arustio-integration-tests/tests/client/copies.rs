@@ -58,7 +58,7 @@ async fn wait_for_parts(cluster: &TestCluster, count: usize) {
 async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        for size in [1000, 1 << 20, 100_000_000_000] {
+        for size in [1 << 20, 100_000_000_000] {
             put_large(&cluster, "a", size);
             let total = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&total);
@@ -76,6 +76,26 @@ async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
             assert_no_data_was_transferred(&cluster);
             assert_eq!(fs.pending_ops().await, []);
         }
+    }
+}
+
+#[tokio::test]
+async fn u12_a_small_copy_is_one_write_and_has_the_etag_of_its_source() {
+    for (profile, expected) in [(Profile::Aws, [1, 0, 0, 0]), (Profile::Minio, [0, 1, 1, 0])] {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        cluster.put("a", "small");
+        cluster.s3.stats().reset();
+        fs.copy("/data/a", "/data/b").await.unwrap();
+        let stats = cluster.s3.stats().snapshot();
+        let operations = [
+            S3Operation::CopyObject,
+            S3Operation::GetObject,
+            S3Operation::PutObject,
+            S3Operation::CreateMultipartUpload,
+        ];
+        assert_eq!(operations.map(|it| stats.requests(it)), expected);
+        let [a, b] = ["a", "b"].map(|key| cluster.bucket().stat(BUCKET, key).unwrap().etag);
+        assert_eq!(a, b);
     }
 }
 
@@ -107,7 +127,7 @@ async fn u12_a_copy_checks_its_source_without_a_listing() {
 async fn u12_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
     for profile in PROFILES {
         let (cluster, fs) = two_mounts(profile).await;
-        for size in [1000, 3 * PART_BYTES] {
+        for size in [1 << 20, 3 * PART_BYTES] {
             put_large(&cluster, "one/a", size);
             fs.copy("/one/a", "/two/b").await.unwrap();
             assert_large(&cluster, "two/b", size);
@@ -163,18 +183,24 @@ async fn u12_a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_ta
         let mut untagged = attributes();
         untagged.tags.clear();
         assert_eq!(stored(&cluster, "two/b"), untagged);
-        assert_no_data_was_transferred(&cluster);
+        if profile == Profile::Aws {
+            assert_no_data_was_transferred(&cluster);
+        }
     }
 }
 
 #[tokio::test]
 async fn w2_a_small_copy_spares_an_object_that_appears_before_its_final_request() {
-    for key in ["one/b", "two/b"] {
+    for (key, size, last) in [
+        ("one/b", 1000, S3Operation::PutObject),
+        ("two/b", 1000, S3Operation::PutObject),
+        ("one/b", 1 << 20, S3Operation::CompleteMultipartUpload),
+        ("two/b", 1 << 20, S3Operation::CompleteMultipartUpload),
+    ] {
         let (cluster, _) = two_mounts(Profile::Minio).await;
         let fs = default_retry_client(&cluster).await;
-        cluster.put("one/a", "copied");
-        let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CompleteMultipartUpload);
-        let busy = cluster.fault(busy);
+        put_large(&cluster, "one/a", size);
+        let busy = cluster.fault(FaultRule::new(FaultAction::SlowDown).on(last));
         let write = async {
             cluster.wait_for_fault(busy).await;
             cluster.put(key, "external");

@@ -317,3 +317,11 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     assert!(rest.len() >= remaining - 1);
     assert_eq!(other.names("/data/d").await.len(), remaining, "L2");
 }
+
+#[tokio::test]
+async fn the_directory_of_a_store_probe_is_not_listed() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put(".arustio-probe-0123/a", "");
+    cluster.put(".other/a", "");
+    assert_eq!(fs.names("/data").await, [".other"]);
+}

@@ -1,6 +1,8 @@
 //! S11: encryption, tags, storage classes, checksums and the metadata of markers pass through.
 
-use arustio_client::{MountControl as _, SyncOptions};
+use arustio_client::{
+    CreateOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,
+};
 use arustio_fake_s3::S3Operation;
 use arustio_testkit::s3::{ObjectAttributes, Profile};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -307,6 +309,35 @@ async fn s11_a_rename_keeps_the_kms_key_and_a_copy_does_not() {
     let object = stored(&s3, "renamed");
     assert_eq!(object.storage[KEY_ID], "team");
     assert_eq!(object.tags.len(), 1);
+}
+
+#[tokio::test]
+async fn u9_an_edit_keeps_the_kms_key() {
+    let s3 = plain().await;
+    write(&s3, "put", &ATTRIBUTES).await.success();
+    // The first edit reads the key from the store, and the others from the client's cache.
+    for bytes in [1, LARGE_BYTES, 1] {
+        let status = s3.fs.metadata(KEY).await.unwrap();
+        let options = CreateOptions::new().precondition(Precondition::version_of(&status));
+        let mut writer = s3.fs.create_with(&p(KEY), options).await.unwrap();
+        writer.write(vec![0; bytes].into()).await.unwrap();
+        writer.commit().await.unwrap();
+        assert_eq!(stored(&s3, "key").storage[KEY_ID], "team", "{bytes} bytes");
+    }
+}
+
+#[tokio::test]
+async fn s11_tags_cannot_be_changed_in_a_read_only_mount() {
+    let s3 = Fixture::without_mounts(|_| ()).await;
+    s3.cluster.bucket().put(BUCKET, "key", DIGITS);
+    let request = s3.cluster.mount_request("/data", "s3://test-bucket");
+    s3.fs.mount(request.readonly(true)).await.unwrap();
+    let delete = s3.request("DELETE", KEY).query("tagging", "");
+    for request in [tagging(&s3, KEY, 1), delete] {
+        request.send().await.assert_error(403, "AccessDenied");
+    }
+    let stats = s3.cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::PutObjectTagging), 0);
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use std::time::Duration;
 use arustio_types::headers::{
     CONTENT_METADATA, KeptEncoding, STANDARD_HEADERS, is_link_mode, is_store_directive,
 };
-use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
+use arustio_types::{Encryption, ObjectHeaders, ObjectVersion, UfsKey};
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
@@ -52,6 +52,8 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub(super) struct WriteHeaders {
     pub(super) headers: HeaderMap,
+    /// The encryption of the version that an edit replaces. The edit keeps its KMS key.
+    previous_encryption: Option<Encryption>,
     /// When the headers were read from the store or chosen for a new object.
     known_since: Instant,
 }
@@ -61,6 +63,7 @@ impl WriteHeaders {
     pub(super) fn new(headers: HeaderMap) -> Self {
         Self {
             headers,
+            previous_encryption: None,
             known_since: Instant::now(),
         }
     }
@@ -91,14 +94,20 @@ impl WriteHeaders {
         self
     }
 
-    /// Adds the encryption and the storage class of `options`, or else those of the mount.
+    /// Adds the encryption and the storage class of `options`, or else the KMS key of the edited
+    /// version, or else those of the mount.
     pub(super) fn with_storage(
         mut self,
         shared: &Shared,
         key: &UfsKey,
         options: &StorageOptions,
     ) -> Result<Self> {
-        let storage = shared.storage.headers(shared.location(key), options)?;
+        let options = StorageOptions {
+            keep_kms_key: true,
+            ..options.clone()
+        };
+        let options = (shared.storage).for_copy(&options, self.previous_encryption.as_ref());
+        let storage = shared.storage.headers(shared.location(key), &options)?;
         self.headers.extend(storage);
         Ok(self)
     }
@@ -143,7 +152,10 @@ impl WriteHeaders {
         let found = shared.head_with_headers(key).await?;
         let found = found.filter(|(entry, _)| entry.version == *version);
         let (_, response) = found.ok_or_else(conflict)?;
-        let headers = Self::new(kept_by_edit(&response)).with_encoding(encoding);
+        let headers = Self {
+            previous_encryption: attributes(&response).encryption,
+            ..Self::new(kept_by_edit(&response)).with_encoding(encoding)
+        };
         if tag_count(&response) == 0 {
             return Ok(headers);
         }
@@ -287,6 +299,7 @@ impl HeaderCache {
             version: version.clone(),
             headers: WriteHeaders {
                 headers: kept_by_edit_with_tags(&headers.headers),
+                previous_encryption: attributes(&headers.headers).encryption,
                 known_since: headers.known_since,
             },
         };

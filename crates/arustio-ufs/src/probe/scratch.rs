@@ -12,9 +12,12 @@ use crate::error::{Result, UfsError};
 use crate::ufs::{Payload, UfsDeleteOptions, UfsWriteOptions, UnderFileSystem, WriteMode, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload};
 
+/// The start of the name of every temporary object and directory.
+pub const PROBE_NAME_PREFIX: &str = ".arustio-probe-";
+
 /// Returns a unique key for a temporary object.
 pub(super) fn probe_key(random: u128, suffix: &str) -> UfsKey {
-    UfsKey::new(&format!(".arustio-probe-{random:032x}{suffix}"))
+    UfsKey::new(&format!("{PROBE_NAME_PREFIX}{random:032x}{suffix}"))
 }
 
 /// Creates keys and write IDs for tests, and deletes their objects afterward.
