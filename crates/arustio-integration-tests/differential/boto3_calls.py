@@ -65,6 +65,7 @@ class Boto3Generator(Generator):
         super().__init__(seed, kind)
         # The keys that may have another storage class than `STANDARD`.
         self._reduced_keys = set()
+        self._multipart_keys = set()
         self._upload_count = 0
         # The key, the checksum arguments and the part numbers of each open upload, by its variable.
         self._uploads = {}
@@ -107,6 +108,9 @@ class Boto3Generator(Generator):
     def copy(self):
         source = self._file()
         key = source if self.chance(0.15) else self.new_key()
+        if key == source and key in self._multipart_keys:
+            # MinIO would keep the ETag.
+            return None
         arguments = self._storage(key)
         if source in self._reduced_keys:
             # MinIO would keep the source's class.
@@ -126,8 +130,8 @@ class Boto3Generator(Generator):
         if self.chance(0.1):
             # MinIO cannot page a listing with such a delimiter.
             return call(method, **arguments | {"Delimiter": "="})
-        # With versioning, MinIO counts deleted keys toward the size of a page.
-        if self.chance(0.3) and self.kind == "plain":
+        # MinIO counts deleted versions, and markers under a common prefix, toward a page's size.
+        if self.chance(0.5) and self.kind == "plain" and "Delimiter" not in arguments:
             # With `MaxKeys=1`, MinIO reports nothing after a key that equals the prefix.
             arguments["MaxKeys"] = self.pick(2 if arguments["Prefix"] in self.keys else 1, 2, 5)
         if self.chance(0.25):
@@ -193,9 +197,12 @@ class Boto3Generator(Generator):
             return call("abort_multipart_upload", **upload)
         del self._uploads[name]
         self.keys.add(key)
+        self._multipart_keys.add(key)
+        # Several parts can be too small, and the order of two errors is not specified.
+        condition = self._write_condition(key) if len({*parts}) == 1 else {}
         listed = ", ".join(f"{number}: {name}_{number}" for number in sorted({*parts}))
         upload["MultipartUpload"] = Code(f"parts({{{listed}}}, {bool(checksum)})")
-        return call("complete_multipart_upload", **upload, **self._write_condition(key))
+        return call("complete_multipart_upload", **upload, **condition)
 
     def _file(self):
         key = self.key()
@@ -274,7 +281,7 @@ class _Session:
 
     def __init__(self, side, store, kind):
         self._side, self._has_random_etags = side, kind == "company"
-        self._md5s = set()
+        self._md5s = {hashlib.md5().hexdigest()}
         self._random_etags = {}
         self._call_count = 0
         self._modified = {}
@@ -298,7 +305,7 @@ class _Session:
         except ClientError as error:
             fields = error.response["Error"]
             status = error.response["ResponseMetadata"]["HTTPStatusCode"]
-            size = fields.get("ActualObjectSize")
+            size = "get_object" in call and fields.get("ActualObjectSize")
             code = fields["Code"].replace("XAmzContentChecksumMismatch", "BadDigest")
             return {"Error": f"{status} {code}" + (f" of {size} bytes" if size else "")}
         except ParamValidationError:

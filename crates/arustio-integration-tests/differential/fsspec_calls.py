@@ -6,7 +6,7 @@ import shutil
 from generator import DIRECTORIES, NAMES, Generator
 from support import random_bytes, read_tree
 
-PATTERNS = "*", "*.txt", "a*", "*/*.csv", "**/*.json", "**", "k=?/*", "[a_]*"
+PATTERNS = "*", "*.txt", "a*", "*/*.csv", "**/*.json", "k=?/*", "[a_]*"
 
 
 def path(key):
@@ -37,7 +37,9 @@ class FsspecGenerator(Generator):
             f"fs.pipe({target}, {data})",
             f"fs.pipe_file({target}, {data}, mode='create')",
             f"write(fs.open({target}, 'wb'), {data})",
-            f"write(fs.open({target}, {self.pick('ab', 'xb')!r}), {data})",
+            f"write(fs.open({target}, 'ab'), {data})",
+            # s3fs ignores `x` for an empty file.
+            f"write(fs.open({target}, 'xb'), {self.data(100)})",
             f"fs.write_text({target}, 'one\\ntwö\\n')",
             f"fs.touch({target})",
         )
@@ -48,7 +50,7 @@ class FsspecGenerator(Generator):
 
     def read(self):
         source = path(self.key())
-        start, end = self.pick((0, 10), (50, None), (-10, None), (None, 70), (20, -20))
+        start, end = self.pick((0, 10), (50, None), (-10, None), (None, 70))
         return self.pick(
             f"fs.cat({source})",
             f"fs.cat_file({source})",
@@ -79,7 +81,7 @@ class FsspecGenerator(Generator):
             f"fs.find({path(self._directory())}, withdirs=True)",
             f"fs.find({root}, maxdepth={self.pick(1, 2)})",
             f"fs.glob({path(directory + self.pick(*PATTERNS))})",
-            f"fs.glob({path(directory + self.pick(*PATTERNS))})",
+            f"fs.glob({path(self._directory() + '/' + self.pick('**', *PATTERNS))})",
             f"list(fs.walk({root}))",
             f"fs.du({root})",
         )

@@ -65,7 +65,7 @@ def mirror(side, sync, remote):
     return {name: data == local.get(name) for name, data in read_tree(copy).items()}
 
 
-def test_s3cmd(servers, check):
+def test_s3cmd(servers, kind, check):
     def program(side):
         address = side.endpoint.url.removeprefix("http://")
 
@@ -73,6 +73,8 @@ def test_s3cmd(servers, check):
             flags = "--no-ssl", f"--host={address}", f"--host-bucket={address}", "--max-retries=0"
             # The attributes include the time of the last status change.
             flags += "--no-preserve", "--no-mime-magic", "--stop-on-error", f"--region={REGION}"
+            # With KMS, a sync would otherwise upload every file whose ETag is no MD5 hash again.
+            flags += ("--no-check-md5",) if kind == "company" else ()
             return servers.run("s3cmd", "-c", os.devnull, *flags, *arguments, env=side.endpoint.env)
 
         url = f"s3://{side.bucket}"

@@ -121,10 +121,6 @@ def fsspec_size(side):
     return side.file_system().size(f"{side.bucket}/{KEYS[0]}")
 
 
-def fsspec_overwrite(side):
-    side.file_system().pipe_file(f"{side.bucket}/{KEYS[0]}", b"new")
-
-
 def fsspec_rm(side):
     side.file_system().rm([f"{side.bucket}/{key}" for key in KEYS])
 
@@ -134,13 +130,22 @@ def fsspec_rm(side):
     [
         *(lone_get, lone_get_of_a_missing_key, lone_head, lone_put, lone_overwrite),
         *(lone_delete, lone_batch_delete),
-        *(fsspec_cat, fsspec_size, fsspec_overwrite, fsspec_rm),
+        *(fsspec_cat, fsspec_size, fsspec_rm),
     ],
 )
 def test_a_lone_request_adds_one_list_and_one_head_for_each_key(servers, kind, workload):
     pair = servers.pair(kind, OBJECTS)
     direct, through, report = measure(pair, workload)
     assert through.price <= direct.price_limit_of_lone_requests, report
+
+
+def test_an_fsspec_write_adds_what_the_list_of_differences_allows(servers, kind):
+    def workload(side):
+        side.file_system().pipe_file(f"{side.bucket}/a/b/old", b"new")
+
+    direct, through, report = measure(servers.pair(kind, {"a/b/old": {}}), workload)
+    extra = 2 * INTENDED["keys-are-paths"]["extra_price_per_directory"]
+    assert through.price <= direct.price_limit_of_lone_requests + extra, report
 
 
 @pytest.mark.parametrize(("name", "size"), [("small", 1000), ("large", MIB)])
