@@ -135,7 +135,8 @@ class Boto3Generator(Generator):
             # With `MaxKeys=1`, MinIO reports nothing after a key that equals the prefix.
             arguments["MaxKeys"] = self.pick(2 if arguments["Prefix"] in self.keys else 1, 2, 5)
         if self.chance(0.25):
-            # MinIO rejects a start key that does not have the prefix.
+            # MinIO rejects a start key without the prefix, and can end a short page too early.
+            arguments.pop("MaxKeys", None)
             keys = [key for key in sorted(self.keys) if key.startswith(arguments["Prefix"])]
             start = {"list_objects": "Marker", "list_objects_v2": "StartAfter"}[method]
             arguments |= {start: self.pick(*keys)} if keys else {}

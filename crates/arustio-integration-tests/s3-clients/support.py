@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cluster import MIB, STORE_BUCKET
 
-GUIDE = Path(__file__).parents[3] / "docs" / "s3.md"
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "s3.md"
 
 
 def random_bytes(size, seed=0):
