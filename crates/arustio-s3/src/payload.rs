@@ -219,7 +219,7 @@ fn declared_checks(headers: &HeaderMap) -> S3Result<Vec<Check>> {
 }
 
 /// Returns an error with status 400 and an S3 error code that s3s does not define.
-fn bad_request(code: &'static str, message: String) -> S3Error {
+pub(crate) fn bad_request(code: &'static str, message: String) -> S3Error {
     let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
     error.set_status_code(StatusCode::BAD_REQUEST);
     error
