@@ -228,8 +228,9 @@ def test_pandas_with_fsspec(check):
     check(program, "fsspec")
 
 
+# Its files exceed 256 KiB, so that the store copies them.
 SPARK_JOB = """
-rows = spark.range(100_000, numPartitions=2).selectExpr("id", "id % 4 AS part")
+rows = spark.range(1_000_000, numPartitions=2).selectExpr("id", "id % 4 AS part")
 for _ in range(2):
     rows.write.mode("overwrite").partitionBy("part").parquet(sys.argv[1])
 print(spark.read.parquet(sys.argv[1]).where("part = 3").selectExpr("sum(id)").first()[0])
