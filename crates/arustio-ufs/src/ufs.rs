@@ -293,7 +293,7 @@ pub struct UfsReadOptions {
     /// bucket is versioned and the credentials may read earlier versions. Otherwise the read fails
     /// with [`UfsError::Stale`]. Its success does not show that the version is current.
     pub noncurrent: bool,
-    /// Whether `range` is all of the `required` version. S3 returns a checksum only without a range.
+    /// Whether `range` is probably the whole object. S3 returns a checksum only without a range.
     pub is_whole: bool,
 }
 

@@ -501,6 +501,15 @@ impl Shared {
         let entry =
             self.entry_from_headers(key, &parts.headers, has_checksums && !with_checksum)?;
         let range = resolve_range(self.location(key), options.range.clone(), entry.size)?;
+        if with_checksum && range != (0..entry.size) {
+            // The caller reads an earlier version, which is the start of this object (R8).
+            drop(body);
+            let options = UfsReadOptions {
+                is_whole: false,
+                ..options.clone()
+            };
+            return Box::pin(self.read(key, &options)).await;
+        }
         if !is_requested_range(&parts.headers, &range, entry.size) {
             return Err(
                 self.invalid_response(key, "the returned range differs from the requested one")
