@@ -475,7 +475,8 @@ mod tests {
         assert!(
             line.ends_with(
                 "g++ clang libclang-dev protobuf-compiler ccache iproute2 systemd stress-ng \
-                 nftables dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium mold"
+                 nftables dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium \
+                 default-jdk-headless maven mold"
             ),
             "{line}"
         );

@@ -60,7 +60,9 @@ async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
         bucket.put_with_metadata(BUCKET, &key, "target", link_mode.into());
         let dir = format!("/data/{operation}");
         let file = format!("/data/{key}");
-        fs.metadata(&dir).await.unwrap();
+        // The earlier writes can cause a listing, after which the new directory counts as missing.
+        let refresh = StatOptions::new().refresh(true);
+        fs.stat(&p(&dir), refresh).await.unwrap();
         if let "refresh" | "link" = operation {
             assert_eq!(list(&dir).await, 1);
         }

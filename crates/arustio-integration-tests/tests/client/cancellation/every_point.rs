@@ -25,6 +25,7 @@ use object_store::ObjectStoreExt as _;
 
 use super::poll_until_wake_up;
 use crate::client::clients::{DelayingClient, FileSystemExt as _, multipart_content};
+use crate::client::freshness::set_interval;
 
 /// How long the message at the point of interruption is delayed, which gives the conflicting write
 /// the time to overtake it. On a slow machine the test detects less, but still passes.
@@ -97,6 +98,8 @@ async fn check(
     call: for<'a> fn(Context<'a>) -> LocalBoxFuture<'a, Result<()>>,
 ) {
     let (cluster, observer) = TestCluster::mounted().await;
+    // A listing that renews expired metadata could see the objects of a step before all are written.
+    set_interval(&observer, Duration::from_secs(3_600)).await;
     let scenario = Scenario {
         cluster,
         observer,
@@ -246,6 +249,18 @@ impl Scenario {
         let shown = format!("{dir}: {:.300}", format!("{stored:?}"));
         assert!(allowed.contains(&stored), "{shown}");
 
+        // A listing may have seen the temporary objects of a probe, which bypasses the namespace.
+        let probed = p(&format!("/data/{dir}/probed"));
+        if self.observer.metadata(probed.as_str()).await.is_ok() {
+            let synced = self
+                .observer
+                .sync(&probed, SyncOptions::new().recursive(true));
+            assert!(
+                !synced
+                    .await
+                    .is_err_and(|it| it.kind() != ErrorKind::NotFound)
+            );
+        }
         let entries = self.observer.tree(&format!("/data/{dir}")).await;
         let to_key = |(path, contents): (String, Option<String>)| match contents {
             Some(contents) => (path, contents),
