@@ -2,7 +2,7 @@
 //!
 //! A request that asks for anything else fails with `NotImplemented`. Ignoring the unknown part
 //! would be unsafe: s3s routes `PUT /bucket/key?renameObject` to `PutObject`, and a client that
-//! requests retention must not be told that it succeeded.
+//! requests retention must not get a successful response.
 
 use http::HeaderMap;
 use s3s::{S3Result, s3_error};

@@ -4,7 +4,7 @@
 //! The entry refers to the buffer in which it arrived, so 4 KiB of table can keep over 100 buffers
 //! alive. The buffer for Huffman decoding also keeps the size of the largest header. No request limit
 //! sees that memory, so [`HeaderMemory`] follows the frames (RFC 9113, section 4) and the field
-//! representations (RFC 7541, section 6) on their way to `h2`. It decodes and stores no string.
+//! representations (RFC 7541, section 6) before `h2` reads them. It decodes no string.
 
 use std::collections::VecDeque;
 use std::io;
