@@ -44,6 +44,10 @@ use crate::runtime::tasks::ClientTasks;
 use crate::runtime::upload_limits::UploadLimits;
 use crate::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
+/// The number of large batch deletes that a client runs concurrently in one mount. Further ones wait
+/// in order. Otherwise all would advance together, and none would finish before its caller times out.
+const MAX_DELETE_BATCHES: usize = 4;
+
 /// The name of the mount option that holds the store's endpoint URL.
 pub(crate) const ENDPOINT: &str = "endpoint";
 
@@ -97,6 +101,8 @@ pub(crate) struct OpenedMount {
     pub(crate) usage: Arc<MountCounters>,
     /// The latency of the most recent `HEAD` request to the store, or `None` if there was none yet.
     pub(crate) round_trip: Mutex<Option<Duration>>,
+    /// One permit for each large batch delete in progress.
+    pub(crate) delete_batches: tokio::sync::Semaphore,
     /// Limits the upload parts in flight, and is created with the first part. Each mount
     /// has its own budget, so a store that hangs does not block the others.
     pub(crate) upload_limits: OnceLock<UploadLimits>,
@@ -114,12 +120,26 @@ pub(crate) struct OpenedMount {
 }
 
 impl OpenedMount {
-    /// Fails with `Unsupported` if the caller specified `tags` for `path` and the store has none.
-    pub(crate) fn check_tags(&self, path: &FsPath, tags: Option<&ObjectTags>) -> Result<()> {
-        if tags.is_none_or(ObjectTags::is_empty) || self.ufs.capabilities().tags {
+    /// Fails with `Unsupported` if the store cannot hold what the caller has specified for `path`.
+    pub(crate) fn check_attributes(
+        &self,
+        path: &FsPath,
+        tags: Option<&ObjectTags>,
+        storage: &arustio_ufs::StorageOptions,
+    ) -> Result<()> {
+        let what = if self.ufs.describe().scheme == "s3" {
             return Ok(());
-        }
-        let message = "tags are supported only in S3 stores; write the file without them";
+        } else if tags.is_some_and(|tags| !tags.is_empty()) {
+            "tags"
+        } else if storage.encryption.is_some() {
+            "encryption settings"
+        } else if storage.class.as_ref().is_some_and(|it| it != "STANDARD") {
+            "storage classes"
+        } else {
+            return Ok(());
+        };
+        let message =
+            format!("{what} are supported only in S3 stores; write the file without them");
         Err(FsError::on(ErrorKind::Unsupported, path, message))
     }
 
@@ -458,6 +478,7 @@ impl MountTable {
             entry,
             usage,
             round_trip: Mutex::default(),
+            delete_batches: tokio::sync::Semaphore::new(MAX_DELETE_BATCHES),
             upload_limits: OnceLock::new(),
             copy_limits: CopyLimits::default(),
             secrets,

@@ -167,7 +167,8 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 34] = [
+const PAIR_KEYS: [&str; 35] = [
+    "md5",
     "leaf",
     "bytes",
     "files",
@@ -520,6 +521,7 @@ impl World {
                     guards,
                     id: args.value("id").map(|id| id.parse().unwrap()),
                     replaces: self.replaced_content(args),
+                    md5: args.value("md5").map(|md5| md5.parse().unwrap()),
                     attributes: attributes(args),
                     headers: None,
                 };
@@ -539,6 +541,7 @@ impl World {
                 proofs,
                 guards,
                 keep_parent,
+                version: None,
             },
             "mv" => Command::Rename {
                 from: path(args.at(2)),
