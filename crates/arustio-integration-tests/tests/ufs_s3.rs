@@ -614,7 +614,7 @@ async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested(
     let requests = ["a", "b"].map(|key| DeleteRequest {
         key: UfsKey::new(key),
         required: None,
-        check_with_head: false,
+        check: arustio_ufs::VersionCheck::Listing,
     });
     let error = ufs.delete_batch(&requests, DEADLINE).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

@@ -61,12 +61,14 @@ pub struct Capabilities {
     pub copy_source_if: Support,
     /// Support for a precondition on the target of a single-request copy.
     pub copy_target_if: Support,
-    /// Support for deleting an object only if it has a given version.
+    /// Support for deleting an object only if it has a given version, also in a batch.
     pub delete_if: Support,
     /// Whether the store can rename an object atomically.
     pub atomic_rename: bool,
     /// How large objects are copied.
     pub large_copy: LargeCopy,
+    /// Whether a read can select the last bytes of an object whose size is unknown.
+    pub suffix_reads: bool,
     /// Whether this backend reads and writes the tags of objects.
     pub tags: bool,
     /// How reliably version identifiers distinguish versions of an object.
@@ -118,6 +120,7 @@ impl Capabilities {
             delete_if: Support::Atomic,
             atomic_rename: true,
             large_copy: LargeCopy::Whole,
+            suffix_reads: false,
             tags: false,
             identity: IdentityKind::Unique,
             write_id: true,

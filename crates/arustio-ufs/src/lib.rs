@@ -53,8 +53,8 @@ pub use ufs::{
     ConditionCheck, DeleteRequest, DeleteResult, Deleted, EntryKind, ListPage,
     MAX_DELETES_PER_BATCH, MAX_REWRITE_BYTES, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
-    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
-    delete_many, delete_singly,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, VersionCheck, WriteMode,
+    Written, delete_many, delete_singly,
 };
 pub use upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 pub use write::StorageOptions;

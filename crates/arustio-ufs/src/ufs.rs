@@ -18,6 +18,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::num::NonZeroU64;
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -295,6 +296,9 @@ pub struct UfsReadOptions {
     pub noncurrent: bool,
     /// Whether `range` is probably the whole object. S3 returns a checksum only without a range.
     pub is_whole: bool,
+    /// Without a `range`, reads only this many bytes at the end. A store without
+    /// [`Capabilities::suffix_reads`] returns the whole object.
+    pub suffix: Option<NonZeroU64>,
 }
 
 /// Clamps the `requested` range to an object of `size` bytes, where `None` means the whole object.
@@ -417,9 +421,20 @@ pub struct DeleteRequest {
     pub key: UfsKey,
     /// If set, the object is deleted only if it has this version.
     pub required: Option<ObjectVersion>,
-    /// Whether a backend that compares versions itself uses a `HEAD` for this object, instead of a
-    /// listing of the batch's key range. That is cheaper for a few or scattered keys.
-    pub check_with_head: bool,
+    /// How a backend that compares versions itself finds the version of this object.
+    pub check: VersionCheck,
+}
+
+/// How a batch delete finds the version that it compares with the required one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VersionCheck {
+    /// With a listing of the batch's key range.
+    Listing,
+    /// With a `HEAD`, which is cheaper for a few or scattered keys.
+    Head,
+    /// Not at all. The version is compared only if the store enforces the precondition, and a rewrite
+    /// of the same bytes may go undetected.
+    StoreOnly,
 }
 
 /// The outcome for one object of a [`delete_many`] call.
@@ -497,7 +512,10 @@ pub fn delete_singly<'a>(
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
     let delete = move |request: DeleteRequest| async move {
-        let options = UfsDeleteOptions::new(request.required.clone(), deadline);
+        let mut options = UfsDeleteOptions::new(request.required.clone(), deadline);
+        if request.check == VersionCheck::StoreOnly {
+            options.condition_check = ConditionCheck::StoreOnly;
+        }
         let result = ufs.delete(&request.key, options).await;
         DeleteResult { request, result }
     };
@@ -524,6 +542,9 @@ pub struct UfsCopyOptions {
     pub condition_check: ConditionCheck,
     /// If set, the copy gets these HTTP headers and user metadata instead of the source's.
     pub headers: Option<Arc<ObjectHeaders>>,
+    /// The headers and attributes of the source, if the caller has just fetched them. An S3 store
+    /// that enforces both preconditions then needs no `HEAD`.
+    pub source_headers: Option<Arc<ObjectHeaders>>,
     /// If set, the copy gets these tags instead of the source's.
     pub tags: Option<ObjectTags>,
     /// The encryption, storage class and checksum. Only S3 stores apply them.
@@ -546,6 +567,7 @@ impl UfsCopyOptions {
             deadline,
             condition_check: ConditionCheck::WithFallback,
             headers: None,
+            source_headers: None,
             tags: None,
             storage: StorageOptions::default(),
         }

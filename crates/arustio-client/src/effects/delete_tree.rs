@@ -55,7 +55,7 @@ fn delete_requests(
     let requests = sources.into_iter().map(|source| DeleteRequest {
         key: source.key,
         required: Some(source.version),
-        check_with_head: false,
+        check: arustio_ufs::VersionCheck::Listing,
     });
     let continues = move |_: &DeleteRequest| !failed.load(Ordering::Relaxed);
     futures::stream::iter(requests.take_while(continues)).boxed()

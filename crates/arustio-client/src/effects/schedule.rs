@@ -16,14 +16,14 @@ use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
     Backoff, EffectId, ErrorKind, FsPath, ObjectVersion, SessionId, Source, UfsKey,
 };
-use arustio_ufs::{DeleteRequest, DeleteResult, delete_many};
+use arustio_ufs::{DeleteRequest, DeleteResult, VersionCheck, delete_many};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::executor::{Assignment, EffectExecutor, StepResult, StopReason};
+use super::executor::{Assignment, EffectExecutor, MarkerAttributes, StepResult, StopReason};
 use super::in_flight::RunningGuard;
 use super::order::{FILE_DEPTH, deepest_first, depth_of};
 use super::origin::EffectOrigin;
@@ -91,6 +91,9 @@ pub(crate) enum DeleteCheck {
     Recorded,
     /// With a `HEAD`.
     Head,
+    /// Only with the store's precondition, because the caller has just sent a `HEAD`. A retry or
+    /// another executor sends one again.
+    Precondition,
     /// With a listing, which must show the same write as the caller's listing did. A retry or
     /// another executor compares the recorded version, which may have IDs.
     Listing(ObjectVersion),
@@ -123,9 +126,20 @@ impl EffectRunner {
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
+        self.execute_with_marker(effects, session, None).await
+    }
+
+    /// Executes effects like [`execute`](Self::execute), and writes their marker with `marker`.
+    pub(crate) async fn execute_with_marker(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+        marker: Option<Arc<MarkerAttributes>>,
+    ) -> Result<()> {
         let started = self.mark_running(effects);
         cancellation::set_decided();
-        let assignment = self.assignment(session, EffectOrigin::Caller);
+        let mut assignment = self.assignment(session, EffectOrigin::Caller);
+        assignment.marker = marker;
         let executed = self.execute_in_order(assignment.clone(), started).await;
         if executed.is_err() {
             self.sync_uncertain(&assignment.uncertain).await;
@@ -156,6 +170,8 @@ impl EffectRunner {
         session: SessionId,
     ) -> Vec<(EffectId, Result<ObjectDeletion>)> {
         let assignment = self.assignment(session, EffectOrigin::Caller);
+        // A caller that has given up may have written the same bytes again since its `HEAD` (P7).
+        let is_canceled = cancellation::check_not_canceled().is_err();
         let to_pending = |delete: StartedDelete| PendingDelete {
             executor: EffectExecutor::new(
                 Arc::clone(self),
@@ -166,7 +182,10 @@ impl EffectRunner {
             ),
             object: delete.object,
             copied_to: None,
-            check: delete.check,
+            check: match delete.check {
+                DeleteCheck::Precondition if is_canceled => DeleteCheck::Head,
+                check => check,
+            },
         };
         let deletes = Vec::from_iter(started.into_iter().map(to_pending));
         cancellation::set_decided();
@@ -217,6 +236,7 @@ impl EffectRunner {
             retry,
             uncertain,
             executed: Arc::default(),
+            marker: None,
         }
     }
 
@@ -487,9 +507,13 @@ impl EffectRunner {
             key: delete.object.key.clone(),
             required: Some(match &delete.check {
                 DeleteCheck::Listing(listed) => listed.clone(),
-                DeleteCheck::Recorded | DeleteCheck::Head => delete.object.version.clone(),
+                _ => delete.object.version.clone(),
             }),
-            check_with_head: matches!(delete.check, DeleteCheck::Head),
+            check: match delete.check {
+                DeleteCheck::Recorded | DeleteCheck::Listing(_) => VersionCheck::Listing,
+                DeleteCheck::Precondition => VersionCheck::StoreOnly,
+                DeleteCheck::Head => VersionCheck::Head,
+            },
         });
         let requests = futures::stream::iter(requests.collect::<Vec<_>>()).boxed();
         let mut deletes: HashMap<UfsKey, PendingDelete> = deletes

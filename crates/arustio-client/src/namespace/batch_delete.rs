@@ -1,21 +1,23 @@
 //! Deletes many files and markers with few store requests (ADR 0119).
 //!
-//! Each key takes the steps of a single delete: a check of the store (L3), a `Delete` command, and
-//! an effect that compares the version again (P3, P7). The keys share the requests of the first and
-//! the last step. A key whose entry does not match the store after the check, or that has a pending
-//! operation, gets no result here. The caller deletes it individually, so it delays no other key.
+//! Each key takes the steps of a single delete: a check of the store, a `Delete` command, and an
+//! effect that compares the version again (P3, P7). Neighboring keys share the listings of the first
+//! and the last step. Another file that the namespace has skips the first step, and is deleted again
+//! if its entry turns out to have been outdated.
+//!
+//! A key whose entry does not match the store after the check, or that has a pending operation, gets
+//! no result here. The caller deletes it individually, so it delays no other key.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::meta::status::Persistence;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{
-    ErrorKind, FsPath, LogIndex, MountId, SessionId, SystemClock, UfsKey, WallClock as _,
+    ErrorKind, FsPath, LogIndex, MountId, SessionId, SystemClock, Timestamp, UfsKey, WallClock as _,
 };
 use arustio_ufs::key::common_prefix;
-use arustio_ufs::{EntryKind, ObjectEntry, UfsError};
+use arustio_ufs::{EntryKind, ObjectEntry, Support, UfsError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
@@ -32,15 +34,14 @@ use crate::ufs_sync::order::matches_entry;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// The number of keys in one page of a listing from which two `LIST`s and a `DeleteObjects`, at the
-/// price of 12.5 `HEAD`s each, cost less than two `HEAD`s per key.
+/// price of 12.5 `HEAD`s each, cost about as much as one or two `HEAD`s per key.
 const MIN_KEYS_PER_PAGE: usize = 20;
-/// The age below which a rewrite can have the same modification time as the object that it replaces,
-/// in a store whose listings have whole seconds (P7).
-const MIN_DISTINCT_AGE: Duration = Duration::from_secs(2);
 
 /// What a batch delete has done.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct BatchReport {
+    /// When the call started, on this host's clock.
+    started: Timestamp,
     /// The result of each target, by its index. The others have to be deleted individually.
     pub(crate) results: HashMap<usize, Result<DeleteOutcome>>,
     /// The directories that may have become empty.
@@ -59,9 +60,33 @@ struct Item {
     status: Option<FileStatus>,
     /// What the store had at the key, once that has been checked.
     object: Option<ObjectEntry>,
+    /// How the effect compares the version that it deletes.
+    check: DeleteCheck,
+    /// Whether the namespace's entry is deleted without checking the store first.
+    is_unchecked: bool,
 }
 
 impl Item {
+    /// Returns whether the delete can start from the namespace's entry, however old that is.
+    fn is_known_file(&self) -> bool {
+        let has_object = |file: &FileStatus| !file.is_dir() && file.source.is_some();
+        !self.target.is_marker
+            && self.target.condition.is_none()
+            && self.status.as_ref().is_some_and(has_object)
+    }
+
+    /// Returns whether `current`, which a listing shows after the effect has spared it, was already
+    /// there when the call started at `started`.
+    fn predates_call(&self, current: &ObjectEntry, started: Timestamp) -> bool {
+        match &self.object {
+            // A listing has no IDs, so it cannot show that the recorded version had been rewritten.
+            Some(listed) => {
+                current.version == listed.version && current.version.stamp == listed.version.stamp
+            }
+            None => current.modified <= started,
+        }
+    }
+
     /// Returns whether the namespace has what the store had at the key.
     fn is_synced(&self) -> bool {
         match (&self.status, &self.object) {
@@ -100,6 +125,8 @@ struct MountBatch<'a> {
     namespace: &'a NamespaceOps,
     mounted: Arc<OpenedMount>,
     report: &'a mut BatchReport,
+    /// The items whose effects have spared an object that may be older than the call.
+    spared: Vec<Item>,
 }
 
 impl NamespaceOps {
@@ -111,7 +138,12 @@ impl NamespaceOps {
         top: Option<&'a FsPath>,
     ) -> BoxFuture<'a, Result<BatchReport>> {
         Box::pin(async move {
-            let mut report = BatchReport::default();
+            let mut report = BatchReport {
+                started: SystemClock.now(),
+                results: HashMap::new(),
+                dirs: BTreeSet::new(),
+                pages: Vec::new(),
+            };
             let paths = targets.iter().map(|target| target.path.clone());
             let responses = self.query_all(paths.collect()).await;
             let mut by_mount = BTreeMap::<MountId, Vec<(usize, Option<FileStatus>)>>::new();
@@ -180,6 +212,8 @@ impl NamespaceOps {
                     key,
                     status,
                     object: None,
+                    check: DeleteCheck::Head,
+                    is_unchecked: false,
                 });
             }
         }
@@ -198,6 +232,7 @@ impl NamespaceOps {
             namespace: self,
             mounted: Arc::clone(&mounted),
             report,
+            spared: Vec::new(),
         };
         batch.run(items, top).await
     }
@@ -236,45 +271,98 @@ impl MountBatch<'_> {
     async fn run(&mut self, mut items: Vec<Item>, top: Option<&FsPath>) -> Result<()> {
         let namespace = self.namespace;
         let leaving = HashSet::from_iter(items.iter().map(|item| item.target.path_key()));
-        let mut checked = Vec::new();
-        let mut unlisted = Vec::new();
+        let mut remaining = Vec::new();
         let mut lists = self.mounted.ufs.capabilities().lists_trees;
         while lists {
             let Some(page) = self.list(&mut items, top, &leaving).await? else {
                 break;
             };
             let rest = items.split_off(items.partition_point(|item| page.covers(&item.key)));
-            let covered = std::mem::replace(&mut items, rest);
+            let mut covered = std::mem::replace(&mut items, rest);
             let is_dense = covered.len() >= MIN_KEYS_PER_PAGE;
             lists = is_dense && items.len() >= MIN_KEYS_PER_PAGE;
-            let has_seconds_only = page.objects.values().all(has_whole_seconds);
-            let is_ambiguous = |item: &Item| {
-                let object = item.object.as_ref().filter(|_| has_seconds_only);
-                object.is_some_and(|it| it.version.stamp.is_listed() && is_recent(it))
-            };
-            let (ambiguous, covered): (Vec<_>, Vec<_>) =
-                covered.into_iter().partition(is_ambiguous);
-            unlisted.extend(ambiguous);
             self.report.pages.push(page);
             if is_dense {
-                let listed = |it: &ObjectEntry| DeleteCheck::Listing(it.version.clone());
-                self.delete(covered, listed).await?;
+                for item in &mut covered {
+                    if let Some(object) = &item.object {
+                        item.check = DeleteCheck::Listing(object.version.clone());
+                    }
+                }
+                self.delete(covered).await?;
             } else {
-                checked = covered;
+                remaining = covered;
             }
         }
-        unlisted.extend(items);
-        if !unlisted.is_empty() {
+        let (known, unknown): (Vec<_>, Vec<_>) = items.into_iter().partition(Item::is_known_file);
+        remaining.extend(known.into_iter().map(|item| Item {
+            is_unchecked: true,
+            ..item
+        }));
+        if !unknown.is_empty() {
             let seen = namespace.metadata.applied_index().await?;
-            let mut found = self.head_all(unlisted).await;
+            let mut found = self.head_all(unknown).await;
             self.merge(seen, &mut found, Vec::new()).await?;
-            checked.extend(found);
+            for item in found.iter_mut().filter(|item| self.store_compares(item)) {
+                item.check = DeleteCheck::Precondition;
+            }
+            remaining.extend(found);
         }
-        self.delete(checked, |_| DeleteCheck::Head).await
+        self.delete(remaining).await?;
+        self.delete_spared().await
+    }
+
+    /// Returns whether the store itself compares the version when it deletes the object of `item`.
+    fn store_compares(&self, item: &Item) -> bool {
+        !item.target.is_marker && self.mounted.ufs.capabilities().delete_if == Support::Atomic
+    }
+
+    /// Deletes the objects that effects have spared only because their entries were outdated.
+    async fn delete_spared(&mut self) -> Result<()> {
+        if self.spared.is_empty() {
+            return Ok(());
+        }
+        let seen = self.namespace.metadata.applied_index().await?;
+        let mounted = &self.mounted;
+        // A listing has a more precise time than a `HEAD`.
+        let pages = std::mem::take(&mut self.spared)
+            .into_iter()
+            .map(|item| async move {
+                let page = KeyPage::fetch(mounted, item.key.as_str(), &item.key, Some(1)).await;
+                (item, page)
+            });
+        let pages: Vec<_> = stream::iter(pages)
+            .buffered(BATCH_CONCURRENCY)
+            .collect()
+            .await;
+        let mut outdated = Vec::new();
+        for (item, page) in pages {
+            let result = match page.map(|mut page| page.objects.remove(&item.key)) {
+                Ok(Some(current)) if item.predates_call(&current, self.report.started) => {
+                    outdated.push(Item {
+                        status: None,
+                        object: Some(current),
+                        check: DeleteCheck::Head,
+                        is_unchecked: false,
+                        ..item
+                    });
+                    continue;
+                }
+                Ok(_) => Ok(DeleteOutcome::Deleted),
+                Err(error) => Err(self.namespace.mounts.store_failed(mounted, error)),
+            };
+            self.report.results.insert(item.index, result);
+        }
+        self.merge(seen, &mut outdated, Vec::new()).await?;
+        self.delete(outdated).await?;
+        for replaced_again in std::mem::take(&mut self.spared) {
+            let results = &mut self.report.results;
+            results.insert(replaced_again.index, Ok(DeleteOutcome::Deleted));
+        }
+        Ok(())
     }
 
     /// Lists one page from the first of `items`, and syncs those that it covers. Returns `None` if
-    /// the credentials may not list their prefix.
+    /// one `HEAD` for each costs less, or if the credentials may not list their prefix.
     ///
     /// The page also covers the directories that the deletes can leave empty. Where one has another
     /// object, that is synced too, so that neither this call nor the next lists the directory again.
@@ -306,6 +394,10 @@ impl MountBatch<'_> {
                 }
                 dirs.push(key);
             }
+        }
+        let takes_one_head = |item: &Item| item.is_known_file() || self.store_compares(item);
+        if dirs.is_empty() && items.len() < MIN_KEYS_PER_PAGE && items.iter().all(takes_one_head) {
+            return Ok(None);
         }
         let limit = (items.len() == 1 && dirs.is_empty()).then_some(1);
         let seen = namespace.metadata.applied_index().await?;
@@ -398,24 +490,22 @@ impl MountBatch<'_> {
         Ok(())
     }
 
-    /// Deletes those of `items` that are synced, in one batch. `check` returns how the delete of an
-    /// object compares its version.
-    async fn delete(
-        &mut self,
-        items: Vec<Item>,
-        check: fn(&ObjectEntry) -> DeleteCheck,
-    ) -> Result<()> {
+    /// Deletes those of `items` that are synced or need no check, in one batch.
+    async fn delete(&mut self, items: Vec<Item>) -> Result<()> {
         let namespace = self.namespace;
         let mut commands = Vec::new();
-        for item in items.into_iter().filter(Item::is_synced) {
-            let outcome = match (&item.status, &item.object) {
-                (Some(status), Some(object)) if item.target.accepts(status) => {
-                    let command = delete_command(status, &item.target);
-                    commands.push((command, check(object), item));
+        for item in items
+            .into_iter()
+            .filter(|it| it.is_unchecked || it.is_synced())
+        {
+            let has_object = item.is_unchecked || item.object.is_some();
+            let outcome = match item.status.as_ref().filter(|_| has_object) {
+                Some(status) if item.target.accepts(status) => {
+                    commands.push((delete_command(status, &item.target), item));
                     continue;
                 }
-                (Some(status), Some(_)) => DeleteOutcome::Kept(Box::new(status.clone())),
-                _ => DeleteOutcome::Missing,
+                Some(status) => DeleteOutcome::Kept(Box::new(status.clone())),
+                None => DeleteOutcome::Missing,
             };
             self.report.results.insert(item.index, Ok(outcome));
         }
@@ -424,11 +514,10 @@ impl MountBatch<'_> {
         }
         // The commands count as one proposal, so that a canceled call executes all of their effects.
         Proposal::begin()?.accepted();
-        let proposals = commands
-            .into_iter()
-            .map(|(command, check, item)| async move {
-                (namespace.propose_delete(command, check).await, item)
-            });
+        let proposals = commands.into_iter().map(|(command, item)| async move {
+            let check = item.check.clone();
+            (namespace.propose_delete(command, check).await, item)
+        });
         let proposals = stream::iter(proposals).buffered(BATCH_CONCURRENCY);
         let proposals: Vec<_> = proposals.collect().await;
         let mut by_session = BTreeMap::<SessionId, Vec<StartedDelete>>::new();
@@ -438,6 +527,10 @@ impl MountBatch<'_> {
                 Ok(ProposedDelete::Accepted(Some(started), session)) => {
                     pending.insert(started.effect, item);
                     by_session.entry(session).or_default().push(*started);
+                }
+                // Another task executes the effect, and may find that the entry was outdated.
+                Ok(ProposedDelete::Accepted(None, _)) if item.is_unchecked => {
+                    self.finish(item, Ok(ObjectDeletion::Spared)).await;
                 }
                 Ok(ProposedDelete::Accepted(None, _)) => {
                     self.finish(item, Ok(ObjectDeletion::Deleted)).await;
@@ -460,15 +553,8 @@ impl MountBatch<'_> {
     }
 
     /// Records the result of the effect that deletes the object of `item`.
-    async fn finish(&mut self, item: Item, mut result: Result<ObjectDeletion>) {
+    async fn finish(&mut self, item: Item, result: Result<ObjectDeletion>) {
         self.report.dirs.extend(item.dir());
-        if matches!(result, Ok(ObjectDeletion::Spared)) {
-            match self.is_unchanged(&item).await {
-                Ok(true) => return,
-                Ok(false) => {}
-                Err(error) => result = Err(error),
-            }
-        }
         match &result {
             Ok(deletion) => {
                 let file = item.status.iter().filter(|status| !status.is_dir());
@@ -485,22 +571,14 @@ impl MountBatch<'_> {
             }
             Err(_) => {}
         }
-        let result = result.map(|_| DeleteOutcome::Deleted);
-        self.report.results.insert(item.index, result);
-    }
-
-    /// Returns whether the object that an effect has spared is the one that was listed for `item`.
-    /// A listing has no IDs, so it cannot show that the recorded version had already been rewritten.
-    async fn is_unchanged(&self, item: &Item) -> Result<bool> {
-        let listed = item.object.as_ref().map(|object| &object.version);
-        let Some(listed) = listed.filter(|version| version.stamp.is_listed()) else {
-            return Ok(false);
-        };
-        let page = KeyPage::fetch(&self.mounted, item.key.as_str(), &item.key, Some(1)).await;
-        let page =
-            page.map_err(|error| self.namespace.mounts.store_failed(&self.mounted, error))?;
-        let current = page.objects.get(&item.key).map(|object| &object.version);
-        Ok(current.is_some_and(|it| it == listed && it.stamp == listed.stamp))
+        let is_listed = |object: &ObjectEntry| object.version.stamp.is_listed();
+        let may_be_outdated = item.object.as_ref().is_none_or(is_listed);
+        if may_be_outdated && matches!(result, Ok(ObjectDeletion::Spared)) {
+            self.spared.push(item);
+        } else {
+            let result = result.map(|_| DeleteOutcome::Deleted);
+            self.report.results.insert(item.index, result);
+        }
     }
 }
 
@@ -534,12 +612,4 @@ fn delete_command(status: &FileStatus, target: &DeleteTarget) -> Command {
         keep_parent: None,
         version: status.source.as_ref().map(|source| source.version.clone()),
     }
-}
-
-fn has_whole_seconds(object: &ObjectEntry) -> bool {
-    object.modified.millis() % 1000 == 0
-}
-
-fn is_recent(object: &ObjectEntry) -> bool {
-    object.modified.plus(MIN_DISTINCT_AGE) > SystemClock.now()
 }

@@ -1,16 +1,21 @@
 //! P9: the store requests of a batch delete, and the versions that it spares.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::types::meta::Command;
 use arustio_client::{Client, DeleteOutcome, DeleteTarget, FileSystem as _};
-use arustio_testkit::s3::S3Operation;
+use arustio_testkit::s3::{Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use futures::future::{AbortHandle, Abortable};
 use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::ObjectStore as _;
 
 use crate::client::clients::{FileSystemExt as _, PROFILES, client_with_hook};
+use crate::client::freshness::set_interval;
 
 const BYTES: &str = "the same bytes";
 /// The time after which a listing of the test store shows another modification time.
@@ -32,6 +37,16 @@ async fn delete_all(fs: &Client, keys: &[String]) {
     }
 }
 
+async fn delete_without_pruning(fs: &Client, keys: &[String]) {
+    let target = |key| DeleteTarget::file(p(&format!("/data/{key}")));
+    for outcome in fs
+        .delete_files(keys.iter().map(target).collect(), None)
+        .await
+    {
+        assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
+    }
+}
+
 /// Returns the number of listings, `HEAD`s and other store requests since the last call.
 fn requests(cluster: &TestCluster) -> [u64; 3] {
     let stats = cluster.s3.stats().snapshot_and_reset();
@@ -43,7 +58,7 @@ fn requests(cluster: &TestCluster) -> [u64; 3] {
 #[tokio::test]
 async fn p9_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted(profile).await;
         for (origin, count, dirs, expected) in [
             ("listed", 1000, 1, [2, 0, 4]),
             ("listed", 200, 100, [2, 0, 1]),
@@ -80,24 +95,105 @@ async fn p9_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() 
     }
 }
 
+/// Returns a cluster whose metadata does not expire during a test.
+async fn mounted(profile: Profile) -> (TestCluster, Client) {
+    let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+    set_interval(&fs, Duration::from_secs(3_600)).await;
+    (cluster, fs)
+}
+
 #[tokio::test]
-async fn p9_scattered_keys_take_one_listing_and_two_heads_each() {
-    let (cluster, fs) = TestCluster::mounted().await;
-    let all = keys("t", 3000, 1);
-    all.iter().for_each(|key| cluster.put(key, BYTES));
-    let scattered = Vec::from_iter(all.into_iter().step_by(100));
-    fs.write_new("/data/opens-the-store", "").await.unwrap();
-    requests(&cluster);
-    delete_all(&fs, &scattered).await;
-    // The page covers 10 of the 30 keys.
-    assert_eq!(requests(&cluster), [1, 10 + 2 * 20, 1]);
-    assert_eq!(cluster.keys().len(), 2971);
+async fn p9_scattered_keys_take_one_listing_and_a_head_each() {
+    for (profile, is_listed, heads) in [
+        (Profile::Aws, false, 30),
+        (Profile::Minio, true, 30),
+        // The page covers 10 keys. The store ignores `If-Match`, so the others are checked twice.
+        (Profile::Minio, false, 10 + 2 * 20),
+    ] {
+        let (cluster, fs) = mounted(profile).await;
+        let all = keys("t", 3000, 1);
+        all.iter().for_each(|key| cluster.put(key, BYTES));
+        let scattered = Vec::from_iter(all.into_iter().step_by(100));
+        fs.write_new("/data/opens-the-store", "").await.unwrap();
+        if is_listed {
+            fs.sync_all("/data").await;
+        }
+        requests(&cluster);
+        delete_all(&fs, &scattered).await;
+        assert_eq!(requests(&cluster), [1, heads, 1], "{profile:?}");
+        assert_eq!(cluster.keys().len(), 2971);
+    }
+}
+
+#[tokio::test]
+async fn p9_a_run_of_single_deletes_lists_only_for_the_last_key_of_a_directory() {
+    for profile in PROFILES {
+        let (cluster, fs) = mounted(profile).await;
+        let keys = keys("t", 20, 2);
+        keys.iter().for_each(|key| cluster.put(key, BYTES));
+        fs.write_new("/data/opens-the-store", "").await.unwrap();
+        fs.sync_all("/data").await;
+        requests(&cluster);
+        for key in keys.chunks(1) {
+            delete_all(&fs, key).await;
+        }
+        assert_eq!(requests(&cluster), [2, 20, 20], "{profile:?}");
+        assert_eq!(fs.names("/data").await, ["opens-the-store"]);
+    }
+}
+
+#[tokio::test]
+async fn p9_an_outdated_entry_does_not_keep_its_object_from_being_deleted() {
+    for profile in PROFILES {
+        let (cluster, fs) = mounted(profile).await;
+        for count in [1, 5] {
+            for bytes in [BYTES, "new"] {
+                let keys = keys("t", count, 1);
+                for key in &keys {
+                    fs.write_new(&format!("/data/{key}"), BYTES).await.unwrap();
+                    cluster.put(key, bytes);
+                }
+                delete_without_pruning(&fs, &keys).await;
+                assert!(cluster.keys().is_empty(), "{profile:?}");
+                assert!(fs.metadata(&format!("/data/{}", keys[0])).await.is_err());
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_the_call() {
+    for profile in PROFILES {
+        let (cluster, fs) = mounted(profile).await;
+        for (top, count, is_known) in [("a", 1, true), ("b", 5, true), ("c", 5, false)] {
+            let keys = keys(top, count, 1);
+            for key in &keys {
+                if is_known {
+                    fs.write_new(&format!("/data/{key}"), BYTES).await.unwrap();
+                } else {
+                    cluster.put(key, BYTES);
+                }
+            }
+            let bucket = cluster.bucket();
+            let first = keys[0].clone();
+            let has_written = AtomicBool::new(false);
+            let hook = move |command: &Command| {
+                if matches!(command, Command::Delete { .. }) && !has_written.swap(true, Relaxed) {
+                    std::thread::sleep(LISTING_PRECISION);
+                    bucket.put(BUCKET, &first, "new");
+                }
+            };
+            delete_without_pruning(&client_with_hook(&cluster, hook).await, &keys).await;
+            assert_eq!(cluster.keys(), keys[..1], "{profile:?}, {top}");
+            assert!(cluster.bucket().delete(BUCKET, &keys[0]));
+        }
+    }
 }
 
 #[tokio::test]
 async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_them() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted(profile).await;
         for count in [1, 5, 30] {
             for (top, bytes) in [("rewritten", BYTES), ("replaced", "new")] {
                 let keys = keys(&format!("{top}{count}"), count, 1);
@@ -122,7 +218,7 @@ async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_
 
 #[tokio::test]
 async fn p7_a_batch_deletes_the_objects_that_were_rewritten_before_it() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted(Profile::Aws).await;
     for count in [1, 30] {
         let keys = keys("t", count, 1);
         for key in &keys {
@@ -136,7 +232,7 @@ async fn p7_a_batch_deletes_the_objects_that_were_rewritten_before_it() {
 
 #[tokio::test]
 async fn p9_the_object_store_deletes_in_batches() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted(Profile::Aws).await;
     let keys = keys("t", 50, 5);
     keys.iter().for_each(|key| cluster.put(key, BYTES));
     fs.write_new("/data/stays", "").await.unwrap();
@@ -148,4 +244,31 @@ async fn p9_the_object_store_deletes_in_batches() {
     assert_eq!(deleted, paths);
     assert_eq!(requests(&cluster), [2, 0, 1]);
     assert_eq!(cluster.keys(), ["stays"]);
+}
+
+#[tokio::test]
+async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_detect() {
+    let (cluster, observer) = mounted(Profile::Aws).await;
+    observer.write_new("/data/key", BYTES).await.unwrap();
+    let (abort, registration) = AbortHandle::new_pair();
+    let bucket = cluster.bucket();
+    let dropped = Arc::new(OnceLock::new());
+    let is_dropped = Arc::clone(&dropped);
+    // The hook runs on a thread of the client.
+    let hook = move |command: &Command| {
+        if matches!(command, Command::Delete { .. }) {
+            abort.abort();
+            is_dropped.wait();
+            bucket.put(BUCKET, "key", BYTES);
+        }
+    };
+    let fs = client_with_hook(&cluster, hook).await;
+    // A condition makes the call check the store first.
+    let target = DeleteTarget::file(p("/data/key")).condition(|_| true);
+    let delete = fs.delete_files(vec![target], None);
+    Abortable::new(delete, registration).await.unwrap_err();
+    dropped.set(()).unwrap();
+    fs.close().await.unwrap();
+    assert_eq!(observer.pending_ops().await, []);
+    assert_eq!(cluster.keys(), ["key"]);
 }

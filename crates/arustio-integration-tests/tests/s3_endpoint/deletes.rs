@@ -253,7 +253,9 @@ async fn p9_a_delete_adds_one_head_and_one_list_and_does_not_sync_the_directory(
     assert_single("/big/dir/f302").await;
     assert!(!fixture.fs.metadata("/big/dir").await.unwrap().loaded);
     assert_eq!(list(&fixture, "big", "").await.len(), 303);
-    assert_single("/big/dir/f301").await;
+    stats.reset();
+    delete(&fixture, "/big/dir/f301").await.success();
+    assert_eq!(requests(&fixture.cluster), [0, 1, 1]);
     fixture.put("/big/a/b/c/only", "").await.success();
     assert_single("/big/a/b/c/only").await;
     fixture.put("/big/a/marker/", "").await.success();

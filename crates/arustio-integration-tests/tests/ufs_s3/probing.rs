@@ -305,7 +305,7 @@ async fn p3_a_batch_delete_spares_the_data_that_replaces_a_marker() {
     let requests = ["a/", "b/"].map(|key| DeleteRequest {
         key: UfsKey::new(key),
         required: Some(ObjectVersion::new("any")),
-        check_with_head: false,
+        check: arustio_ufs::VersionCheck::Listing,
     });
     let replace = async {
         eventually(async || {

@@ -205,7 +205,7 @@ impl UnderFileSystem for Rooted {
         let add_prefix = |request: &DeleteRequest| DeleteRequest {
             key: self.add_prefix(&request.key),
             required: request.required.clone(),
-            check_with_head: request.check_with_head,
+            check: request.check,
         };
         let requests: Vec<_> = requests.iter().map(add_prefix).collect();
         self.inner.delete_batch(&requests, deadline).await

@@ -27,7 +27,8 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::key::{common_prefix, just_before};
 use crate::ufs::{
-    DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsListOptions, batch_delete_unsupported,
+    DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsListOptions, VersionCheck,
+    batch_delete_unsupported,
 };
 
 /// Maximum number of objects per `DeleteObjects` request. MinIO deletes a request's objects
@@ -60,6 +61,7 @@ pub(super) async fn delete_batch(
         at: shared.location(key),
     };
     let should_delete = |request: &DeleteRequest| match current_versions.get(&request.key) {
+        _ if request.check == VersionCheck::StoreOnly => Ok(true),
         // An object that does not exist counts as deleted.
         None => Ok(false),
         Some(found) if found.kind == EntryKind::Marker => Ok(true),
@@ -184,7 +186,7 @@ async fn list_current_versions(
     shared: &Arc<Shared>,
     requests: &[DeleteRequest],
 ) -> Result<Option<HashMap<UfsKey, ObjectEntry>>> {
-    let listed = requests.iter().filter(|request| !request.check_with_head);
+    let listed = (requests.iter()).filter(|request| request.check == VersionCheck::Listing);
     let mut keys: Vec<&UfsKey> = listed.map(|request| &request.key).collect();
     keys.sort_unstable();
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else {
@@ -232,7 +234,12 @@ async fn head_unlisted_stamps(
                     .get(key)
                     .is_some_and(|it| it.version == *required)
         };
-        if request.check_with_head || request.required.as_ref().is_some_and(has_unlisted_stamp) {
+        let needs_head = match request.check {
+            VersionCheck::Listing => request.required.as_ref().is_some_and(has_unlisted_stamp),
+            VersionCheck::Head => true,
+            VersionCheck::StoreOnly => false,
+        };
+        if needs_head {
             keys.push(key.clone());
         }
     }

@@ -12,7 +12,8 @@ use super::scratch::{Scratch, unsupported};
 use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::error::{Result, UfsError};
 use crate::ufs::{
-    ConditionCheck, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UnderFileSystem, WriteMode,
+    ConditionCheck, DeleteRequest, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions,
+    UnderFileSystem, VersionCheck, WriteMode,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions};
 
@@ -27,9 +28,10 @@ pub(crate) enum ConditionTest {
     ReplaceByCopy,
     CopySource,
     Delete,
+    DeleteInBatch,
 }
 
-const CONDITION_TESTS: [(ConditionTest, &str); 8] = [
+const CONDITION_TESTS: [(ConditionTest, &str); 9] = [
     (ConditionTest::Create, "conditional create"),
     (ConditionTest::Replace, "conditional replace"),
     (ConditionTest::CreateByUpload, "conditional create in parts"),
@@ -44,6 +46,10 @@ const CONDITION_TESTS: [(ConditionTest, &str); 8] = [
     ),
     (ConditionTest::CopySource, "copy of a given version"),
     (ConditionTest::Delete, "conditional delete"),
+    (
+        ConditionTest::DeleteInBatch,
+        "conditional delete in a batch",
+    ),
 ];
 
 /// How the store handled one conditional request.
@@ -83,11 +89,11 @@ impl Findings {
     /// Records in `found` which preconditions the store enforces. Fails if it rejects a true one
     /// that clients would send.
     pub(super) fn record(&self, ufs: &dyn UnderFileSystem, found: &mut Capabilities) -> Result<()> {
-        use ConditionOutcome::{Applied, Rejected};
+        use ConditionOutcome::{Applied, NotImplemented, Rejected};
         use ConditionTest::*;
         for finding in self.0.iter().filter(|it| it.if_true == Rejected) {
             let instead = match finding.test {
-                CreateByCopy | ReplaceByCopy => continue,
+                CreateByCopy | ReplaceByCopy | DeleteInBatch => continue,
                 CopySource | Delete => {
                     "it rejects a precondition that is true, so mount it read-only (library: \
                      `readonly`, CLI: --read-only)"
@@ -112,7 +118,12 @@ impl Findings {
         found.complete_if = support(&[CreateByUpload, ReplaceByUpload]);
         found.copy_target_if = support(&[CreateByCopy, ReplaceByCopy]);
         found.copy_source_if = support(&[CopySource]);
-        found.delete_if = support(&[Delete]);
+        let lacks_batches = |it: &Finding| it.test == DeleteInBatch && it.if_true == NotImplemented;
+        found.delete_if = if self.0.iter().any(lacks_batches) {
+            support(&[Delete])
+        } else {
+            support(&[Delete, DeleteInBatch])
+        };
         Ok(())
     }
 }
@@ -230,11 +241,20 @@ impl Scratch<'_> {
                     options.condition_check = ConditionCheck::StoreOnly;
                     self.ufs.delete(&key, options).await.map(drop)
                 }
+                DeleteInBatch => self.delete_in_batch(&key, required).await,
             };
             match result {
                 Ok(()) => Ok(ConditionOutcome::Applied),
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
                     Ok(ConditionOutcome::NotImplemented)
+                }
+                // Single deletes replace a batch that fails, so this only shows no enforcement.
+                Err(error)
+                    if test == DeleteInBatch
+                        && !error.is_transient()
+                        && !is_failed_precondition(&error) =>
+                {
+                    Ok(ConditionOutcome::Applied)
                 }
                 Err(error) if !is_failed_precondition(&error) => Err(error),
                 Err(_) if self.version(&key).await? == before => Ok(ConditionOutcome::Rejected),
@@ -242,6 +262,19 @@ impl Scratch<'_> {
             }
         }
         .boxed()
+    }
+
+    /// Deletes the version `required` of `key` together with a missing key, since a batch needs two.
+    async fn delete_in_batch(&self, key: &UfsKey, required: &ObjectVersion) -> Result<()> {
+        let missing = UfsKey::new(&format!("{key}-missing"));
+        let batch = [(key.clone(), Some(required.clone())), (missing, None)];
+        let batch = batch.map(|(key, required)| DeleteRequest {
+            key,
+            required,
+            check: VersionCheck::StoreOnly,
+        });
+        let results = self.ufs.delete_batch(&batch, self.deadline).await?;
+        results.into_iter().take(1).try_for_each(|it| it.map(drop))
     }
 
     /// Writes `key` in one part. `current` is its version if `mode` is meant to fail.

@@ -75,7 +75,7 @@ impl Scratch<'_> {
         let requests = [(source, version), (target, copied)].map(|(key, version)| DeleteRequest {
             key,
             required: Some(version),
-            check_with_head: false,
+            check: crate::VersionCheck::Listing,
         });
         let deleted = delete_many(self.ufs, stream::iter(requests).boxed(), self.deadline);
         for deleted in deleted.collect::<Vec<_>>().await {

@@ -327,7 +327,7 @@ pub async fn deletes_enforce_preconditions(fixture: &StoreUnderTest) {
     let requests = requests.map(|(name, version)| DeleteRequest {
         key: fixture.key(&format!("delete/{name}")),
         required: Some(version),
-        check_with_head: false,
+        check: crate::VersionCheck::Listing,
     });
     let requests = futures::stream::iter(requests).boxed();
     let many = delete_many(&*fixture.ufs, requests, DEADLINE);
