@@ -87,6 +87,14 @@ fn output(data: &Path, extra_args: &[&str]) -> Output {
 }
 
 #[test]
+fn does_not_use_transparent_huge_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(dir.path());
+    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.child.id())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
+
+#[test]
 fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
     let dir = tempfile::tempdir().unwrap();
     for signal in [Signal::TERM, Signal::INT] {
