@@ -4,8 +4,9 @@
 //! directory. Sizes and versions come from the server: a listing sends a `HEAD` request for each
 //! file, and a read checks the `ETag` of its response.
 //!
-//! A listing omits a file only if the server's response is definite and concerns that file. Any other
-//! failure fails the listing, because the namespace removes the files that a listing omits.
+//! A listing omits a file only if the server's response concerns that file, and is definite or keeps
+//! recurring. Any other failure fails the listing, because the namespace removes the files that a
+//! listing omits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +40,11 @@ use crate::uri::Scheme;
 const LIST_PAGE_SIZE: usize = 128;
 /// Maximum number of concurrent `HEAD` requests to a server.
 const HEAD_CONCURRENCY: usize = 16;
+/// The number of consecutive attempts at a page in which a file must get a server error before it is
+/// omitted. With their backoff, they take a few seconds.
+const FAILURES_BEFORE_OMISSION: u32 = 6;
+/// Server errors count as an outage if they affect several files, and more than one in this many.
+const FILES_PER_BROKEN_FILE: usize = 32;
 
 /// The provider for `https://HOST/PATH` URIs, which refer to a manifest.
 #[derive(Debug, Clone, Copy, Default)]
@@ -81,6 +87,7 @@ impl UfsProvider for HttpsProvider {
             manifest: Mutex::default(),
             head_permits: Semaphore::new(HEAD_CONCURRENCY),
             rejects_head: AtomicBool::new(false),
+            failures: Mutex::default(),
         }))))
     }
 }
@@ -103,6 +110,8 @@ struct Site {
     head_permits: Semaphore,
     /// Whether a `GET` has succeeded where a `HEAD` had not. Only `GET` is used from then on.
     rejects_head: AtomicBool,
+    /// The number of consecutive listings in which each file, unlike its neighbors, had a server error.
+    failures: Mutex<BTreeMap<UfsKey, u32>>,
 }
 
 impl Site {
@@ -223,11 +232,26 @@ impl Site {
         for key in keys {
             match self.stat(key).await {
                 Ok(Some(_)) => return Ok(true),
-                Err(error) if !is_definite(&error) => return Err(error),
+                Err(error) if !may_concern_one_file(&error) => return Err(error),
                 Ok(None) | Err(_) => {}
             }
         }
         Ok(false)
+    }
+
+    /// Records which `keys` of a page have had a server error. Returns whether all of those, which
+    /// are `failed`, keep having one. An outage starts the count again.
+    fn are_broken(&self, keys: &[UfsKey], failed: &[&UfsKey], is_serving: bool) -> bool {
+        let is_outage = !is_serving || failed.len() > (keys.len() / FILES_PER_BROKEN_FILE).max(1);
+        let mut failures = self.failures.lock();
+        for key in keys {
+            let count = failures.remove(key).unwrap_or_default();
+            if !is_outage && failed.contains(&key) {
+                failures.insert(key.clone(), count.saturating_add(1));
+            }
+        }
+        let is_broken = |key: &&UfsKey| failures.get(*key) >= Some(&FAILURES_BEFORE_OMISSION);
+        failed.iter().all(is_broken)
     }
 
     fn entry(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
@@ -327,11 +351,13 @@ impl FileSource for Site {
         let keys: Vec<UfsKey> = found.into_iter().map(|(key, ())| key.clone()).collect();
         let stats = keys.iter().map(|key| async move {
             match self.stat(key).await {
-                Err(error) if !is_definite(&error) => Err(error),
+                Err(error) if !may_concern_one_file(&error) => Err(error),
                 result => Ok(result),
             }
         });
         let mut first_error = None;
+        let mut server_error = None;
+        let mut failed = Vec::new();
         for (key, result) in keys.iter().zip(try_join_all(stats).await?) {
             let reason = match result {
                 Ok(Some(entry)) => {
@@ -339,6 +365,11 @@ impl FileSource for Site {
                     continue;
                 }
                 Ok(None) => "it is in the manifest, but not on the server",
+                Err(error) if !is_definite(&error) => {
+                    server_error.get_or_insert(error);
+                    failed.push(key);
+                    "it is in the manifest, but the server keeps failing requests for it"
+                }
                 Err(error) => {
                     first_error.get_or_insert(error);
                     "it is in the manifest, but the server rejects requests for it, or sends no \
@@ -349,13 +380,16 @@ impl FileSource for Site {
             page.skipped.push(Skipped { name, reason });
         }
         let readable = page.entries.last().map(|entry| &entry.key);
-        if let Some(error) = first_error
-            && !self.serves_any(&manifest, readable).await?
-        {
-            return Err(error);
-        }
-        Ok(page)
+        let error = server_error.or(first_error);
+        let is_serving = error.is_none() || self.serves_any(&manifest, readable).await?;
+        let may_omit = self.are_broken(&keys, &failed, is_serving) && is_serving;
+        error.filter(|_| !may_omit).map_or(Ok(page), Err)
     }
+}
+
+/// Returns whether `error` can be the fault of one file, unlike a timeout or a rate limit.
+fn may_concern_one_file(error: &UfsError) -> bool {
+    is_definite(error) || matches!(error, UfsError::Unavailable { .. })
 }
 
 /// Returns whether `error` is a response that a retry would not change.

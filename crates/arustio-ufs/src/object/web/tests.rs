@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::fetch::{Fetcher, Target, follow, parse_url};
 use super::scope::AddressScope;
 use crate::error::{KeyLocation, Result, UfsError};
+use crate::provider::UfsProvider as _;
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
 use crate::testing::tls::{CA_PEM, tls_endpoint};
 use crate::testing::web_server::FakeWebServer;
@@ -485,17 +486,51 @@ async fn u3_listing_skips_and_reports_a_file_that_cannot_be_read() {
 #[tokio::test]
 async fn listing_fails_instead_of_omitting_a_file_that_may_still_be_readable() {
     let server = server().await;
-    let ufs = open(&request(&server, SITE, &[]));
     for status in ["408", "429", "500", "502", "503"] {
+        let ufs = open(&request(&server, SITE, &[]));
         server.state().overrides = [("/data/z".to_owned(), status.to_owned())].into();
         let error = list(&*ufs, UfsListOptions::all("")).await.unwrap_err();
         assert!(error.is_transient(), "{status}: {error}");
     }
+    let ufs = open(&request(&server, SITE, &[]));
     // A firewall that blocks this client denies every file.
     let denied = FILES.map(|(path, _)| (format!("/data/{path}"), "403".to_owned()));
     server.state().overrides = denied.into();
     let listed = list(&*ufs, UfsListOptions::level("dir/")).await;
     assert_fails(listed, &["the files must be public"]);
+}
+
+#[tokio::test]
+async fn u3_listing_skips_a_file_that_keeps_failing_but_not_an_outage() {
+    let server = server().await;
+    let request = request(&server, SITE, &[]);
+    // Without the registry's retries, each listing is one attempt.
+    let ufs = super::HttpsProvider.open(&request).unwrap();
+    let fail = |paths: &[&str]| {
+        let failing = paths
+            .iter()
+            .map(|it| (format!("/data/{it}"), "500".to_owned()));
+        server.state().overrides = failing.collect();
+    };
+    let count_failures = async |prefix| {
+        let mut failures = 0;
+        while failures < 10 && list(&*ufs, UfsListOptions::all(prefix)).await.is_err() {
+            failures += 1;
+        }
+        failures
+    };
+    fail(&["a"]);
+    assert_eq!(count_failures("").await, 5);
+    assert_eq!(count_failures("a").await, 0);
+    let listed = list(&*ufs, UfsListOptions::all("")).await.unwrap();
+    assert_eq!(listed.len(), FILES.len() - 1);
+
+    fail(&["a", "z"]);
+    assert_eq!(count_failures("").await, 10);
+    fail(&FILES.map(|(path, _)| path));
+    assert_eq!(count_failures("a").await, 10);
+    fail(&["a"]);
+    assert_eq!(count_failures("").await, 5);
 }
 
 #[tokio::test]
