@@ -185,7 +185,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn refresh_for_reader(&self, request: &RefreshRequest) -> Result<RefreshReport> {
         let request = request.clone();
-        self.call(|it| async move { it.ufs_sync.refresh_for_reader(&request).await })
+        self.call(|it| async move { it.read.refresh_for_reader(request).await })
             .await
     }
 

@@ -322,6 +322,7 @@ impl<'a> KeyWalk<'a> {
         ListingHint {
             walk_depth: top.map(|top| top.path.depth()),
             name_prefix: name_prefix.to_owned(),
+            ..ListingHint::default()
         }
     }
 

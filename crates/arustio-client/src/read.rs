@@ -24,6 +24,7 @@ mod delegated;
 mod fallback;
 pub(crate) mod fetch;
 mod fill_coalescer;
+mod for_reader;
 pub(crate) mod load;
 mod on_demand;
 pub(crate) mod open_content;
@@ -41,6 +42,7 @@ use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceOps;
+use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 
@@ -65,6 +67,8 @@ pub(crate) struct ReadPath {
     config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
     consecutive_misses: AtomicU64,
+    /// Limits the bytes that a server is fetching for the lookups of readers.
+    reader_fills: Budget,
 }
 
 impl ReadPath {
@@ -87,6 +91,7 @@ impl ReadPath {
             tasks,
             config,
             consecutive_misses: AtomicU64::new(0),
+            reader_fills: Budget::new(for_reader::MAX_FILL_BYTES),
         }
     }
 

@@ -17,6 +17,7 @@
 //! - [`outage`] detects that a store does not respond.
 //! - [`by_key`] finds a file with the request that reads it.
 //! - [`free_path`] proves that a file can be created at a path.
+//! - [`free_parents`] checks its unknown directories, with the listings of [`key_window`].
 //! - [`order`] converts between key order and name order.
 //! - [`new_paths`] remembers the directories that this client is populating.
 //! - [`report`] finds keys that are not valid paths (U3).
@@ -26,7 +27,9 @@
 
 mod by_key;
 mod delegated;
+mod free_parents;
 mod free_path;
+mod key_window;
 pub(crate) mod keys;
 pub(crate) mod links;
 pub(crate) mod listing;
@@ -50,7 +53,7 @@ use arustio_types::meta::command::Proof;
 use arustio_types::meta::merge::{KeyRange, LeafDirectory, Merge, MergeEntry, MergeReport};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::{Persistence, is_within};
-use arustio_types::meta::store_access::RefreshScope;
+use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncLookup, SyncPlan, SyncTarget};
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, ObjectHeaders};
@@ -171,6 +174,8 @@ struct EntryCheck {
     accepts_object: bool,
     /// Whether to wait for another client's sync, instead of relying on it.
     waits: bool,
+    /// Whether a listing of the neighbors of a known entry may replace its check.
+    may_list: bool,
 }
 
 impl EntryCheck {
@@ -180,6 +185,7 @@ impl EntryCheck {
             headers,
             accepts_object: false,
             waits: true,
+            may_list: true,
         }
     }
 }
@@ -288,6 +294,7 @@ impl UfsSync {
         {
             return Ok(SyncOutcome::Unchanged);
         }
+        let credit = self.known_file_credit.get().filter(|_| !status.is_dir());
         if !mounted.is_reader() {
             let Some(dir) = self.parent_inode(status, &parent).await? else {
                 return Ok(SyncOutcome::Updated);
@@ -298,8 +305,8 @@ impl UfsSync {
                 LookupKind::File
             };
             let mut lookup = self.lookup(&mounted, &status.path, kind, check.max_age);
-            let credit = self.known_file_credit.get();
-            let credit = credit.filter(|_| kind == LookupKind::File && lookup.unit.is_some());
+            lookup.unit.take_if(|_| !check.may_list);
+            let credit = credit.filter(|_| lookup.unit.is_some());
             let spent = credit.filter(|credit| credit.try_spend());
             lookup.unit.take_if(|_| credit.is_some() && spent.is_none());
             let synced = self.sync_entry(&mounted, dir, lookup, Some(status), check);
@@ -320,7 +327,15 @@ impl UfsSync {
             HeaderCheck::Record if !force => RefreshScope::Headers,
             _ => entry_scope(force),
         };
-        self.delegate(mount, &status.path, scope).await?;
+        let spent = credit.filter(|credit| credit.try_spend());
+        let hint = ListingHint {
+            skips_neighbors: credit.is_some() && spent.is_none(),
+            ..ListingHint::default()
+        };
+        let report = self.delegate_with(mount, &status.path, scope, hint).await?;
+        if let Some(credit) = spent.filter(|_| !report.listed_neighbors) {
+            credit.refund();
+        }
         Ok(SyncOutcome::Updated)
     }
 

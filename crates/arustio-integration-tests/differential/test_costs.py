@@ -49,6 +49,14 @@ def read_known_keys(side):
     return [get(side.s3, side.bucket, key) for key in KEYS]
 
 
+def read_footers(side):
+    return [get(side.s3, side.bucket, key, Range="bytes=-8") for key in KEYS]
+
+
+def read_if_changed(side):
+    return [get(side.s3, side.bucket, key, IfNoneMatch='"other"') for key in KEYS]
+
+
 def list_and_read(side):
     return [get(side.s3, side.bucket, key) for key in list_tree(side)]
 
@@ -76,6 +84,7 @@ def fsspec_pipe(side):
     "workload",
     [
         *(list_tree, list_each_directory, read_known_keys, list_and_read),
+        *(read_footers, read_if_changed),
         *(put_new_keys, put_into_new_directories, fsspec_find_and_cat, fsspec_pipe),
     ],
 )
@@ -139,13 +148,12 @@ def test_a_lone_request_adds_one_list_and_one_head_for_each_key(servers, kind, w
     assert through.price <= direct.price_limit_of_lone_requests, report
 
 
-def test_an_fsspec_write_adds_what_the_list_of_differences_allows(servers, kind):
+def test_an_fsspec_write_checks_unknown_directories_with_one_list(servers, kind):
     def workload(side):
         side.file_system().pipe_file(f"{side.bucket}/a/b/old", b"new")
 
     direct, through, report = measure(servers.pair(kind, {"a/b/old": {}}), workload)
-    extra = 2 * INTENDED["keys-are-paths"]["extra_price_per_directory"]
-    assert through.price <= direct.price_limit_of_lone_requests + extra, report
+    assert through.price <= direct.price_limit_of_lone_requests, report
 
 
 @pytest.mark.parametrize(("name", "size"), [("small", 1000), ("large", MIB)])
@@ -169,3 +177,13 @@ def test_a_large_object_is_transferred_once(servers, kind, size):
         return get(side.s3, side.bucket, "old") == data
 
     measure(servers.pair(kind, {"old": {"Body": data}}), workload)
+
+
+@pytest.mark.parametrize("size", [17 * MIB, pytest.param(65 * MIB, marks=pytest.mark.full)])
+def test_a_large_object_after_a_small_one_is_transferred_once(servers, kind, size):
+    objects = {"small": {"Body": b"small"}, "large": {"Body": random_bytes(size)}}
+
+    def workload(side):
+        return [get(side.s3, side.bucket, key) == objects[key]["Body"] for key in objects]
+
+    measure(servers.pair(kind, objects), workload)

@@ -179,6 +179,7 @@ impl ReaderRefresher {
             RefreshScope::ExpiredEntry
             | RefreshScope::Entry
             | RefreshScope::Link(_)
+            | RefreshScope::Key(_)
             | RefreshScope::Headers => &self.lookups,
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => &self.listings,
         };

@@ -319,7 +319,7 @@ impl Connection {
                         let client = client.clone();
                         let path = path.clone();
                         async move {
-                            let options = read_options(KeyRequest::Head);
+                            let options = read_options(crate::read::key_request(offset, length));
                             let file = client.open_with(&FsPath::new(&path)?, options).await;
                             file.map(Arc::new)
                         }

@@ -150,13 +150,20 @@ pub(crate) async fn open_for_range(
     length: Option<u64>,
 ) -> Result<Box<dyn FileReader>, FsError> {
     let is_whole = offset == 0 && length.is_none();
-    let request = if is_whole {
-        KeyRequest::Get
-    } else {
-        KeyRequest::Head
-    };
-    let options = read_options(request).revalidate(is_whole);
+    let options = read_options(key_request(offset, length)).revalidate(is_whole);
     client.open_with(path, options).await
+}
+
+/// Returns the request that finds an unknown file, and reads a range of it.
+pub(crate) fn key_request(offset: i64, length: Option<u64>) -> KeyRequest {
+    match u64::try_from(offset) {
+        Ok(0) if length.is_none() => KeyRequest::Get,
+        Ok(start) => KeyRequest::GetRange {
+            start,
+            end: length.map_or(u64::MAX, |length| start.saturating_add(length)),
+        },
+        Err(_) => KeyRequest::GetSuffix(offset.unsigned_abs()),
+    }
 }
 
 /// Returns the options of every read. It follows links, and finds an unknown file with `request`.

@@ -1,6 +1,7 @@
 //! The state of one request, which the endpoint, the access check and the operation share.
 
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use arustio_client::{Client, FileReader};
@@ -48,6 +49,8 @@ pub struct S3Peer {
 pub(crate) struct Resources {
     pub(crate) limits: PortLimits,
     pub(crate) cached_reads: CachedReads,
+    /// Whether the latest conditional read needed its object's data.
+    pub(crate) last_condition_passed: AtomicBool,
     /// The tasks that abort the uploads of failed and canceled requests.
     pub(crate) cleanup: TaskTracker,
 }

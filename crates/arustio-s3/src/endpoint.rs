@@ -77,6 +77,7 @@ impl Endpoint {
         }
         let resources = Resources {
             cached_reads: CachedReads::default(),
+            last_condition_passed: false.into(),
             limits,
             cleanup: TaskTracker::new(),
         };

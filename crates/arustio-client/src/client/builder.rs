@@ -416,7 +416,8 @@ impl Builder {
                 Arc::clone(&entropy),
                 config.sync.clone(),
             )
-            .for_client(self.kind),
+            .for_client(self.kind)
+            .for_reads(&config.read),
         );
         let effects = EffectRunner::start(
             RunnerServices {

@@ -9,12 +9,13 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::MoveProgress;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
+pub use arustio_types::meta::store_access::KeyRequest;
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
 
 use super::shard::Shard;
-use arustio_ufs::{ObjectTags, StorageOptions};
+use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 
 use crate::error::FsError;
 use crate::setters;
@@ -119,6 +120,10 @@ pub struct CreateOptions {
     /// The encryption, storage class and checksum of the object. An encryption, or another class than
     /// `STANDARD`, fails with `Unsupported` outside S3 stores.
     pub storage: StorageOptions,
+    /// For the completion of a multipart upload: the parts that `list_parts` or `upload_part` have
+    /// returned for it, in ascending order. They save a listing.
+    #[doc(hidden)]
+    pub stored_parts: Option<Arc<[PartInfo]>>,
 }
 
 setters!(CreateOptions {
@@ -225,16 +230,6 @@ setters!(StatOptions {
     resolve_headers: bool,
     guards: Vec<Guard>,
 });
-
-/// The request with which a lookup finds a file in its store; see [`StatOptions::key_request`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyRequest {
-    /// A `HEAD`.
-    Head,
-    /// A `GET`, whose body serves a read of the whole file that this client starts immediately.
-    /// A `HEAD` is sent instead unless the file is likely to be small.
-    Get,
-}
 
 /// Options for [`FileSystem::list`](crate::FileSystem::list). The default lists all direct entries
 /// of the directory.

@@ -219,6 +219,15 @@ impl ReadAhead {
                 continue;
             }
             let mut end = window.request_end(offset, config);
+            // Splitting the response to a lookup would waste the bytes that are in flight.
+            if held == 0
+                && offset == window.bounds.start
+                && end < window.bounds.end
+                && let Some(unread) = self.fetcher.content.unread_range(read_path)
+                && unread.contains(&offset)
+            {
+                end = unread.end.clamp(end, window.bounds.end);
+            }
             if let Some((next, _)) = state.segments.range(offset..end).next() {
                 end = *next;
             }

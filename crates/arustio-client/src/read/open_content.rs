@@ -80,7 +80,7 @@ impl StoredObject {
             range,
             required: Some(self.source.version.clone()),
             noncurrent: self.noncurrent,
-            is_whole: false,
+            ..UfsReadOptions::default()
         }
     }
 }
@@ -140,6 +140,12 @@ impl OpenContent {
     /// Returns the last known location of the content in the store.
     pub(super) fn object(&self) -> StoredObject {
         self.object.lock().clone()
+    }
+
+    /// Returns the bytes in the response with which a lookup found this object, if it is still unread.
+    pub(super) fn unread_range(&self, read_path: &ReadPath) -> Option<Range<u64>> {
+        let key = &self.object().source.key;
+        read_path.ufs_sync.unread_range(self.mounted.id(), key)
     }
 
     /// Returns whether `entry`, the store's response to a request for `requested`, describes that

@@ -72,7 +72,10 @@ impl ReadPath {
         let is_confirmed = options.revalidate && was_just_checked();
         let content = OpenContent::new(self, status).await?;
         self.audit_open(&content.status).await?;
-        if is_confirmed {
+        let may_be_delegated = content.mounted.is_reader();
+        let read_by_server = may_be_delegated.then(|| self.ufs_sync.take_server_read(path));
+        let read_by_server = read_by_server.flatten();
+        if is_confirmed || read_by_server.is_some() {
             content.confirm();
         }
         let mut pinned = Pinned::new(content);
@@ -83,7 +86,12 @@ impl ReadPath {
             // A caller that specifies a version must never get another one.
             pinned.switches_left = 0;
         }
-        Ok(self.reader(pinned))
+        let reader = self.reader(pinned);
+        if let Some(bytes) = read_by_server {
+            Counters::add(&reader.0.counters.ufs_requests, 1);
+            Counters::add(&reader.0.counters.ufs_bytes, bytes);
+        }
+        Ok(reader)
     }
 
     /// Records in the audit log that this client reads the file `status`, if its mount has

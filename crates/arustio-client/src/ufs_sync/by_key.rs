@@ -5,11 +5,11 @@
 //! therefore costs one request, as it does in the store. Like any lone lookup (R3), it does not find
 //! a directory that hides the file, unless the object is empty.
 //!
-//! A large file is read in parts, so the body of its lookup would be wasted. A lookup therefore sends
-//! a `GET` only if the previous file with the same extension was small.
+//! A large file is read faster in parts than from that one response. A lookup therefore requests many
+//! bytes only if the previous file with the same extension was small.
 
 use std::collections::HashMap;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU64, NonZeroUsize};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,9 @@ use arustio_types::meta::QueryResponse;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncLookup, SyncRequest, SyncTarget};
 use arustio_types::{Classify as _, ErrorKind, FsPath, LogIndex, MountId, UfsKey};
-use arustio_ufs::{ObjectEntry, ReadBody, UfsReadOptions};
-use futures::future::BoxFuture;
+use arustio_ufs::{ObjectEntry, ReadBody, UfsError, UfsReadOptions};
+use futures::future::{BoxFuture, ready};
+use futures::{StreamExt as _, TryStreamExt as _};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -27,14 +28,20 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::probe::{ProbeResult, link_target, merge_for_probe};
 use super::{SyncDir, SyncOutcome, UfsSync, max_age_of_absence};
+use crate::config::ReadConfig;
 use crate::error::Result;
 use crate::fs::KeyRequest;
 use crate::mounts::OpenedMount;
 
-/// The size of the largest body that is retained. By default, a larger file is read in parts.
-const MAX_RETAINED_BYTES: u64 = 16 << 20;
+/// The most bytes that a lookup intends to read. By default, a larger range is read in parts.
+const MAX_SMALL_BYTES: u64 = 16 << 20;
+/// The size of the largest body that is retained. Dropping a body wastes what the sockets have
+/// buffered, up to about 5 MB, which is less than 10% of a larger one.
+const MAX_RETAINED_BYTES: u64 = 64 << 20;
+/// The largest offset that is sent to a store. Stores parse ranges as signed 64-bit numbers.
+const MAX_OFFSET: u64 = 1 << 62;
 /// How long a response holds its connection if the read that should follow never starts.
-const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of missing names, and of extensions, that are remembered. Losing one costs a request.
 const MAX_REMEMBERED_NAMES: NonZeroUsize = NonZeroUsize::new(4_096).unwrap();
 
@@ -52,6 +59,10 @@ pub(super) struct KeyLookups {
     requested: Mutex<LruCache<FsPath, Instant>>,
     /// The extensions whose last file was small enough to be read with one request.
     small_types: Mutex<LruCache<(MountId, String), ()>>,
+    /// When a server read each file into the cache for this reader, and how many bytes.
+    read_by_server: Mutex<LruCache<FsPath, (Instant, u64)>>,
+    /// The alignment to which a read widens a cache miss, or `None` if reads bypass the cache.
+    miss_alignment: Option<u64>,
 }
 
 impl Default for KeyLookups {
@@ -61,11 +72,19 @@ impl Default for KeyLookups {
             missed: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
             requested: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
             small_types: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
+            read_by_server: Mutex::new(LruCache::sparse(MAX_REMEMBERED_NAMES)),
+            miss_alignment: None,
         }
     }
 }
 
 impl UfsSync {
+    /// Sets the configuration of the reads that follow lookups by key.
+    pub(crate) fn for_reads(mut self, config: &ReadConfig) -> Self {
+        self.key_lookups.miss_alignment = config.cache.then(|| config.min_fetch.get());
+        self
+    }
+
     /// Checks the store for the file `path`, whose first missing component `absent` describes, and
     /// adds it to the namespace. Returns `Unchanged` if the store has no such object.
     ///
@@ -84,9 +103,8 @@ impl UfsSync {
             };
             let mounted = self.mounts.mounted(mount).await?;
             if mounted.is_reader() && !force && mounted.check_key_len(path).is_ok() {
-                return self
-                    .delegate_by_key(mount, path, self.reader_credit.try_spend())
-                    .await;
+                let may_list = self.reader_credit.try_spend();
+                return self.find_as_reader(mount, path, request, may_list).await;
             }
             let capabilities = mounted.ufs.capabilities();
             // A web store has only the files that it lists, and checking a directory is free.
@@ -185,32 +203,66 @@ impl UfsSync {
         request: KeyRequest,
     ) -> Result<Option<SyncOutcome>> {
         if mounted.is_reader() {
-            return self
-                .delegate_by_key(mounted.id(), path, false)
-                .await
-                .map(Some);
+            let found = self.find_as_reader(mounted.id(), path, request, false);
+            return found.await.map(Some);
         }
         let sync = || self.sync_by_key(path, absent, request, true);
         self.unless_outage(mounted.id(), path, sync).await
     }
 
-    /// Returns the response with which a lookup found the object `key`, if its body is `range`. The
-    /// caller must check its version.
+    /// Has a server look up `path` for this reader.
+    async fn find_as_reader(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        mut request: KeyRequest,
+        may_list: bool,
+    ) -> Result<SyncOutcome> {
+        if self.key_lookups.miss_alignment.is_none() {
+            request = KeyRequest::Head;
+        }
+        let report = self.delegate_by_key(mount, path, request, may_list).await?;
+        if report.cached_bytes > 0 {
+            let read = (Instant::now(), report.cached_bytes);
+            let reads = &self.key_lookups.read_by_server;
+            reads.lock().put(path.clone(), read);
+        }
+        Ok(if report.exists {
+            SyncOutcome::Updated
+        } else {
+            SyncOutcome::Unchanged
+        })
+    }
+
+    /// Returns how many bytes of `path` a server has just read from the store for this reader.
+    pub(crate) fn take_server_read(&self, path: &FsPath) -> Option<u64> {
+        let (at, bytes) = self.key_lookups.read_by_server.lock().pop(path)?;
+        (at.elapsed() < UNREAD_RESPONSE_TIMEOUT).then_some(bytes)
+    }
+
+    /// Returns the bytes in the response with which a lookup found the object `key`, if it is unread.
+    pub(crate) fn unread_range(&self, mount: MountId, key: &UfsKey) -> Option<Range<u64>> {
+        let unread = self.key_lookups.unread.lock();
+        Some(unread.get(&(mount, key.clone()))?.0.range.clone())
+    }
+
+    /// Returns `range` from the response with which a lookup found the object `key`, if its body
+    /// starts with that range or shortly before it. The caller must check its version.
     pub(crate) fn take_unread_response(
         &self,
         mount: MountId,
         key: &UfsKey,
         range: &Range<u64>,
     ) -> Option<ReadBody> {
-        if range.start > 0 {
+        let object = (mount, key.clone());
+        let mut unread = self.key_lookups.unread.lock();
+        let body = &unread.get(&object)?.0.range;
+        let skipped = range.start.checked_sub(body.start)?;
+        if range.end > body.end || skipped > self.key_lookups.miss_alignment.unwrap_or_default() {
             return None;
         }
-        let (response, _) = self
-            .key_lookups
-            .unread
-            .lock()
-            .remove(&(mount, key.clone()))?;
-        (response.range == *range).then_some(response)
+        let (response, _) = unread.remove(&object)?;
+        Some(narrow(response, range.clone()))
     }
 
     /// Adds `object` to the namespace as the file `path`, with the directories from `absent` down to
@@ -261,7 +313,7 @@ impl UfsSync {
     }
 
     /// Merges `found` as the entry that `absent` describes, and returns whether that was applied.
-    async fn add_entry(
+    pub(super) async fn add_entry(
         &self,
         mounted: &OpenedMount,
         absent: &Absent,
@@ -299,19 +351,22 @@ impl UfsSync {
         let extension = extension.trim_end_matches(|c: char| c.is_ascii_digit());
         let file_type = (mounted.id(), extension.to_owned());
         let small_types = &self.key_lookups.small_types;
-        // Cloud Storage adds headers to a download, so only a `HEAD` shows those of the object.
-        let reads = request == KeyRequest::Get
-            && !mounted.entry.spec.uri.starts_with("gs://")
-            && small_types.lock().contains(&file_type);
-        let found = if reads {
-            self.start_read(mounted, key).await?
-        } else {
-            mounted.ufs.head(&key).await?
+        let alignment = self.key_lookups.miss_alignment.unwrap_or(1);
+        let is_small = match request {
+            KeyRequest::Head | KeyRequest::Get => false,
+            KeyRequest::GetRange { start, end } => end.saturating_sub(start) <= MAX_SMALL_BYTES,
+            KeyRequest::GetSuffix(length) => length <= MAX_SMALL_BYTES,
+        };
+        let is_possible = |options: &UfsReadOptions| {
+            options.suffix.is_none() || mounted.ufs.capabilities().suffix_reads
+        };
+        let options = read_options(request, alignment).filter(is_possible);
+        let found = match options.filter(|_| is_small || small_types.lock().contains(&file_type)) {
+            Some(options) => self.start_read(mounted, key, options).await?,
+            None => mounted.ufs.head(&key).await?,
         };
         match &found {
-            Some(object) if object.size <= MAX_RETAINED_BYTES => {
-                small_types.lock().put(file_type, ())
-            }
+            Some(object) if object.size <= MAX_SMALL_BYTES => small_types.lock().put(file_type, ()),
             Some(_) => small_types.lock().pop(&file_type),
             None => None,
         };
@@ -323,18 +378,15 @@ impl UfsSync {
         &self,
         mounted: &OpenedMount,
         key: UfsKey,
+        options: UfsReadOptions,
     ) -> arustio_ufs::Result<Option<ObjectEntry>> {
-        // With a range, S3 would omit the checksum, and reject the request for an empty object.
-        let options = UfsReadOptions {
-            is_whole: true,
-            ..UfsReadOptions::default()
-        };
         let response = match mounted.ufs.read(&key, options).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(UfsError::InvalidRange { .. }) => return mounted.ufs.head(&key).await,
             response => response?,
         };
         let object = response.entry.clone();
-        if (1..=MAX_RETAINED_BYTES).contains(&object.size) {
+        if (1..=MAX_RETAINED_BYTES).contains(&(response.range.end - response.range.start)) {
             self.retain_response((mounted.id(), key), response);
         }
         Ok(Some(object))
@@ -351,5 +403,49 @@ impl UfsSync {
                 unread.lock().remove(&object);
             }
         });
+    }
+}
+
+/// Returns the read that covers `request` after a cache miss has been widened to `alignment`, or
+/// `None` if it needs no bytes.
+fn read_options(request: KeyRequest, alignment: u64) -> Option<UfsReadOptions> {
+    let mut options = UfsReadOptions::default();
+    match request {
+        KeyRequest::Head => return None,
+        // With a range, S3 would omit the checksum, and reject the request for an empty object.
+        KeyRequest::Get => options.is_whole = true,
+        KeyRequest::GetRange { start, end } if start < end => {
+            let end = end.checked_next_multiple_of(alignment);
+            let end = end.filter(|end| *end <= MAX_OFFSET).unwrap_or(u64::MAX);
+            options.range = Some((start <= MAX_OFFSET).then_some(start - start % alignment)?..end);
+        }
+        KeyRequest::GetSuffix(length @ 1..=MAX_OFFSET) => {
+            options.suffix = NonZeroU64::new(length + (alignment - 1));
+        }
+        KeyRequest::GetRange { .. } | KeyRequest::GetSuffix(_) => return None,
+    }
+    Some(options)
+}
+
+/// Returns `range` of `response`, which must contain it.
+fn narrow(response: ReadBody, range: Range<u64>) -> ReadBody {
+    if response.range == range {
+        return response;
+    }
+    let Range { start, end } = range;
+    let select = move |position: &mut u64, chunk: arustio_ufs::Result<bytes::Bytes>| {
+        let offset = *position;
+        let chunk = chunk.map(|chunk| {
+            *position += chunk.len() as u64;
+            let index = |at: u64| (at.clamp(offset, *position) - offset) as usize;
+            chunk.slice(index(start)..index(end))
+        });
+        ready((offset < end).then_some(chunk))
+    };
+    let body = response.body.scan(response.range.start, select);
+    ReadBody {
+        body: body.try_filter(|chunk| ready(!chunk.is_empty())).boxed(),
+        entry: response.entry,
+        range,
     }
 }

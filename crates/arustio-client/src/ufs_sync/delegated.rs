@@ -88,26 +88,23 @@ impl UfsSync {
         result.map_err(|error| FsError::from_store(error).at(path))?
     }
 
-    /// Requests that a server [look up](Self::sync_by_key) the file `path` with a `HEAD`. A reader has
-    /// no URL for an unknown key, so it cannot send the `GET` itself. With `may_list`, it
-    /// requests a page of the following keys first, which spares their `HEAD` requests.
+    /// Requests that a server [look up](Self::sync_by_key) the file `path`, because a reader has no
+    /// URL for an unknown key. With `may_list`, the server lists a page of the following keys first,
+    /// which leaves their data to the loaders.
     pub(super) async fn delegate_by_key(
         &self,
         mount: MountId,
         path: &FsPath,
+        request: KeyRequest,
         may_list: bool,
-    ) -> Result<SyncOutcome> {
+    ) -> Result<RefreshReport> {
         self.reader_credit.earn(1);
         let hint = ListingHint {
-            walk_depth: may_list.then(|| path.depth()),
+            skips_neighbors: !may_list,
             ..ListingHint::default()
         };
-        let report = self.delegate_with(mount, path, RefreshScope::Headers, hint);
-        Ok(if report.await?.exists {
-            SyncOutcome::Updated
-        } else {
-            SyncOutcome::Unchanged
-        })
+        self.delegate_with(mount, path, RefreshScope::Key(request), hint)
+            .await
     }
 
     /// Requests that a server list `dir`, and returns what changed.
@@ -138,13 +135,13 @@ impl UfsSync {
         let force = scope == RefreshScope::Entry;
         let status = match self.stat_in_mount(request).await? {
             Some(QueryResponse::Status(status)) => status,
-            Some(QueryResponse::Absent(absent)) if scope == RefreshScope::Headers => {
-                return Ok(RefreshReport {
-                    exists: self.find_for_reader(request, absent).await?,
-                    ..RefreshReport::default()
-                });
-            }
             Some(QueryResponse::Absent(absent)) => {
+                if let RefreshScope::Key(key_request) = scope {
+                    return Ok(RefreshReport {
+                        exists: self.find_for_reader(request, key_request, absent).await?,
+                        ..RefreshReport::default()
+                    });
+                }
                 let outcome = if force {
                     Some(self.sync_missing(&absent, true).await?)
                 } else {
@@ -163,15 +160,22 @@ impl UfsSync {
             _ => return Ok(RefreshReport::default()),
         };
         let mut summary = SyncSummary::default();
+        let mut outcome = None;
+        let check = |headers| EntryCheck {
+            may_list: !request.hint.skips_neighbors,
+            ..EntryCheck::new(Duration::ZERO, headers)
+        };
         match scope {
-            RefreshScope::ExpiredEntry => {
-                self.revalidate(&status, HeaderCheck::IfRecorded).await?;
+            RefreshScope::ExpiredEntry | RefreshScope::Key(_) => {
+                let check = check(HeaderCheck::IfRecorded);
+                outcome = self.revalidate_with(&status, check).await?;
             }
             RefreshScope::Entry => {
                 self.refresh(&status, true).await?;
             }
             RefreshScope::Headers => {
-                self.revalidate(&status, HeaderCheck::Record).await?;
+                let check = check(HeaderCheck::Record);
+                outcome = self.revalidate_with(&status, check).await?;
                 if status.headers.is_none() {
                     self.resolve_headers(&status.path).await?;
                 }
@@ -209,14 +213,21 @@ impl UfsSync {
             removed: summary.removed,
             directories: summary.directories,
             unusable: summary.unusable,
+            listed_neighbors: outcome == Some(SyncOutcome::SyncedByPeer),
+            cached_bytes: 0,
         })
     }
 
     /// Executes [`delegate_by_key`](Self::delegate_by_key), and returns whether the file may exist.
-    async fn find_for_reader(&self, request: &RefreshRequest, mut absent: Absent) -> Result<bool> {
+    async fn find_for_reader(
+        &self,
+        request: &RefreshRequest,
+        key_request: KeyRequest,
+        mut absent: Absent,
+    ) -> Result<bool> {
         let mounted = self.mounts.mounted(request.mount).await?;
         let lookup = self.lookup_in_run(&mounted, &absent)?;
-        if request.hint.walk_depth.is_some() && lookup.unit == Some(SyncUnit::Range) {
+        if !request.hint.skips_neighbors && lookup.unit == Some(SyncUnit::Range) {
             let check = EntryCheck::new(max_age_of_absence(&absent), HeaderCheck::Skip);
             let list = || self.sync_entry(&mounted, absent.dir_inode, lookup.clone(), None, check);
             self.unless_outage(request.mount, &request.path, list)
@@ -226,12 +237,12 @@ impl UfsSync {
                 _ => return Ok(true),
             }
         } else if is_within(absent.age, max_age_of_absence(&absent)) {
-            let recheck = self.recheck_by_key(&mounted, &request.path, &absent, KeyRequest::Head);
+            let recheck = self.recheck_by_key(&mounted, &request.path, &absent, key_request);
             return Ok(recheck
                 .await?
                 .is_some_and(|it| it != SyncOutcome::Unchanged));
         }
-        let by_key = Some((&request.path, KeyRequest::Head));
+        let by_key = Some((&request.path, key_request));
         let outcome = self.revalidate_missing(&absent, by_key, false).await?;
         Ok(outcome.is_some_and(|it| it != SyncOutcome::Unchanged))
     }

@@ -37,7 +37,7 @@ const MAX_BATCH_FILES: usize = 128;
 /// the lookups that arrive during it.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The headers from a response, or `None` if the store's responses to a `GET` do not show them.
+/// The headers from a response, or `None` if a loader has reported none.
 type ResponseHeaders = Option<Arc<ObjectHeaders>>;
 
 /// The regular files that this client has recently read from a store.
@@ -115,13 +115,11 @@ impl UfsSync {
         file: &FileStatus,
         headers: ResponseHeaders,
     ) {
-        // Cloud Storage adds headers to a download. In any other store, none means none.
-        let shows_headers = !mounted.entry.spec.uri.starts_with("gs://");
-        let is_useful = file.maybe_link || (shows_headers && file.headers.is_none());
+        let is_useful = file.maybe_link || file.headers.is_none();
         let Some(content) = file.content_id().filter(|_| is_useful) else {
             return;
         };
-        let headers = shows_headers.then(|| headers.unwrap_or_default());
+        let headers = Some(headers.unwrap_or_default());
         let may_record = !mounted.is_reader() || self.is_s3_endpoint;
         let mut state = self.read_headers.state.lock();
         if state.insert(content, headers) && may_record && state.queue.len() < MAX_QUEUED_FILES {

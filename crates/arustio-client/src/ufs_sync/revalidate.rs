@@ -39,8 +39,18 @@ impl UfsSync {
         status: &FileStatus,
         headers: HeaderCheck,
     ) -> Result<bool> {
+        let check = EntryCheck::new(Duration::ZERO, headers);
+        Ok(self.revalidate_with(status, check).await?.is_some())
+    }
+
+    /// Runs `check`, with the maximum age of `status`, if that has expired. Returns its outcome.
+    pub(super) async fn revalidate_with(
+        self: &Arc<Self>,
+        status: &FileStatus,
+        mut check: EntryCheck,
+    ) -> Result<Option<SyncOutcome>> {
         let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
-            return Ok(false);
+            return Ok(None);
         };
         if let Some(credit) = self.known_file_credit.get().filter(|_| !status.is_dir()) {
             credit.earn(1);
@@ -48,26 +58,23 @@ impl UfsSync {
         if !status.is_dir() {
             self.reader_credit.earn(2);
         }
-        if status.mount_point || self.use_if_fresh(status) {
-            return Ok(false);
+        if status.mount_point || self.refresh_ahead_if_fresh(status, check.may_list) {
+            return Ok(None);
         }
-        let mut check = EntryCheck::new(freshness.max_age().unwrap_or_default(), headers);
+        check.max_age = freshness.max_age().unwrap_or_default();
         if check.max_age.is_zero() {
-            return self.sync_known(status, check).await.map(|_| true);
+            return self.sync_known(status, check).await.map(Some);
         }
         if !status.is_dir()
             && self
                 .new_paths
                 .was_empty(mount, status.path.clone(), check.max_age)
         {
-            return Ok(false);
+            return Ok(None);
         }
         check.accepts_object = true;
         let sync = || self.sync_known(status, check).boxed();
-        Ok(self
-            .unless_outage(mount, &status.path, sync)
-            .await?
-            .is_some())
+        self.unless_outage(mount, &status.path, sync).await
     }
 
     /// Revalidates `status` for a read on which a change depends. Neither a large working set nor an
@@ -99,6 +106,10 @@ impl UfsSync {
     /// Returns whether a read can use `status` as it is. If the leader expects more reads after it
     /// expires, also starts revalidating it in the background.
     pub(crate) fn use_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
+        self.refresh_ahead_if_fresh(status, true)
+    }
+
+    fn refresh_ahead_if_fresh(self: &Arc<Self>, status: &FileStatus, may_list: bool) -> bool {
         let Some(freshness) = status.freshness.filter(|known| known.is_fresh()) else {
             return false;
         };
@@ -109,6 +120,7 @@ impl UfsSync {
             let check = EntryCheck {
                 accepts_object: true,
                 waits: false,
+                may_list,
                 ..EntryCheck::new(max_age / 2, HeaderCheck::IfRecorded)
             };
             let this = Arc::clone(self);

@@ -31,10 +31,10 @@ impl ScanCredit {
         Self::new(100, 0, 2_048)
     }
 
-    /// Returns the credit for the lookups by key of a user with only a read grant, each of which costs
-    /// a `HEAD` in addition to the read. That earns one token, and a known file earns two.
+    /// Returns the credit for the lookups by key of a user with only a read grant, each of which earns
+    /// one token. A known file earns two. Pages keep most of a dense data set off the leader's link.
     pub(super) fn for_reader() -> Self {
-        Self::new(50, 2, 64)
+        Self::new(100, 0, 64)
     }
 
     fn new(page_price: u32, initial_pages: u32, max_pages: u32) -> Self {

@@ -548,8 +548,8 @@ async fn a6_a_name_prefix_with_a_slash_removes_no_directory() {
         path: p("/data"),
         scope: RefreshScope::Directory(Duration::ZERO),
         hint: ListingHint {
-            walk_depth: None,
             name_prefix: "set/".to_owned(),
+            ..ListingHint::default()
         },
     };
     cluster

@@ -23,17 +23,17 @@ const RUN: u64 = 40;
 
 /// The requests that the store has received.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Requests {
+pub(crate) struct Requests {
     gets: u64,
-    heads: u64,
-    lists: u64,
-    puts: u64,
+    pub(crate) heads: u64,
+    pub(crate) lists: u64,
+    pub(crate) puts: u64,
     others: u64,
 }
 
 impl Requests {
     /// Returns the requests since the last call.
-    fn take(s3: &Fixture) -> Self {
+    pub(crate) fn take(s3: &Fixture) -> Self {
         let stats = s3.cluster.s3.stats().snapshot_and_reset();
         let gets = stats.requests(S3Operation::GetObject);
         let heads = stats.requests(S3Operation::HeadObject);
@@ -56,7 +56,7 @@ impl Requests {
 }
 
 /// Starts an endpoint whose store has `keys` in the bucket, and whose namespace has none of them.
-async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fixture {
+pub(crate) async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fixture {
     let s3 = Fixture::start().await;
     // A bucket that is not a mount point is revalidated like any directory.
     s3.request("HEAD", "/bucket").send().await.success();
@@ -136,6 +136,74 @@ async fn s15_a_cold_read_of_a_large_object_moves_its_bytes_once() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_large_object_is_read_from_the_response_that_expected_a_small_one() {
+    let s3 = with_unlisted(["small.bin".to_owned()]).await;
+    s3.get("/bucket/small.bin").await.success();
+    let data = pattern(17 * MIB);
+    s3.cluster.put("bucket/large.bin", data.clone());
+    Requests::take(&s3);
+    assert!(s3.get("/bucket/large.bin").await.body == data);
+    let gets = s3.cluster.s3.stats().snapshot().of(S3Operation::GetObject);
+    assert_eq!([gets.requests, gets.bytes_out], [1, data.len() as u64]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_a_range_of_an_unlisted_key_costs_one_request() {
+    let s3 = with_unlisted([]).await;
+    let data = pattern(MIB + 100);
+    let size = data.len();
+    let cases = [
+        ("0-9", 0..10),
+        ("300000-700000", 300_000..700_001),
+        ("1000000-", 1_000_000..size),
+        ("1048570-9999999", 1_048_570..size),
+        ("-8", size - 8..size),
+        ("-400000", size - 400_000..size),
+        ("-9999999", 0..size),
+    ];
+    let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
+    let writer = s3.user_key("writer", &[("/", Access::Write)]).await;
+    for (user, key) in [("reader", reader), ("writer", writer)] {
+        let get = |name: &str, range: &str| {
+            let request = s3.request("GET", &format!("/bucket/{user}/{name}"));
+            request.header("range", &format!("bytes={range}")).key(&key)
+        };
+        let put = |name: &str, data| s3.cluster.put(&format!("bucket/{user}/{name}"), data);
+        put("beyond", data.clone());
+        let beyond = get("beyond", "2000000-2000001").send().await;
+        beyond.assert_error(416, "InvalidRange");
+        for (number, (range, bytes)) in cases.iter().enumerate() {
+            put(&number.to_string(), data.clone());
+            Requests::take(&s3);
+            let response = get(&number.to_string(), range).send().await.success();
+            assert!(response.body == data[bytes.clone()], "{user} {range}");
+            assert_eq!(response.header("x-arustio-cache"), Some("miss"));
+            let stats = s3.cluster.s3.stats().snapshot();
+            let gets = stats.of(S3Operation::GetObject);
+            let heads = stats.requests(S3Operation::HeadObject);
+            assert_eq!([gets.requests, heads], [1, 0], "{user} {range}");
+            assert!(gets.bytes_out <= (bytes.len() + MIB / 2) as u64);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
+    let s3 = with_unlisted((0..2 * RUN).map(|n| n.to_string())).await;
+    for (first, etag, status, gets, heads) in
+        [(0, "\"other\"", 200, RUN, 1), (RUN, "*", 304, 1, RUN - 1)]
+    {
+        for n in first..first + RUN {
+            let get = s3.request("GET", &format!("/bucket/{n}"));
+            let response = get.header("if-none-match", etag).send().await;
+            assert_eq!(response.status, status);
+        }
+        let requests = Requests::take(&s3);
+        assert_eq!([requests.gets, requests.heads], [gets, heads], "{status}");
+    }
+}
+
 #[tokio::test]
 async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
     let keys = ["file", "file/1", "empty/1", "p/q/f"];
@@ -155,17 +223,17 @@ async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
 }
 
 #[tokio::test]
-async fn s15_a_copy_of_an_unlisted_key_adds_three_heads_and_one_list() {
+async fn s15_a_copy_of_an_unlisted_key_adds_two_heads_and_one_list() {
     let s3 = with_unlisted(["a/b/c/source".to_owned()]).await;
     let copy = s3.request("PUT", "/bucket/copy");
     let copy = copy.header("x-amz-copy-source", "/bucket/a/b/c/source");
     copy.send().await.success();
     let requests = Requests::take(&s3);
-    assert!(requests.heads <= 3 && requests.lists <= 1, "{requests:?}");
+    assert!(requests.heads <= 2 && requests.lists <= 1, "{requests:?}");
 }
 
 /// Waits until the fills of an earlier read of `path` have arrived.
-async fn eventually_cached(s3: &Fixture, path: &str) {
+pub(crate) async fn eventually_cached(s3: &Fixture, path: &str) {
     let is_cached = async || {
         let explained = s3.fs.explain(&p(path)).await.unwrap();
         let missing = explained.cost.map_or(0, |cost| cost.store_bytes);
@@ -254,12 +322,10 @@ async fn s15_scattered_new_keys_stop_listing_their_neighbors() {
     send_all(keys.iter().skip(200).step_by(5).map(put), 1).await;
     Requests::take(&s3);
     send_all(keys.iter().skip(50).step_by(5).take(16).map(put), 1).await;
-    let lists = s3
-        .cluster
-        .s3
-        .stats()
-        .snapshot()
-        .of(S3Operation::ListObjectsV2);
+    let stats = s3.cluster.s3.stats().snapshot();
+    let lists = stats.of(S3Operation::ListObjectsV2);
+    // Only a key that relies on a page needs a `HEAD`.
+    assert!(stats.requests(S3Operation::HeadObject) <= 2);
     // A page has over 100 KB. The 16 keys earn one scan, which has up to two pages.
     assert!(
         lists.requests <= 17 && lists.bytes_out < 1 << 20,
@@ -269,8 +335,16 @@ async fn s15_scattered_new_keys_stop_listing_their_neighbors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s15_scattered_files_are_revalidated_individually() {
+    for access in [Access::Read, Access::Write] {
+        check_scattered_revalidation(access).await;
+    }
+}
+
+async fn check_scattered_revalidation(access: Access) {
     let (s3, keys) = with_pages(RUN as u32).await;
-    let read_all = async || send_all(keys.iter().map(|key| s3.request("HEAD", key)), 1).await;
+    let user = s3.user_key("user", &[("/bucket", access)]).await;
+    let head = |key: &String| s3.request("HEAD", key).key(&user);
+    let read_all = async || send_all(keys.iter().map(head), 1).await;
     read_all().await;
     let interval = Duration::from_secs(1);
     let conf = PathConf {
@@ -289,11 +363,11 @@ async fn s15_scattered_files_are_revalidated_individually() {
     eventually(has_expired).await;
     Requests::take(&s3);
     read_all().await;
-    assert_eq!(Requests::take(&s3).lists, 0);
+    assert_eq!(Requests::take(&s3).lists, 0, "{access:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_reader_lists_a_small_table_once_and_checks_scattered_keys_individually() {
+async fn s15_a_run_of_reads_by_a_reader_costs_at_most_half_as_much_again() {
     let key = |n: u64| format!("table/part={n}/file");
     let s3 = with_unlisted((0..RUN).map(key)).await;
     let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
@@ -312,10 +386,7 @@ async fn s15_a_reader_lists_a_small_table_once_and_checks_scattered_keys_individ
     Requests::take(&s3);
     send_all(keys.iter().step_by(2).map(get), 1).await;
     let requests = Requests::take(&s3);
-    assert!(
-        requests.gets == RUN && requests.heads <= RUN && requests.lists <= 2,
-        "{requests:?}"
-    );
+    assert!(requests.price() <= 1.5 * RUN as f64, "{requests:?}");
 }
 
 #[tokio::test]
@@ -348,7 +419,7 @@ async fn s15_a_lone_write_adds_at_most_one_head_and_one_list() {
         copy.send().await.success();
         let requests = Requests::take(&s3);
         assert!(
-            requests.heads <= 3 && requests.lists <= 1,
+            requests.heads <= 2 && requests.lists <= 1,
             "{key}: {requests:?}"
         );
     }

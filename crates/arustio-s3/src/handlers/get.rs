@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use arustio_client::{
     ErrorKind, FileReader, FileStatus, FileSystem as _, KeyRequest, OpenOptions, StatOptions,
@@ -129,6 +130,10 @@ pub(crate) async fn open<T>(
             .key_request(key_request(context));
         let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
         let mut selected = select(&status);
+        if is_conditional(context) {
+            let last_passed = &context.exchange.resources.last_condition_passed;
+            last_passed.store(selected.is_ok(), Ordering::Relaxed);
+        }
         if selected.is_err() && status.headers.is_none() {
             // No read follows, and a `304 Not Modified` has the object's headers too.
             status = Arc::new(find(context, bucket, key, false).await?);
@@ -201,14 +206,31 @@ pub(crate) async fn read(
     Ok((reader.into(), data))
 }
 
-/// Returns the request that looks up an unknown key: a `GET` if all of its body will be needed.
+/// Returns the request that looks up an unknown key: a `GET` of the bytes that will be needed. A
+/// conditional request is expected to need them if the previous one did.
 fn key_request(context: &Context) -> KeyRequest {
-    let is_selective = |name: &HeaderName| name == "range" || name.as_str().starts_with("if-");
-    if context.headers.keys().any(is_selective) {
-        KeyRequest::Head
-    } else {
-        KeyRequest::Get
+    let last_passed = &context.exchange.resources.last_condition_passed;
+    if is_conditional(context) && !last_passed.load(Ordering::Relaxed) {
+        return KeyRequest::Head;
     }
+    match header(&context.headers, "range").map(dto::Range::parse) {
+        None
+        | Some(Ok(dto::Range::Int {
+            first: 0,
+            last: None,
+        })) => KeyRequest::Get,
+        Some(Ok(dto::Range::Int { first, last })) => KeyRequest::GetRange {
+            start: first,
+            end: last.map_or(u64::MAX, |last| last.saturating_add(1)),
+        },
+        Some(Ok(dto::Range::Suffix { length })) => KeyRequest::GetSuffix(length),
+        Some(Err(_)) => KeyRequest::Head,
+    }
+}
+
+fn is_conditional(context: &Context) -> bool {
+    let mut names = context.headers.keys();
+    names.any(|name| name.as_str().starts_with("if-"))
 }
 
 /// Returns whether a request for `range` is one with which clients start to read an object: it

@@ -665,7 +665,7 @@ impl ResumableBody {
                 range: Some(self.position..self.end),
                 required: Some(self.version.clone()),
                 noncurrent: self.noncurrent,
-                is_whole: false,
+                ..UfsReadOptions::default()
             };
             let reopened = self.ufs.open_body(retry_state, &self.key, rest);
             self.body = reopened.await?.body;
@@ -817,6 +817,15 @@ impl ResumedUpload for ManagedResumedUpload {
 
     async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
         self.retry_listing(|| self.inner.select_parts(parts)).await
+    }
+
+    async fn select_known_parts(
+        &self,
+        parts: &[(u32, String)],
+        stored: &[PartInfo],
+    ) -> Result<u64> {
+        self.retry_listing(|| self.inner.select_known_parts(parts, stored))
+            .await
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {

@@ -146,11 +146,33 @@ pub(super) fn range_header(range: &Range<u64>) -> String {
     }
 }
 
+/// Returns the value of the `Range` header for a read with `options`, if it needs one.
+#[cfg(any(feature = "s3", feature = "gcs"))]
+pub(super) fn range_or_suffix_header(options: &crate::ufs::UfsReadOptions) -> Option<String> {
+    let suffix = || options.suffix.map(|length| format!("bytes=-{length}"));
+    options.range.as_ref().map(range_header).or_else(suffix)
+}
+
+/// Returns the range that a response with `headers` must have for a read with `options` of an object
+/// of `size` bytes. `None` is the whole object, with which a store may respond to a suffix.
+#[cfg(any(feature = "s3", feature = "gcs"))]
+pub(super) fn expected_range(
+    options: &crate::ufs::UfsReadOptions,
+    headers: &HeaderMap,
+    size: u64,
+) -> Option<Range<u64>> {
+    let suffix = options.suffix;
+    let suffix = suffix.filter(|_| size > 0 && headers.contains_key("content-range"));
+    let suffix = suffix.map(|length| size.saturating_sub(length.get())..size);
+    options.range.clone().or(suffix)
+}
+
 /// Returns whether a response with `headers` contains exactly `range` of an object of `size` bytes.
 pub(super) fn is_requested_range(headers: &HeaderMap, range: &Range<u64>, size: u64) -> bool {
     let Some(provided) = headers.get("content-range") else {
         return *range == (0..size);
     };
     let last = range.end.saturating_sub(1);
-    provided.as_bytes() == format!("bytes {}-{last}/{size}", range.start).as_bytes()
+    // Stores describe the suffix of an empty object in different ways.
+    size == 0 || provided.as_bytes() == format!("bytes {}-{last}/{size}", range.start).as_bytes()
 }

@@ -27,8 +27,9 @@ use super::checksum::BodyHasher;
 use super::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
 use super::http::client_with;
 use super::messages::{
-    READ_DEADLINE, enforce_body_length, is_requested_range, parse_http_date, quoted_etag,
-    range_header, requested_version_id, total_size, version_from_etag, with_timeout,
+    READ_DEADLINE, enforce_body_length, expected_range, is_requested_range, parse_http_date,
+    quoted_etag, range_or_suffix_header, requested_version_id, total_size, version_from_etag,
+    with_timeout,
 };
 use super::proxy::find_proxy;
 use super::s3_credentials::CredentialChain;
@@ -216,6 +217,7 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         delete_if: Support::Checked,
         atomic_rename: false,
         large_copy: LargeCopy::Parts,
+        suffix_reads: true,
         tags: true,
         identity: IdentityKind::Content,
         write_id: true,
@@ -477,7 +479,7 @@ impl Shared {
     ) -> Result<(ReadBody, HeaderMap)> {
         let mut context = self.context(key, false, PreconditionFailure::Stale);
         let etag = options.required.as_ref().map(quoted_etag);
-        let range = options.range.as_ref().map(range_header);
+        let range = range_or_suffix_header(options);
         context.range = options.range.as_ref().map(|range| (range.start, range.end));
         let etag = etag.map(|etag| ("if-match", etag));
         let has_checksums = self.capabilities().trailing_checksums;
@@ -500,7 +502,8 @@ impl Shared {
         let (parts, body) = response.into_parts();
         let entry =
             self.entry_from_headers(key, &parts.headers, has_checksums && !with_checksum)?;
-        let range = resolve_range(self.location(key), options.range.clone(), entry.size)?;
+        let range = expected_range(options, &parts.headers, entry.size);
+        let range = resolve_range(self.location(key), range, entry.size)?;
         if with_checksum && range != (0..entry.size) {
             // The caller reads an earlier version, which is the start of this object (R8).
             drop(body);

@@ -48,7 +48,7 @@ enum Kind {
 pub(super) struct Window {
     kind: Kind,
     /// The offsets that the stream can cover.
-    bounds: Range<u64>,
+    pub(super) bounds: Range<u64>,
     /// The end of the furthest read.
     pub(super) position: u64,
     /// The end of the window, which never moves backward.

@@ -85,7 +85,7 @@ async fn r8_only_a_noncurrent_read_selects_its_version() {
         range: None,
         required: Some(first.entry.version.clone()),
         noncurrent,
-        is_whole: false,
+        ..UfsReadOptions::default()
     };
     let error = ufs.read_bytes(&key, options(false)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Stale);

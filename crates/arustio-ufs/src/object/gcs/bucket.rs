@@ -487,6 +487,7 @@ fn assumed_capabilities(support: Support) -> Capabilities {
         copy_target_if: support,
         delete_if: support,
         atomic_rename: false,
+        suffix_reads: true,
         lists_trees: true,
         max_write: MAX_REQUEST_BYTES,
         max_part: MAX_REQUEST_BYTES,

@@ -14,11 +14,12 @@ use percent_encoding::utf8_percent_encode;
 
 use super::bucket::{Bucket, Call, encode, generation, path_of};
 use super::credentials::IF_GENERATION_HEADER;
+use super::resource::Attributes;
 use crate::error::{Result, UfsError};
 use crate::object::fault::{Fault, PreconditionFailure, RequestContext};
 use crate::object::messages::{
-    PATH_ENCODE_SET, READ_DEADLINE, enforce_body_length, is_requested_range, parse_http_date,
-    range_header, total_size, with_timeout,
+    PATH_ENCODE_SET, READ_DEADLINE, enforce_body_length, expected_range, is_requested_range,
+    parse_http_date, range_or_suffix_header, total_size, with_timeout,
 };
 use crate::presign::{AccessIssuer, TemporaryCredential};
 use crate::ufs::{EntryKind, ObjectEntry, ReadBody, UfsReadOptions, resolve_range};
@@ -85,7 +86,8 @@ pub(super) async fn read(
     if (options.required.as_ref()).is_some_and(|required| *required != entry.version) {
         return Err(UfsError::Stale { at });
     }
-    let range = resolve_range(at.clone(), options.range.clone(), entry.size)?;
+    let range = expected_range(options, &parts.headers, entry.size);
+    let range = resolve_range(at.clone(), range, entry.size)?;
     if !is_requested_range(&parts.headers, &range, entry.size) {
         return Err(invalid("the returned range differs from the requested one"));
     }
@@ -106,9 +108,9 @@ async fn send(
 ) -> Result<HttpResponse> {
     // Without this header, the store decompresses gzip-encoded objects and ignores the range.
     let mut headers = vec![("accept-encoding", "gzip".to_owned())];
-    let range = options.range.as_ref();
+    let range = range_or_suffix_header(options);
     let required = options.required.as_ref();
-    headers.extend(range.map(|range| ("range", range_header(range))));
+    headers.extend(range.map(|range| ("range", range)));
     headers.extend(required.map(|version| (IF_GENERATION_HEADER, generation(version))));
     let get = |path: String, is_presigned: bool| {
         // A signed URL reads only the live generation.
@@ -166,8 +168,7 @@ fn entry_from_headers(key: &UfsKey, headers: &HeaderMap) -> Option<ObjectEntry> 
         version: ObjectVersion::new(text("x-goog-generation")?),
         write_id: text("x-goog-meta-arustio-write-id").and_then(|id| id.parse().ok()),
         link: text("x-goog-meta-mode").is_some_and(is_link_mode),
-        // The response adds caching headers that the object does not have.
-        headers: None,
+        headers: Some(Attributes::from_download(headers).to_headers()),
         target: None,
         recently_modified: false,
     })

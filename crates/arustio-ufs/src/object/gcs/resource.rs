@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arustio_types::headers::{CONTENT_METADATA, KeptEncoding, is_link_mode};
 use arustio_types::{ObjectHeaders, ObjectVersion, Timestamp, UfsKey, WriteId};
 use chrono::DateTime;
+use http::HeaderMap;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -19,6 +20,8 @@ const EXPIRES_KEY: &str = "arustio-expires";
 const MODE_KEY: &str = "mode";
 /// The `st_mode` of a symbolic link.
 const LINK_MODE: u32 = 0o120_777;
+/// The `Cache-Control` values that a download adds to a private and a public object without one.
+const DEFAULT_CACHE_CONTROL: [&str; 2] = ["private, max-age=0", "public, max-age=3600"];
 
 /// The fields of an object that its writer chooses.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -86,6 +89,24 @@ impl Attributes {
         }
     }
 
+    /// Returns the attributes in the `headers` of a download, without those that the store has added.
+    pub(super) fn from_download(headers: &HeaderMap) -> Self {
+        let text = |name: &str| String::from_utf8(headers.get(name)?.as_bytes().to_vec()).ok();
+        let metadata = headers.keys().filter_map(|name| {
+            let key = name.as_str().strip_prefix("x-goog-meta-")?;
+            Some((key.to_owned(), text(name.as_str())?))
+        });
+        let is_own = |value: &String| !DEFAULT_CACHE_CONTROL.contains(&value.as_str());
+        Self {
+            content_type: text("content-type"),
+            cache_control: text("cache-control").filter(is_own),
+            content_disposition: text("content-disposition"),
+            content_encoding: text("content-encoding"),
+            content_language: text("content-language"),
+            metadata: metadata.collect(),
+        }
+    }
+
     /// Removes the metadata that describes the previous content of an edited file.
     pub(super) fn kept_by_edit(mut self, encoding: KeptEncoding) -> Self {
         self.content_encoding.take_if(|it| !encoding.allows(it));
@@ -110,7 +131,8 @@ impl Attributes {
         self.metadata.get(WRITE_ID_KEY)?.parse().ok()
     }
 
-    fn to_headers(&self) -> Arc<ObjectHeaders> {
+    /// Converts these attributes, without the reserved metadata.
+    pub(super) fn to_headers(&self) -> Arc<ObjectHeaders> {
         let mut fields = self.clone();
         fields.metadata.remove(WRITE_ID_KEY);
         // If two names differ only in case, the lowercase one sorts last and is kept.

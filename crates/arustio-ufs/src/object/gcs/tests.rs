@@ -122,6 +122,29 @@ async fn own_credentials_are_not_sent_to_a_custom_endpoint() {
 }
 
 #[tokio::test]
+async fn s15_a_download_of_a_suffix_shows_the_size_and_the_headers_of_the_object() {
+    let download = "x-goog-generation: 7\r\ncontent-range: bytes 7-9/10\r\n\
+                    content-type: text/csv\r\ncache-control: private, max-age=0\r\n\
+                    expires: Thu, 31 Dec 2026 00:00:00 GMT\r\nx-goog-meta-team: ml\r\n\
+                    x-goog-meta-arustio-write-id: 1\n\nend";
+    let (endpoint, requests) = server(&[(206, download)]).await;
+    let ufs = GcsProvider.open(&anonymous(&endpoint)).unwrap();
+    let options = crate::UfsReadOptions {
+        suffix: std::num::NonZeroU64::new(3),
+        ..Default::default()
+    };
+    let read = ufs.read(&UfsKey::new("a"), options).await.unwrap();
+    assert_eq!(header(&requests.lock()[0], "range"), Some("bytes=-3"));
+    assert_eq!((read.range, read.entry.size), (7..10, 10));
+    let expected = arustio_types::ObjectHeaders {
+        content_type: Some("text/csv".to_owned()),
+        metadata: [("team".to_owned(), "ml".to_owned())].into(),
+        ..Default::default()
+    };
+    assert_eq!(read.entry.headers.as_deref(), Some(&expected));
+}
+
+#[tokio::test]
 async fn a_malformed_key_is_not_quoted() {
     let request = request(&[("service_account_key", "\"hunter2\"")]);
     let message = head(&request).await.unwrap_err().to_string();
@@ -204,7 +227,7 @@ async fn r8_only_a_noncurrent_read_selects_its_generation() {
             range: None,
             required: Some(ObjectVersion::new("7")),
             noncurrent,
-            is_whole: false,
+            ..UfsReadOptions::default()
         };
         store.read(&UfsKey::new("a"), options).await.unwrap();
         let selects = requests.lock()[index].contains("?generation=7 ");

@@ -1,0 +1,75 @@
+//! Caches the body of a lookup by key that a server runs for a reader (S15, ADR 0117).
+//!
+//! A reader has no URL for an unknown key. The server therefore sends the `GET`, and the reader finds
+//! the bytes in the cache. A server that is busy with such reads sends a `HEAD`, and leaves the data to
+//! the loaders.
+
+use std::sync::Arc;
+
+use arustio_types::MountId;
+use arustio_types::block::CHUNK;
+use arustio_types::meta::QueryResponse;
+use arustio_types::meta::store_access::{KeyRequest, RefreshReport, RefreshRequest, RefreshScope};
+
+use super::ReadPath;
+use super::cold::{ColdRangeReader, FillPurpose};
+use super::fetch::Fetcher;
+use super::open_content::OpenContent;
+use crate::error::Result;
+
+/// The most bytes that a server fetches for readers at a time. It shares its link with Raft.
+pub(super) const MAX_FILL_BYTES: u64 = 32 << 20;
+
+impl ReadPath {
+    /// Executes a reader's request. The caller must have checked the reader's grant on its mount.
+    pub(crate) async fn refresh_for_reader(
+        self: &Arc<Self>,
+        mut request: RefreshRequest,
+    ) -> Result<RefreshReport> {
+        let mut reads = matches!(request.scope, RefreshScope::Key(it) if it != KeyRequest::Head);
+        if reads && !self.can_fill_for_reader(request.mount).await {
+            request.scope = RefreshScope::Key(KeyRequest::Head);
+            reads = false;
+        }
+        let mut report = self.ufs_sync.refresh_for_reader(&request).await?;
+        if reads && report.exists {
+            // After a failure, the reader fetches the bytes itself and gets its own error.
+            let cached = Box::pin(self.cache_unread_response(&request)).await;
+            report.cached_bytes = cached.unwrap_or_default();
+        }
+        Ok(report)
+    }
+
+    async fn can_fill_for_reader(&self, mount: MountId) -> bool {
+        let cache = &self.cache;
+        let has_budget = self.reader_fills.try_acquire(1).is_some();
+        has_budget
+            && cache.may_read(mount).await
+            && cache.may_fill(mount)
+            && (cache.view().await).is_ok_and(|view| view.nodes.iter().any(|node| !node.draining))
+    }
+
+    /// Sends the body of the lookup for `request` to the block nodes, and returns its length.
+    async fn cache_unread_response(self: &Arc<Self>, request: &RefreshRequest) -> Option<u64> {
+        let QueryResponse::Status(file) = self.metadata.query_stat(&request.path).await.ok()?
+        else {
+            return None;
+        };
+        let content = OpenContent::new(self, file).await.ok()?;
+        let body = content.unread_range(self)?;
+        let range = body.start.next_multiple_of(CHUNK)..body.end;
+        let fetcher = Fetcher {
+            read_path: Arc::clone(self),
+            content: Arc::new(content),
+            counters: Arc::default(),
+            lane: None,
+        };
+        if range.is_empty() || !fetcher.can_use_fill_leases(&range) {
+            return None;
+        }
+        let _permit = self.reader_fills.acquire(range.end - range.start).await;
+        let mut reader = ColdRangeReader::new(fetcher.clone(), range, FillPurpose::Delegated);
+        while reader.next().await.ok()?.is_some() {}
+        Some(fetcher.counters.snapshot().ufs_bytes)
+    }
+}
