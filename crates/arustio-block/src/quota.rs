@@ -83,6 +83,8 @@ struct Entry {
     bytes: u64,
     /// Offset in the block at which the last read ended, used to detect sequential reads.
     last_read_end: u32,
+    /// Whether the block was written for a reader that has not read it yet.
+    for_reader: bool,
 }
 
 /// Blocks that have left a ledger and must be removed from the tiers, with their sizes in bytes.
@@ -225,9 +227,11 @@ impl QuotaStore {
             && let Some(mut state) = self.state.try_lock()
             && let Some(ledger) = state.ledgers.get_mut(&key.content.mount())
             && let Some(mut entry) = ledger.blocks.entry_mut(key)
-            && !is_sequential_read(&mut entry.last_read_end, range)
         {
-            entry.touch();
+            let is_first = std::mem::take(&mut entry.for_reader);
+            if !is_sequential_read(&mut entry.last_read_end, range) && !is_first {
+                entry.touch();
+            }
         }
     }
 
@@ -291,6 +295,7 @@ impl Ledger {
                 Entry {
                     bytes,
                     last_read_end: 0,
+                    for_reader: false,
                 },
                 bytes,
             );
@@ -314,6 +319,7 @@ impl Ledger {
         let Some(mut entry) = self.blocks.entry_mut(key) else {
             return Some(Victims::new());
         };
+        entry.for_reader |= write.for_reader && is_new;
         if write.wanted {
             entry.hint(EvictionHint::Wanted);
         } else if write.local_copy && is_new {

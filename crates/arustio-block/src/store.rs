@@ -132,8 +132,9 @@ pub struct BlockWrite {
     /// Such a block is evicted before the node's own, unless it is hinted as wanted or protected.
     /// This has no effect on a block that is already cached, and does not survive a restart.
     pub local_copy: bool,
-    /// Whether the next read belongs to the cache miss that caused this write. The memory tier does
-    /// not count it as a reuse, or a scan would displace its own blocks before it has read them.
+    /// Whether no reader has had the data yet, because a writer or a loader sends it. The next read
+    /// is then the first, not a reuse. Otherwise blocks that were read once would displace those that
+    /// are still waiting for their reader.
     pub for_reader: bool,
 }
 

@@ -317,7 +317,7 @@ pub struct NodeWrite {
     pub wanted: bool,
     /// Whether the data is a copy for the readers on the node's host, which the node evicts first.
     pub copy: bool,
-    /// Whether a loader has fetched the data for a reader, which reads it from the node next.
+    /// Whether a writer or a loader sends the data, so that the next read is its first.
     pub for_reader: bool,
     /// The number of nodes to which a background fill sends the data. Nodes do not receive it.
     pub replicas: usize,

@@ -30,6 +30,7 @@ mod undo;
 mod uploads;
 pub(crate) mod wait;
 
+pub(crate) use executor::MarkerAttributes;
 pub use runner::WaitNotifier;
 pub(crate) use runner::{
     EffectRunner, LARGE_REQUEST_DEADLINE, RunnerServices, WaitPolicy, has_attempt_in_doubt,

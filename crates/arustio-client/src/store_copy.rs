@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, Source, WriteId};
+use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, WriteId};
 use arustio_ufs::{
     AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
     ObjectTags, Result, StorageOptions, Support, UfsCopyOptions, UfsError, UfsReadOptions,
@@ -38,16 +38,28 @@ const CLIENT_PART_BYTES: u64 = 8 << 20;
 const MAX_CLIENT_STEP_BYTES: u64 = 1 << 20;
 /// The maximum number of concurrent parts of one copy. The store's limits usually allow fewer.
 const PART_CONCURRENCY: usize = 32;
+/// The storage classes that a rename or an edit keeps. Any other is an archive, whose new objects
+/// cannot be read, or a tier that only the store's lifecycle rules may select.
+const KEPT_CLASSES: [&str; 5] = [
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+    "GLACIER_IR",
+    "REDUCED_REDUNDANCY",
+];
 
 /// What to copy, and where.
 #[derive(Debug)]
 pub(crate) struct CopyRequest {
     pub(crate) route: CopyRoute,
-    /// The size of the source in bytes, according to the namespace. It only selects the method.
+    /// The size of the source in bytes, according to the namespace. Without `source_headers`, it
+    /// only selects the method.
     pub(crate) size: u64,
     pub(crate) write_id: WriteId,
     /// The headers of the copy, or `None` for those of the source.
     pub(crate) headers: Option<Arc<ObjectHeaders>>,
+    /// The headers of the source, if the caller has just fetched them and it is not a link.
+    pub(crate) source_headers: Option<Arc<ObjectHeaders>>,
     /// The tags of the copy, or `None` for those of the source.
     pub(crate) tags: Option<ObjectTags>,
     pub(crate) storage: StorageOptions,
@@ -206,12 +218,18 @@ impl StoreCopy {
         let mut size = self.request.size;
         let was_too_slow = self.state.lock().was_too_slow;
         if was_too_slow || self.method(size) != Method::OneRequest {
-            let source = self.head_source().await?;
-            size = source.size;
+            let mut headers = self.request.source_headers.clone();
+            let mut is_link = false;
+            if headers.is_none() {
+                let source = self.head_source().await?;
+                size = source.size;
+                headers = source.headers;
+                is_link = source.link;
+            }
             let method = self.method(size);
             // An upload cannot create a link.
-            if method != Method::OneRequest && !source.link {
-                return self.stage_parts(source, method, report).await;
+            if method != Method::OneRequest && !is_link {
+                return self.stage_parts(size, headers, method, report).await;
             }
         }
         let share = self.mounted.copy_limits.reserve(size).await;
@@ -256,6 +274,7 @@ impl StoreCopy {
         } = &self.request.route;
         let options = UfsCopyOptions {
             headers: self.request.headers.clone(),
+            source_headers: self.request.source_headers.clone(),
             tags: self.request.tags.clone(),
             storage: self.request.storage.clone(),
             ..UfsCopyOptions::new(
@@ -316,21 +335,24 @@ impl StoreCopy {
 
     async fn stage_parts(
         &self,
-        source: ObjectEntry,
+        size: u64,
+        source_headers: Option<Arc<ObjectHeaders>>,
         method: Method,
         report: &ProgressReporter<'_>,
     ) -> Result<bool> {
-        let size = source.size;
         let max_parts = self.ufs().capabilities().max_parts;
         let Some(part_bytes) = part_bytes(method, size, max_parts) else {
-            let at = self.ufs().describe().location(&source.key);
+            let at = self
+                .ufs()
+                .describe()
+                .location(&self.request.route.source.key);
             let what = format!(
                 "an object of {size} bytes is too large to be copied through a client; use the \
                  store's own tools"
             );
             return Err(UfsError::InvalidArgument { at, what });
         };
-        let upload = self.begin_upload(source).await?;
+        let upload = self.begin_upload(source_headers).await?;
         let mut progress = CopyProgress {
             upload: upload.id().clone(),
             copied: 0,
@@ -371,10 +393,13 @@ impl StoreCopy {
         Ok(true)
     }
 
-    async fn begin_upload(&self, source: ObjectEntry) -> Result<Arc<dyn Upload>> {
+    async fn begin_upload(
+        &self,
+        source_headers: Option<Arc<ObjectHeaders>>,
+    ) -> Result<Arc<dyn Upload>> {
         let request = &self.request;
         let options = UfsUploadOptions {
-            headers: request.headers.clone().or(source.headers),
+            headers: request.headers.clone().or(source_headers),
             tags: request.tags.clone(),
             storage: StorageOptions {
                 checksum_algorithm: None,
@@ -462,6 +487,12 @@ impl Part<'_> {
     fn bytes(&self) -> u64 {
         self.range.end - self.range.start
     }
+}
+
+/// Returns the storage class for a renamed or edited `version`, or `None` for that of the mount (U9).
+pub(crate) fn kept_class(version: &ObjectVersion) -> Option<String> {
+    let class = version.storage_class.as_deref()?;
+    KEPT_CLASSES.contains(&class).then(|| class.to_owned())
 }
 
 /// Returns how to copy an object of `size` bytes. `was_too_slow` means that one request has missed its

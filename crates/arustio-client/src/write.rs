@@ -47,6 +47,7 @@ use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::NamespaceOps;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
+use crate::store_copy::kept_class;
 use crate::ufs_sync::UfsSync;
 use rewrite::Rewrite;
 use writer::Writer;
@@ -378,7 +379,7 @@ impl WritePath {
         };
         let started = Instant::now();
         let free_proofs = match replaced {
-            None => Box::pin(self.ufs_sync.prove_free(path, begin.mode))
+            None => Box::pin(self.ufs_sync.prove_free(path, begin.mode, begin.parents))
                 .await
                 .map_err(unguarded)?,
             Some(_) => Vec::new(),
@@ -443,6 +444,10 @@ impl WritePath {
         {
             write.clear_intent().await?;
             return Err(error);
+        }
+        if write.is_edit && write.headers.is_none() && write.storage.class.is_none() {
+            let edited = write.replaced.as_ref().and_then(|it| it.source.as_ref());
+            write.storage.class = edited.and_then(|source| kept_class(&source.version));
         }
         if changed {
             // A move of the file may have completed since, which gives the same content a new

@@ -18,3 +18,4 @@ mod single_sign_on;
 mod tls;
 mod uploads;
 mod validators;
+mod write_costs;

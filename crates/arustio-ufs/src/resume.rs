@@ -53,6 +53,17 @@ pub trait ResumedUpload: Send + Sync + fmt::Debug {
     /// that the store does not have.
     async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64>;
 
+    /// Selects `parts` like [`select_parts`](Self::select_parts). `stored` is what this upload's
+    /// [`list_parts`](Self::list_parts) or [`stream_part`](Self::stream_part) have returned, which
+    /// saves a listing if the store checks the ETags again at the completion.
+    async fn select_known_parts(
+        &self,
+        parts: &[(u32, String)],
+        _stored: &[PartInfo],
+    ) -> Result<u64> {
+        self.select_parts(parts).await
+    }
+
     /// Creates the object from the selected parts atomically, and discards all other parts.
     async fn complete(&self, options: CompleteOptions) -> Result<Written>;
 }

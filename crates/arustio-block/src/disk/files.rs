@@ -313,6 +313,9 @@ impl BlockFiles {
         if image.local_copy {
             claim.mark_local_copy();
         }
+        if image.for_reader {
+            claim.mark_for_reader();
+        }
         self.catalog.mark_verified(image.key, entry.generation);
         Ok(())
     }
@@ -435,7 +438,7 @@ impl BlockFiles {
         key: BlockKey,
         range: &Range<u64>,
     ) -> Option<SharedRange> {
-        self.find(key, Some(range))?;
+        self.find(key, self.catalog.record_share(key).then_some(range))?;
         let entry = self.catalog.hold(key)?;
         let hold = FileHold {
             files: Arc::clone(self),

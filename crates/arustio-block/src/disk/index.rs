@@ -60,6 +60,10 @@ pub(crate) struct Entry {
     present: u32,
     /// Offset in the block at which the last read ended, used to detect sequential reads.
     last_read_end: u32,
+    /// Whether the block was written for a reader that has not read it yet.
+    for_reader: bool,
+    /// Whether the file was ever shared.
+    was_shared: bool,
     /// Whether this process wrote the file or has verified all its checksums.
     pub(crate) verified: bool,
 }
@@ -132,10 +136,24 @@ impl Catalog {
     pub(crate) fn lookup(&self, key: BlockKey, range: &Range<u64>) -> Option<Entry> {
         let mut index = self.index.lock();
         let mut entry = index.blocks.entry_mut(key)?;
-        if !is_sequential_read(&mut entry.last_read_end, range) {
+        let is_first = std::mem::take(&mut entry.for_reader);
+        if !is_sequential_read(&mut entry.last_read_end, range) && !is_first {
             entry.touch();
         }
         Some(*entry)
+    }
+
+    /// Records that the block's file is being shared, and returns whether that counts as a read. The
+    /// node may not pass the file after all, and a block's first reader then sends a read too.
+    pub(crate) fn record_share(&self, key: BlockKey) -> bool {
+        let mut index = self.index.lock();
+        let Some(mut entry) = index.blocks.entry_mut(key) else {
+            return true;
+        };
+        if std::mem::replace(&mut entry.was_shared, true) {
+            entry.for_reader = false;
+        }
+        !entry.for_reader
     }
 
     /// Applies an eviction hint to the block, if it is in the index.
@@ -389,6 +407,8 @@ impl Claim<'_> {
             block_len: len_to_u32(presence.block_len),
             present: len_to_u32(presence.present),
             last_read_end: 0,
+            for_reader: false,
+            was_shared: false,
             verified: false,
         };
         if let Some(old) = index.blocks.get(self.key).copied() {
@@ -403,6 +423,13 @@ impl Claim<'_> {
             None => index.blocks.insert(self.key, entry, entry.cost()).pin(),
         }
         entry
+    }
+
+    /// Marks the claimed block as not read yet, so that its next read does not count as a reuse.
+    pub(crate) fn mark_for_reader(&self) {
+        if let Some(mut entry) = self.catalog.index.lock().blocks.entry_mut(self.key) {
+            entry.for_reader = true;
+        }
     }
 
     /// Marks the claimed block as a copy of another node's block, which is evicted early.

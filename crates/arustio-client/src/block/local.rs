@@ -466,6 +466,13 @@ impl BlockClient for LocalBlocks {
         timeout: Duration,
     ) -> Result<BlockWriteResult, NodeError> {
         let key = write.key;
+        // A node cannot evict shared blocks, which can fill half of it. A block that is still in use
+        // costs one more request, which a small file does not justify.
+        if write.for_reader && write.block_length == key.size.bytes() && self.shared.is_local(node)
+        {
+            let released = self.shared.fd_cache.lock().remove_oldest(write.len());
+            drop(released);
+        }
         let stored = self.shared.inner.write(node, write, timeout).await?;
         if stored == BlockWriteResult::Stored {
             self.shared.fd_cache.lock().clear_miss(key);

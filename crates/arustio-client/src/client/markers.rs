@@ -52,11 +52,12 @@ impl Client {
     }
 
     /// Writes a marker like [`write_marker`](Self::write_marker), and gives it the headers, tags and
-    /// storage options in `options`, also if it exists. Those cost a second `PUT`.
+    /// storage options in `options`, also if it exists. A store with real directories drops the
+    /// headers.
     ///
     /// # Errors
-    /// Also returns `InvalidArgument` for invalid headers, and `Unsupported` if the store cannot hold
-    /// them. If the store rejects them, the marker exists without them.
+    /// Also returns `InvalidArgument` for invalid headers, and `Unsupported` for tags or storage
+    /// options outside S3 stores. If the store rejects any of them, nothing is written.
     pub async fn write_marker_with(
         &self,
         path: &FsPath,

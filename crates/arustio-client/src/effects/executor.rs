@@ -1,19 +1,19 @@
 //! Performs the store requests and commands of one effect, as its [`step`](super::step) function
 //! directs. Only the (key, version) pairs that the effect records are touched (P3).
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
-    EffectId, ErrorKind, FsPath, ObjectVersion, SessionId, Source, UfsKey, WriteId,
+    EffectId, ErrorKind, FsPath, ObjectHeaders, ObjectVersion, SessionId, Source, UfsKey, WriteId,
 };
 use arustio_ufs::{
-    Deleted, ObjectEntry, Payload, UfsDeleteOptions, UfsError, UfsRenameOptions, UfsWriteOptions,
-    WriteMode,
+    Deleted, ObjectEntry, ObjectTags, Payload, StorageOptions, UfsDeleteOptions, UfsError,
+    UfsRenameOptions, UfsWriteOptions, WriteMode, Written,
 };
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ use crate::mounts::copy_route::CopyRoute;
 use crate::mounts::{OpenedMount, path_of};
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
-use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
+use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy, kept_class};
 
 /// Why the execution of an effect stopped early.
 #[derive(Debug, derive_more::From)]
@@ -67,6 +67,31 @@ pub(super) struct Assignment {
     pub(super) executed: Arc<AtomicUsize>,
     /// The paths that the call syncs after its last effect.
     pub(super) uncertain: UncertainPaths,
+    /// What the caller wants the marker of its effect to have.
+    pub(super) marker: Option<Arc<MarkerAttributes>>,
+}
+
+/// The headers, tags and storage options of a directory marker (S11). Its effect does not record
+/// them, so any other executor than the caller writes a plain marker.
+#[derive(Debug)]
+pub(crate) struct MarkerAttributes {
+    pub(crate) headers: Arc<ObjectHeaders>,
+    pub(crate) tags: Option<ObjectTags>,
+    pub(crate) storage: StorageOptions,
+    /// The store's response, once the effect has written a marker with these attributes.
+    pub(crate) written: OnceLock<Written>,
+}
+
+impl MarkerAttributes {
+    /// Returns `options` with these attributes.
+    pub(crate) fn add_to(&self, options: UfsWriteOptions) -> UfsWriteOptions {
+        UfsWriteOptions {
+            headers: Some(Arc::clone(&self.headers)),
+            tags: self.tags.clone(),
+            storage: self.storage.clone(),
+            ..options
+        }
+    }
 }
 
 /// The execution of one effect.
@@ -142,9 +167,11 @@ impl EffectExecutor {
             size: progress.size,
             write_id: *write_id,
             headers: None,
+            source_headers: None,
             tags: None,
-            // Clients rely on the encryption to know that the file's ETag is not an MD5 hash.
-            storage: arustio_ufs::StorageOptions {
+            storage: StorageOptions {
+                class: kept_class(version),
+                // Clients rely on the encryption to know that the file's ETag is not an MD5 hash.
                 keep_kms_key: true,
                 ..Default::default()
             },
@@ -331,6 +358,7 @@ impl EffectExecutor {
         use marker::{Action, Event};
         let mut retry = self.assignment.retry.clone();
         let (mut steps, mut action) = MarkerSteps::start(self.assignment.origin, self.may_defer());
+        steps.has_attributes = self.assignment.marker.is_some();
         loop {
             action = steps.step(match action {
                 Action::Put => {
@@ -354,13 +382,20 @@ impl EffectExecutor {
 
     async fn send_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<ObjectVersion> {
         let sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
-        let options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, sent.deadline);
+        let mut options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, sent.deadline);
+        if let Some(attributes) = &self.assignment.marker {
+            options = attributes.add_to(options);
+        }
         let result = self.mounted.ufs.write(key, Payload::default(), options);
         let result = result.await;
         if has_attempt_in_doubt(&result) {
             self.set_in_doubt(sent);
         }
-        Ok(result.map_err(|error| self.store_error(error))?.version)
+        let written = result.map_err(|error| self.store_error(error))?;
+        if let Some(attributes) = &self.assignment.marker {
+            attributes.written.get_or_init(|| written.clone());
+        }
+        Ok(written.version)
     }
 
     // ---- commands ----

@@ -42,7 +42,8 @@ pub struct FileCopyOptions {
     pub storage: StorageOptions,
     /// Copies exactly the version in this status, which must come from a `stat` with
     /// [`resolve_headers`](crate::StatOptions::resolve_headers). The copy fails with `Stale` if that
-    /// version no longer exists. The default, `None`, checks the store for the current version.
+    /// version no longer exists, and takes the source's headers from the status. The default, `None`,
+    /// checks the store for the current version.
     pub version: Option<Arc<FileStatus>>,
     /// Receives the progress of the copy. The numbers add up to the size of the file.
     #[debug(skip)]

@@ -1,17 +1,19 @@
 //! Changes what only the store holds: the tags of an object, and the headers of a directory marker
 //! (S11).
 //!
-//! No intent or effect covers these requests. A change therefore waits for pending operations first,
-//! and fails if the path has moved by its end, because the move may have copied the old state.
+//! An effect covers only the request that creates a marker. Any other change therefore waits for
+//! pending operations first, and fails if the path has moved by its end, because the move may have
+//! copied the old state.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{ObjectTags, Payload, UfsError, UfsWriteOptions, WriteMode};
 
 use super::{NamespaceOps, SyncPolicy};
+use crate::effects::MarkerAttributes;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::CreateOptions;
 use crate::mounts::OpenedMount;
@@ -45,32 +47,85 @@ impl NamespaceOps {
         mode: CreateMode,
         options: &CreateOptions,
     ) -> Result<FileStatus> {
-        let headers = options.headers.clone().unwrap_or_default();
-        let is_plain = is_plain_marker(&headers)
+        let attributes = Arc::new(MarkerAttributes {
+            headers: Arc::new(options.headers.clone().unwrap_or_default()),
+            tags: options.tags.clone(),
+            storage: options.storage.clone(),
+            written: OnceLock::new(),
+        });
+        let is_plain = is_plain_marker(&attributes.headers)
             && options.tags.as_ref().is_none_or(ObjectTags::is_empty)
             && options.storage.encryption.is_none()
             && (options.storage.class.as_ref()).is_none_or(|class| class == "STANDARD");
-        if !is_plain {
-            self.check_marker_support(path, options).await?;
+        if is_plain || !self.holds_marker_metadata(path, options).await? {
+            let write = || self.write_marker(path, mode, &[]);
+            let before = self.effects.store_retry().run(write).await?;
+            if self.has_plain_marker(&before).await? {
+                return Ok(before);
+            }
+        } else if let Some(status) = self.put_marker(path, mode, &attributes).await? {
+            return Ok(status);
         }
-        let write = || self.write_marker(path, mode, &[]);
-        let mut before = self.effects.store_retry().run(write).await?;
-        if is_plain && self.has_plain_marker(&before).await? {
-            return Ok(before);
+        let rewritten = self.rewrite_marker(path, &attributes).await?;
+        rewritten.ok_or_else(|| changed_concurrently(path))
+    }
+
+    /// Writes a marker with `attributes` in one request, and returns the status of its directory.
+    /// Returns `None` if the store has a marker that the namespace lacked.
+    async fn put_marker(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        attributes: &Arc<MarkerAttributes>,
+    ) -> Result<Option<FileStatus>> {
+        let known = self.metadata.query_stat(path).await;
+        let is_marked =
+            matches!(known, Ok(QueryResponse::Status(dir)) if dir.is_dir() && dir.source.is_some());
+        if is_marked && mode == CreateMode::Overwrite {
+            match self.rewrite_marker(path, attributes).await {
+                Ok(None) => {}
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                rewritten => return rewritten,
+            }
         }
-        let (status, mounted, key) = self.object_at_rest(path).await?;
+        let write = || self.create_marker(path, mode, &[], Some(Arc::clone(attributes)));
+        match self.effects.store_retry().run(write).await {
+            Ok(mut status) => Ok(attributes.written.get().map(|written| {
+                status.headers.clone_from(&written.headers);
+                status
+            })),
+            Err(error) => {
+                // The command has created directories, of which the store has none.
+                if error.store_error().is_some_and(|it| !it.is_transient())
+                    && let Err(error) =
+                        Box::pin(self.prune_dirs([path.clone()].into(), &FsPath::root(), &[])).await
+                {
+                    tracing::debug!(%error, "cannot remove the directory of a rejected marker yet");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Replaces the marker of `path`, and returns the status of its directory. Returns `None` if the
+    /// store has no marker.
+    async fn rewrite_marker(
+        &self,
+        path: &FsPath,
+        attributes: &MarkerAttributes,
+    ) -> Result<Option<FileStatus>> {
+        let (mut status, mounted, key) = self.object_at_rest(path).await?;
+        if !status.is_dir() {
+            return Ok(None);
+        }
         let to_error = |error| self.mounts.ufs_failed(&mounted, path, error);
-        let found = mounted.ufs.head(&key).await.map_err(to_error)?;
-        let found = found.ok_or_else(|| changed_concurrently(path))?;
+        let Some(found) = mounted.ufs.head(&key).await.map_err(to_error)? else {
+            return Ok(None);
+        };
         // A late request must not restore a marker that has been deleted.
         let mode = WriteMode::ReplaceIf(found.version.clone());
-        let store_options = UfsWriteOptions {
-            headers: Some(Arc::new(headers)),
-            tags: options.tags.clone(),
-            storage: options.storage.clone(),
-            ..UfsWriteOptions::new(mode, self.entropy.write_id(), SMALL_REQUEST_DEADLINE)
-        };
-        let written = mounted.ufs.write(&key, Payload::default(), store_options);
+        let options = UfsWriteOptions::new(mode, self.entropy.write_id(), SMALL_REQUEST_DEADLINE);
+        let written = (mounted.ufs).write(&key, Payload::default(), attributes.add_to(options));
         let written = written.await.map_err(to_error)?;
         let policy = if written.version == found.version {
             SyncPolicy::IfExpired
@@ -78,8 +133,8 @@ impl NamespaceOps {
             SyncPolicy::Always
         };
         confirm_unmoved(&status, self.stat(path, policy).await)?;
-        before.headers = written.headers;
-        Ok(before)
+        status.headers = written.headers;
+        Ok(Some(status))
     }
 
     /// Returns `dir` with the headers and storage class that its marker has in the store. A reader
@@ -107,22 +162,19 @@ impl NamespaceOps {
         Ok(headers.is_none_or(|it| is_plain_marker(&it) && it.storage.tag_count == 0))
     }
 
-    /// Fails with `Unsupported` unless the store of `path` can hold `options` in a marker.
-    async fn check_marker_support(&self, path: &FsPath, options: &CreateOptions) -> Result<()> {
+    /// Returns whether the markers in the store of `path` have metadata. Fails with `Unsupported` if
+    /// the store rejects the other `options` for a file too.
+    async fn holds_marker_metadata(&self, path: &FsPath, options: &CreateOptions) -> Result<bool> {
         let mount = match self.metadata.query_stat(path).await? {
-            arustio_types::meta::QueryResponse::Status(status) => status.mount,
-            arustio_types::meta::QueryResponse::Absent(absent) => absent.mount,
+            QueryResponse::Status(status) => status.mount,
+            QueryResponse::Absent(absent) => absent.mount,
             _ => None,
         };
         // Writing the marker reports a path outside all mounts.
-        let Some(mount) = mount else { return Ok(()) };
+        let Some(mount) = mount else { return Ok(false) };
         let mounted = self.mounts.mounted_for_write(mount).await?;
         mounted.check_attributes(path, options.tags.as_ref(), &options.storage)?;
-        if mounted.entry.spec.has_real_directories() || mounted.ufs.describe().scheme == "mem" {
-            let message = "this store cannot hold metadata for a directory; create it without any";
-            return Err(FsError::on(ErrorKind::Unsupported, path, message));
-        }
-        Ok(())
+        Ok(!mounted.entry.spec.has_real_directories() && mounted.ufs.describe().scheme != "mem")
     }
 
     /// Checks that the caller may change `path`, and returns its status, its mount and the key of its

@@ -13,6 +13,7 @@ use arustio_types::{ErrorKind, FsPath, UfsKey};
 use futures::TryStreamExt as _;
 
 use super::{NamespaceOps, SyncPolicy};
+use crate::effects::MarkerAttributes;
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, ListOptions};
 use crate::metadata::unexpected;
@@ -70,6 +71,17 @@ impl NamespaceOps {
         mode: CreateMode,
         guards: &[Guard],
     ) -> Result<FileStatus> {
+        self.create_marker(path, mode, guards, None).await
+    }
+
+    /// Writes the marker of `path` with `attributes`, unless the store has one.
+    pub(super) async fn create_marker(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        guards: &[Guard],
+        attributes: Option<Arc<MarkerAttributes>>,
+    ) -> Result<FileStatus> {
         let write_id = Some(self.entropy.write_id());
         let build_command = |proofs| Command::SetMarker {
             path: path.clone(),
@@ -80,8 +92,8 @@ impl NamespaceOps {
         };
         match self.execute_create(path, |_| false, build_command).await? {
             (Outcome::DirectoryCreated { status, effects }, session) => {
-                self.effects.execute(effects, session).await?;
-                Ok(status)
+                let executed = (self.effects).execute_with_marker(effects, session, attributes);
+                executed.await.map(|()| status)
             }
             (other, _) => Err(unexpected("writing a marker", &other)),
         }

@@ -10,7 +10,8 @@
 //!
 //! A write that may replace a file must not fail because of an object that the namespace lacks, so it
 //! also sends a `HEAD` for its own key. An S3 endpoint gets runs of unrelated requests, so its `LIST`
-//! also returns the keys that follow (ADR 0117).
+//! also returns the keys that follow (ADR 0117). Unknown parent directories share one `LIST`, in
+//! [`free_parents`](super::free_parents).
 
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::{CreateMode, Proof};
@@ -20,6 +21,7 @@ use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
 use arustio_types::{FsPath, MountId};
 use tokio::time::Instant;
 
+use super::free_parents::{WindowCheck, WindowFinding};
 use super::probe::probe_prefix;
 use super::scan_credit::ScanCredit;
 use super::tree::is_not_found;
@@ -30,8 +32,13 @@ use crate::mounts::OpenedMount;
 impl UfsSync {
     /// Returns proofs (evidence from a sync) that the store has nothing at `path`, so that a file
     /// can be created there. If the result is empty, the command that creates the file requests a
-    /// sync itself.
-    pub(crate) async fn prove_free(&self, path: &FsPath, mode: CreateMode) -> Result<Vec<Proof>> {
+    /// sync itself. `parents` is whether that command creates missing directories.
+    pub(crate) async fn prove_free(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        parents: bool,
+    ) -> Result<Vec<Proof>> {
         // The command itself detects whether the namespace has gained the entry since.
         if mode == CreateMode::Exclusive
             && let Some(absent) = self.new_paths.take_missing(path)
@@ -41,7 +48,7 @@ impl UfsSync {
             let seen = absent.position;
             return Ok(vec![Proof { path, seen }]);
         }
-        let absent = match self.find_free(path, mode).await {
+        let absent = match self.find_free(path, mode, parents).await {
             Ok(Some(absent)) => absent,
             Err(error) if !is_not_found(&error) => return Err(error),
             // `NotFound` means that the parent directory was removed concurrently.
@@ -78,8 +85,15 @@ impl UfsSync {
 
     /// Syncs the missing components of `path` until it finds one that the store lacks too, and returns
     /// the namespace's response for that. Returns `None` if there is none.
-    async fn find_free(&self, path: &FsPath, mode: CreateMode) -> Result<Option<Absent>> {
+    async fn find_free(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        parents: bool,
+    ) -> Result<Option<Absent>> {
+        let started = Instant::now();
         let mut synced_depth = None;
+        let mut listings = 0;
         loop {
             // Leave it to the command to report any problem with the path.
             let Ok(QueryResponse::Absent(absent)) = self.metadata.query_stat(path).await else {
@@ -91,10 +105,23 @@ impl UfsSync {
             let mounted = self.mounts.mounted_for_write(mount).await?;
             mounted.check_key_len(path)?;
             let missing = absent.dir.join(&absent.name)?;
+            // A window is valid for an interval, and can add a directory that only a sync removes.
+            let max_age = absent.interval.max_age().filter(|age| !age.is_zero());
+            let max_age = max_age.filter(|_| parents && mounted.ufs.capabilities().lists_trees);
+            let window_check = max_age.map(|max_age| WindowCheck {
+                sync: self,
+                mounted: &mounted,
+                path,
+                missing: &missing,
+                absent: &absent,
+                max_age,
+            });
             let mut guard = None;
             if self.free_since(mount, &missing, &absent).is_none() {
                 // Many files of a new tree arrive here concurrently, and one check serves them all.
-                guard = Some(self.new_paths.path_lock(&missing).lock().await);
+                let shared = window_check.as_ref().map(WindowCheck::shared_path);
+                let shared = shared.transpose()?.unwrap_or_else(|| missing.clone());
+                guard = Some(self.new_paths.path_lock(&shared).lock().await);
             }
             if let Some(since) = self.free_since(mount, &missing, &absent) {
                 if synced_depth.is_none() {
@@ -113,6 +140,31 @@ impl UfsSync {
             }
             if synced_depth.replace(missing.depth()) >= Some(missing.depth()) {
                 return Ok(None);
+            }
+            let finding = match &window_check {
+                Some(check) => Box::pin(check.run(&mut listings, &mut guard)).await?,
+                None => WindowFinding::Undecided,
+            };
+            match finding {
+                WindowFinding::Free(window) => {
+                    if missing != *path {
+                        (self.new_paths).record_empty(mount, &missing, window.listed_at);
+                    }
+                    drop(guard);
+                    let may_exist = window.has_key(&mounted.file_key(path)?) != Some(false);
+                    if may_exist || window.listed_at < started {
+                        if mode == CreateMode::Exclusive {
+                            return Ok(Some(absent));
+                        }
+                        if self.has_new_object(&mounted, path, &absent).await? {
+                            return Ok(None);
+                        }
+                    }
+                    self.new_paths.record_empty(mount, path, window.listed_at);
+                    return Ok(Some(absent));
+                }
+                WindowFinding::Synced => continue,
+                WindowFinding::Undecided => {}
             }
             if !self.is_s3_endpoint && mode == CreateMode::Exclusive && missing == *path {
                 let is_free = self.is_prefix_free(&mounted, path, &absent).await?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{ErrorKind, FsPath, UfsKey};
+use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{AbortOptions, ObjectTags, PartCopy, PartInfo, UfsError, UploadId};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -35,6 +35,8 @@ pub(crate) struct CopySource {
     route: CopyRoute,
     /// The size of the object in bytes.
     pub(super) size: u64,
+    /// The headers of the object, if the caller has supplied them with the version.
+    headers: Option<Arc<ObjectHeaders>>,
     /// Whether the copy gets the headers that the object has in the store, not those of the write.
     keep_headers: bool,
     /// The tags of the copy, or `None` for those of the object.
@@ -66,6 +68,7 @@ impl WriteCopy {
             size: source.size,
             write_id: write.write_id,
             headers: write.headers.clone().filter(|_| !source.keep_headers),
+            source_headers: source.headers,
             tags: source.tags,
             storage: write.storage.clone(),
         };
@@ -174,6 +177,7 @@ impl WritePath {
         Some(CopySource {
             route,
             size: file.size,
+            headers: options.version.as_ref().and(file.headers.clone()),
             keep_headers: options.headers.is_none(),
             tags: options.tags.clone().or(hides_tags.then(ObjectTags::new)),
         })

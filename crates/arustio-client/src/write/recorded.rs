@@ -276,7 +276,11 @@ impl WritePath {
         let path = &upload.path;
         let (mounted, resumed) = self.resume(upload).await?;
         // This can take long, so it happens before the name is blocked.
-        let length = match resumed.select_parts(parts).await {
+        let selected = match &options.stored_parts {
+            Some(stored) => resumed.select_known_parts(parts, stored).await,
+            None => resumed.select_parts(parts).await,
+        };
+        let length = match selected {
             Ok(length) => Some(length),
             Err(error) => match self.upload_failed(&mounted, path, error) {
                 // Record the intent anyway, which waits for an attempt that is not yet published.

@@ -120,7 +120,7 @@ impl Tee {
             pieces: segment.buffers,
             wanted: false,
             copy: false,
-            for_reader: false,
+            for_reader: true,
             replicas: self.filler.default_replicas(),
         };
         let ack = self.filler.try_fill(write);

@@ -380,7 +380,7 @@ impl UploadFill {
                 pieces,
                 wanted: false,
                 copy: false,
-                for_reader: false,
+                for_reader: true,
                 replicas: self.filler.default_replicas(),
             };
             let ack = self.filler.fill(write).await;

@@ -296,7 +296,7 @@ async fn s11_the_attributes_of_another_programs_object_follow_the_store() {
 }
 
 #[tokio::test]
-async fn s11_a_rename_keeps_the_kms_key_and_a_copy_does_not() {
+async fn s11_a_rename_keeps_the_kms_key_and_class_and_a_copy_does_not() {
     let s3 = plain().await;
     write(&s3, "put", &ATTRIBUTES).await.success();
     let copy = s3.request("PUT", "/data/copy");
@@ -308,11 +308,12 @@ async fn s11_a_rename_keeps_the_kms_key_and_a_copy_does_not() {
     tagging(&s3, "/data/renamed", 1).send().await.success();
     let object = stored(&s3, "renamed");
     assert_eq!(object.storage[KEY_ID], "team");
+    assert_eq!(object.storage[CLASS], "STANDARD_IA");
     assert_eq!(object.tags.len(), 1);
 }
 
 #[tokio::test]
-async fn u9_an_edit_keeps_the_kms_key() {
+async fn u9_an_edit_keeps_the_kms_key_and_class() {
     let s3 = plain().await;
     write(&s3, "put", &ATTRIBUTES).await.success();
     // The first edit reads the key from the store, and the others from the client's cache.
@@ -322,7 +323,9 @@ async fn u9_an_edit_keeps_the_kms_key() {
         let mut writer = s3.fs.create_with(&p(KEY), options).await.unwrap();
         writer.write(vec![0; bytes].into()).await.unwrap();
         writer.commit().await.unwrap();
-        assert_eq!(stored(&s3, "key").storage[KEY_ID], "team", "{bytes} bytes");
+        let storage = stored(&s3, "key").storage;
+        assert_eq!(storage[KEY_ID], "team", "{bytes} bytes");
+        assert_eq!(storage[CLASS], "STANDARD_IA", "{bytes} bytes");
     }
 }
 
@@ -406,6 +409,26 @@ async fn s11_a_marker_keeps_its_metadata() {
 }
 
 #[tokio::test]
+async fn s11_a_marker_whose_attributes_are_rejected_is_not_stored() {
+    let s3 = start(Profile::Aws, &[("sse", "aws:kms")], |_| ()).await;
+    for (headers, status, code) in [
+        (&[(SSE, "AES256")][..], 403, "AccessDenied"),
+        (&[(CLASS, "COLD")], 400, "InvalidStorageClass"),
+        (
+            &[(SSE, "aws:kms"), (KEY_ID, "unknown")],
+            400,
+            "KMS.NotFoundException",
+        ),
+    ] {
+        let put = with(s3.request("PUT", "/data/a/b/"), headers);
+        put.send().await.assert_error(status, code);
+        // This would wait for a pending marker, or write it.
+        assert!(s3.fs.confirm_absent(&p("/data/a")).await.unwrap(), "{code}");
+        assert!(s3.cluster.bucket().list(BUCKET, "").is_empty(), "{code}");
+    }
+}
+
+#[tokio::test]
 async fn s11_large_uploads_work_with_object_lock() {
     let lock = |it: &TestCluster| assert!(it.bucket().report_default_retention(BUCKET));
     let s3 = start(Profile::Aws, &[], lock).await;
@@ -437,8 +460,12 @@ async fn s11_a_directory_rejects_what_it_cannot_hold_and_the_namespace_holds_che
         create.send().await.assert_error(501, "NotImplemented");
     }
     let marker = s3.request("PUT", "/data/d/").header("x-amz-meta-uid", "1");
-    marker.send().await.assert_error(501, "NotImplemented");
+    let tagged = marker.clone().header("x-amz-tagging", "a=b");
+    tagged.send().await.assert_error(501, "NotImplemented");
     assert!(s3.get("/data").await.elements("Key").is_empty());
+    // This is the `mkdir` of s3fs-fuse.
+    marker.send().await.success();
+    assert!(dir.path().join("d").is_dir());
     let accepted = [(CLASS, "STANDARD"), (CRC32, DIGITS_CRC32)];
     write(&s3, "put", &accepted).await.success();
     assert_eq!(

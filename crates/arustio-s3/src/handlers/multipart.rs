@@ -106,7 +106,7 @@ pub(crate) async fn complete_multipart_upload(
                 ));
             }
             check_checksums(context, &listed, &selected)?;
-            match destination.complete(id, &parts).await {
+            match destination.complete(id, &parts, stored.into()).await {
                 Ok(status) => status,
                 // The object that fails the conditions may be the result of a concurrent retry.
                 Err(error) => match client.upload_info(&path, id).await {

@@ -125,11 +125,18 @@ impl<'a> Destination<'a> {
         })
     }
 
-    /// Completes a multipart upload with `parts`, which are numbers and ETags.
-    pub(crate) async fn complete(&self, id: &str, parts: &[(u32, String)]) -> S3Result<FileStatus> {
+    /// Completes a multipart upload with `parts`, which are the numbers and ETags of some of `stored`.
+    pub(crate) async fn complete(
+        &self,
+        id: &str,
+        parts: &[(u32, String)],
+        stored: Arc<[PartInfo]>,
+    ) -> S3Result<FileStatus> {
         let client = self.context.client();
+        let stored = &stored;
         let complete = |mut options: CreateOptions| async move {
             options.storage.checksum = attributes::body_checksum(self.context);
+            options.stored_parts = Some(Arc::clone(stored));
             let committed = client.complete_upload(&self.path, id, parts.to_vec(), options);
             Ok(committed.await?.status)
         };
@@ -244,21 +251,13 @@ pub(crate) struct InternalUpload<'a> {
 }
 
 impl InternalUpload<'_> {
-    /// Stores `data` as a part, and returns its number and ETag.
-    pub(crate) async fn add_part(
-        &self,
-        number: u32,
-        length: u64,
-        data: DataStream,
-    ) -> S3Result<(u32, String)> {
+    /// Stores `data` as the only part, publishes the object, and returns its status.
+    pub(crate) async fn store(mut self, length: u64, data: DataStream) -> S3Result<FileStatus> {
         let Destination { context, path, .. } = self.destination;
-        let part = send_part(context, path, &self.id, number, length, data).await?;
-        Ok((number, part.etag))
-    }
-
-    /// Publishes the object, and returns its status.
-    pub(crate) async fn complete(mut self, parts: &[(u32, String)]) -> S3Result<FileStatus> {
-        let status = self.destination.complete(&self.id, parts).await?;
+        let part = send_part(context, path, &self.id, 1, length, data).await?;
+        let parts = [(part.number, part.etag.clone())];
+        let completed = self.destination.complete(&self.id, &parts, [part].into());
+        let status = completed.await?;
         self.is_complete = true;
         Ok(status)
     }
@@ -311,8 +310,7 @@ pub(crate) async fn put_object(
     } else {
         let length = streamed_length(length)?;
         let upload = destination.start_upload(new).await?;
-        let part = upload.add_part(1, length, data).await?;
-        upload.complete(&[part]).await?
+        upload.store(length, data).await?
     };
     attributes::report_written(context, &status);
     Ok(PutObjectOutput {

@@ -45,10 +45,11 @@ const ABORT_DEADLINE: Duration = Duration::from_secs(5);
 const TAGGED_COPY_PERMISSIONS: &str = "s3:PutObject and s3:PutObjectTagging, or s3:GetObject and \
                                        s3:GetObjectTagging on the copy source";
 
-/// The key, size and headers of the object being copied.
+/// The key and headers of the object being copied.
 pub(super) struct SourceObject<'a> {
     key: &'a UfsKey,
-    size: u64,
+    /// Whether a response has shown that the object has no bytes.
+    is_empty: bool,
     headers: HeaderMap,
     tag_count: u32,
     pub(super) encryption: Option<Encryption>,
@@ -103,11 +104,20 @@ pub(super) async fn copy(
     let required = &options.source_version;
     let (found, content) = if source.as_str().ends_with('/')
         && let marker = stat_source(shared, source, None).await?
-        && marker.size == 0
+        && marker.is_empty
     {
         (marker, Some(Payload::default()))
     } else if needs_checks {
         fetch_source(shared, source, required).await?
+    } else if let Some(known) = &options.source_headers {
+        let found = SourceObject {
+            key: source,
+            headers: to_http(known),
+            tag_count: known.storage.tag_count,
+            encryption: known.storage.encryption.clone(),
+            is_empty: false,
+        };
+        (found, None)
     } else {
         (
             stat_source(shared, source, use_fallback.then_some(required)).await?,
@@ -149,7 +159,7 @@ pub(super) async fn stat_source<'a>(
     }
     Ok(SourceObject {
         key,
-        size: entry.size,
+        is_empty: entry.size == 0,
         headers: kept_by_copy(&headers),
         tag_count: tag_count(&headers),
         encryption: attributes(&headers).encryption,
@@ -174,7 +184,7 @@ async fn fetch_source<'a>(
         // version.
         Err(UfsError::InvalidRange { .. }) => {
             let found = stat_source(shared, key, Some(required)).await?;
-            let empty = (found.size == 0).then(Payload::default);
+            let empty = found.is_empty.then(Payload::default);
             return Ok((found, empty));
         }
         Err(UfsError::NotFound { at }) => return Err(UfsError::Stale { at }),
@@ -188,7 +198,7 @@ async fn fetch_source<'a>(
     }
     let source = SourceObject {
         key,
-        size: read.entry.size,
+        is_empty: false,
         headers: kept_by_copy(&headers),
         tag_count: tag_count(&headers),
         encryption: attributes(&headers).encryption,
@@ -198,7 +208,7 @@ async fn fetch_source<'a>(
     if content.len() != read.range.end {
         return Err(shared.invalid_response(key, "the body was truncated"));
     }
-    let is_complete = content.len() == source.size;
+    let is_complete = content.len() == read.entry.size;
     Ok((source, is_complete.then_some(content)))
 }
 

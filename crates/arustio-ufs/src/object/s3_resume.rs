@@ -199,9 +199,17 @@ impl ResumedUpload for ResumedS3Upload {
     }
 
     async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
-        let stored = self.list_parts().await?;
+        self.select_known_parts(parts, &self.list_parts().await?)
+            .await
+    }
+
+    async fn select_known_parts(
+        &self,
+        parts: &[(u32, String)],
+        stored: &[PartInfo],
+    ) -> Result<u64> {
         // The store checks the ETags again at completion, so the size cannot change.
-        let size = selected_size(&self.shared.location(&self.key), &stored, parts)?;
+        let size = selected_size(&self.shared.location(&self.key), stored, parts)?;
         let quoted = parts.iter().map(|(_, etag)| format!("\"{etag}\""));
         let quoted: Vec<_> = quoted.collect();
         let listed = parts.iter().zip(&quoted).map(|((number, etag), quoted)| {

@@ -152,6 +152,18 @@ impl FdCache {
         evicted
     }
 
+    /// Removes the least recently used blocks until they add up to `bytes`, and returns them for the
+    /// caller to drop.
+    #[must_use]
+    pub(super) fn remove_oldest(&mut self, bytes: u64) -> Vec<CachedBlock> {
+        let remaining = self.bytes.saturating_sub(bytes);
+        let mut removed = Vec::new();
+        while let Some((&oldest, _)) = self.blocks.peek_lru().filter(|_| self.bytes > remaining) {
+            removed.extend(self.remove(&oldest));
+        }
+        removed
+    }
+
     /// Returns the next block to evict, or `None` if the cache is within all its limits.
     fn next_victim(&self) -> Option<BlockKey> {
         if self.files.len() > self.max_files {

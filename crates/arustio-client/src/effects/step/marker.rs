@@ -43,6 +43,8 @@ pub(crate) struct MarkerSteps {
     origin: EffectOrigin,
     /// Whether the effect may be released, to be completed after a request has expired.
     may_defer: bool,
+    /// Whether the write has attributes that a later executor would omit.
+    pub(crate) has_attributes: bool,
     attempts: usize,
     last_error: Option<FsError>,
 }
@@ -53,6 +55,7 @@ impl MarkerSteps {
         let steps = Self {
             origin,
             may_defer,
+            has_attributes: false,
             attempts: 0,
             last_error: None,
         };
@@ -99,7 +102,9 @@ impl MarkerSteps {
             Err(error) if error.kind() == ErrorKind::InvalidArgument => Action::CheckStore(error),
             Err(error) if error.advice() != RetryAdvice::Never => Action::End(End::Fail(error)),
             // The directory then exists only while it has entries.
-            Err(error) if self.origin == EffectOrigin::Operator => Action::End(End::Cancel(error)),
+            Err(error) if self.origin == EffectOrigin::Operator || self.has_attributes => {
+                Action::End(End::Cancel(error))
+            }
             Err(error) => {
                 let message = format!(
                     "{}; the directory marker stays pending until a retry succeeds, or `arustio fs \
