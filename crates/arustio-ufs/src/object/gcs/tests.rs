@@ -129,7 +129,7 @@ async fn s15_a_download_of_a_suffix_shows_the_size_and_the_headers_of_the_object
                     x-goog-meta-arustio-write-id: 1\n\nend";
     let (endpoint, requests) = server(&[(206, download)]).await;
     let ufs = GcsProvider.open(&anonymous(&endpoint)).unwrap();
-    let options = crate::UfsReadOptions {
+    let options = UfsReadOptions {
         suffix: std::num::NonZeroU64::new(3),
         ..Default::default()
     };
