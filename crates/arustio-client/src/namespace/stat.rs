@@ -26,6 +26,7 @@ impl NamespaceOps {
         path: &FsPath,
         options: &StatOptions,
     ) -> Result<FoundStatus> {
+        self.ufs_sync.discard_unread_response(path);
         let bypasses_cache = options.current || options.refresh || !options.guards.is_empty();
         if !bypasses_cache && let Some(status) = self.cached_status(path, options) {
             return Ok(FoundStatus {

@@ -45,8 +45,14 @@ const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of missing names, and of extensions, that are remembered. Losing one costs a request.
 const MAX_REMEMBERED_NAMES: NonZeroUsize = NonZeroUsize::new(4_096).unwrap();
 
-/// The responses whose bodies have not been read yet, each with the guard of its timeout.
-type UnreadResponses = HashMap<(MountId, UfsKey), (ReadBody, DropGuard)>;
+/// The response to a lookup, whose body has not been read yet.
+struct UnreadResponse {
+    path: FsPath,
+    response: ReadBody,
+    _timeout: DropGuard,
+}
+
+type UnreadResponses = HashMap<(MountId, UfsKey), UnreadResponse>;
 
 /// What earlier lookups by key have left for later calls.
 #[derive(derive_more::Debug)]
@@ -234,6 +240,14 @@ impl UfsSync {
         })
     }
 
+    /// Drops what an earlier lookup of `path` has left for its read. A later call would take it for
+    /// a response of its own, which shows that the store still has that version (R9, S10).
+    pub(crate) fn discard_unread_response(&self, path: &FsPath) {
+        let lookups = &self.key_lookups;
+        lookups.unread.lock().retain(|_, it| it.path != *path);
+        lookups.read_by_server.lock().pop(path);
+    }
+
     /// Returns how many bytes of `path` a server has just read from the store for this reader.
     pub(crate) fn take_server_read(&self, path: &FsPath) -> Option<u64> {
         let (at, bytes) = self.key_lookups.read_by_server.lock().pop(path)?;
@@ -243,7 +257,7 @@ impl UfsSync {
     /// Returns the bytes in the response with which a lookup found the object `key`, if it is unread.
     pub(crate) fn unread_range(&self, mount: MountId, key: &UfsKey) -> Option<Range<u64>> {
         let unread = self.key_lookups.unread.lock();
-        Some(unread.get(&(mount, key.clone()))?.0.range.clone())
+        Some(unread.get(&(mount, key.clone()))?.response.range.clone())
     }
 
     /// Returns `range` from the response with which a lookup found the object `key`, if its body
@@ -256,12 +270,12 @@ impl UfsSync {
     ) -> Option<ReadBody> {
         let object = (mount, key.clone());
         let mut unread = self.key_lookups.unread.lock();
-        let body = &unread.get(&object)?.0.range;
+        let body = &unread.get(&object)?.response.range;
         let skipped = range.start.checked_sub(body.start)?;
         if range.end > body.end || skipped > self.key_lookups.miss_alignment.unwrap_or_default() {
             return None;
         }
-        let (response, _) = unread.remove(&object)?;
+        let response = unread.remove(&object)?.response;
         Some(narrow(response, range.clone()))
     }
 
@@ -362,7 +376,7 @@ impl UfsSync {
         };
         let options = read_options(request, alignment).filter(is_possible);
         let found = match options.filter(|_| is_small || small_types.lock().contains(&file_type)) {
-            Some(options) => self.start_read(mounted, key, options).await?,
+            Some(options) => self.start_read(mounted, path, key, options).await?,
             None => mounted.ufs.head(&key).await?,
         };
         match &found {
@@ -377,6 +391,7 @@ impl UfsSync {
     async fn start_read(
         &self,
         mounted: &OpenedMount,
+        path: &FsPath,
         key: UfsKey,
         options: UfsReadOptions,
     ) -> arustio_ufs::Result<Option<ObjectEntry>> {
@@ -387,15 +402,19 @@ impl UfsSync {
         };
         let object = response.entry.clone();
         if (1..=MAX_RETAINED_BYTES).contains(&(response.range.end - response.range.start)) {
-            self.retain_response((mounted.id(), key), response);
+            self.retain_response(path, (mounted.id(), key), response);
         }
         Ok(Some(object))
     }
 
-    fn retain_response(&self, object: (MountId, UfsKey), response: ReadBody) {
+    fn retain_response(&self, path: &FsPath, object: (MountId, UfsKey), response: ReadBody) {
         let unread = Arc::clone(&self.key_lookups.unread);
         let removed = CancellationToken::new();
-        let entry = (response, removed.clone().drop_guard());
+        let entry = UnreadResponse {
+            path: path.clone(),
+            response,
+            _timeout: removed.clone().drop_guard(),
+        };
         unread.lock().insert(object.clone(), entry);
         self.tasks.background(async move {
             let timeout = removed.run_until_cancelled(sleep(UNREAD_RESPONSE_TIMEOUT));

@@ -205,6 +205,21 @@ async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
 }
 
 #[tokio::test]
+async fn s9_a_read_does_not_get_the_response_that_an_earlier_request_has_left_unread() {
+    let s3 = with_unlisted(["a", "b", "key"].map(str::to_owned)).await;
+    let get_unless = async |name: &str, etag: &str| {
+        let get = s3.request("GET", &format!("/bucket/{name}"));
+        get.header("if-none-match", etag).send().await.status
+    };
+    // After these, a conditional request looks up its key with a `GET`.
+    s3.get("/bucket/a").await.success();
+    assert_eq!(get_unless("b", "\"other\"").await, 200);
+    assert_eq!(get_unless("key", "*").await, 304);
+    s3.cluster.put("bucket/key", "replaced");
+    assert_eq!(s3.get("/bucket/key").await.success().text(), "replaced");
+}
+
+#[tokio::test]
 async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
     let keys = ["file", "file/1", "empty/1", "p/q/f"];
     let s3 = with_unlisted(keys.map(str::to_owned)).await;
