@@ -432,9 +432,21 @@ pub enum VersionCheck {
     Listing,
     /// With a `HEAD`, which is cheaper for a few or scattered keys.
     Head,
-    /// Not at all. The version is compared only if the store enforces the precondition, and a rewrite
-    /// of the same bytes may go undetected.
+    /// With a `HEAD` only in a retry. The caller has just sent one, and the store enforces the
+    /// precondition, which misses only a rewrite of the same bytes.
+    HeadOnRetry,
+    /// Not at all, in order to probe whether the store enforces the precondition (guarantee U7).
     StoreOnly,
+}
+
+impl DeleteRequest {
+    /// Returns the request to send after this one has failed.
+    pub(crate) fn for_retry(mut self) -> Self {
+        if self.check == VersionCheck::HeadOnRetry {
+            self.check = VersionCheck::Head;
+        }
+        self
+    }
 }
 
 /// The outcome for one object of a [`delete_many`] call.
@@ -486,7 +498,7 @@ pub fn delete_many<'a>(
 
 async fn delete_batch_with_fallback<'a>(
     ufs: &'a dyn UnderFileSystem,
-    batch: Vec<DeleteRequest>,
+    mut batch: Vec<DeleteRequest>,
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
     let to_result = |(request, result)| DeleteResult { request, result };
@@ -500,7 +512,9 @@ async fn delete_batch_with_fallback<'a>(
                 .map(move |request| (request, Err(error.clone())));
             return stream::iter(results.map(to_result)).boxed();
         }
-        Err(_) => {}
+        // Only a batch of one is known to be rejected without a delay.
+        Err(_) if batch.len() == 1 => {}
+        Err(_) => batch = batch.into_iter().map(DeleteRequest::for_retry).collect(),
     }
     delete_singly(ufs, stream::iter(batch).boxed(), deadline)
 }
@@ -513,9 +527,11 @@ pub fn delete_singly<'a>(
 ) -> BoxStream<'a, DeleteResult> {
     let delete = move |request: DeleteRequest| async move {
         let mut options = UfsDeleteOptions::new(request.required.clone(), deadline);
-        if request.check == VersionCheck::StoreOnly {
-            options.condition_check = ConditionCheck::StoreOnly;
-        }
+        options.condition_check = match request.check {
+            VersionCheck::Listing | VersionCheck::Head => ConditionCheck::WithFallback,
+            VersionCheck::HeadOnRetry => ConditionCheck::FallbackOnRetry,
+            VersionCheck::StoreOnly => ConditionCheck::StoreOnly,
+        };
         let result = ufs.delete(&request.key, options).await;
         DeleteResult { request, result }
     };

@@ -511,7 +511,7 @@ impl EffectRunner {
             }),
             check: match delete.check {
                 DeleteCheck::Recorded | DeleteCheck::Listing(_) => VersionCheck::Listing,
-                DeleteCheck::Precondition => VersionCheck::StoreOnly,
+                DeleteCheck::Precondition => VersionCheck::HeadOnRetry,
                 DeleteCheck::Head => VersionCheck::Head,
             },
         });

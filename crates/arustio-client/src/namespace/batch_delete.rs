@@ -347,6 +347,12 @@ impl MountBatch<'_> {
                     });
                     continue;
                 }
+                // It is probably a later write, but the store's clock may be ahead instead.
+                Ok(Some(_)) if item.is_unchecked => Err(FsError::new(
+                    ErrorKind::Conflict,
+                    "another program replaced the object at about the time of the delete, so it \
+                     was kept; retry to delete it",
+                )),
                 Ok(_) => Ok(DeleteOutcome::Deleted),
                 Err(error) => Err(self.namespace.mounts.store_failed(mounted, error)),
             };

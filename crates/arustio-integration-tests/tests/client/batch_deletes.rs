@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::types::meta::Command;
-use arustio_client::{Client, DeleteOutcome, DeleteTarget, FileSystem as _};
-use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_client::{Client, DeleteOutcome, DeleteTarget, ErrorKind, FileSystem as _, FsError};
+use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use futures::future::{AbortHandle, Abortable};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -29,20 +29,13 @@ fn keys(top: &str, count: usize, dirs: usize) -> Vec<String> {
     keys
 }
 
-async fn delete_all(fs: &Client, keys: &[String]) {
+fn targets(keys: &[String]) -> Vec<DeleteTarget> {
     let target = |key| DeleteTarget::file(p(&format!("/data/{key}")));
-    let targets = keys.iter().map(target).collect();
-    for outcome in fs.delete_files(targets, Some(&p("/data"))).await {
-        assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
-    }
+    keys.iter().map(target).collect()
 }
 
-async fn delete_without_pruning(fs: &Client, keys: &[String]) {
-    let target = |key| DeleteTarget::file(p(&format!("/data/{key}")));
-    for outcome in fs
-        .delete_files(keys.iter().map(target).collect(), None)
-        .await
-    {
+async fn delete_all(fs: &Client, keys: &[String]) {
+    for outcome in fs.delete_files(targets(keys), Some(&p("/data"))).await {
         assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
     }
 }
@@ -153,7 +146,9 @@ async fn p9_an_outdated_entry_does_not_keep_its_object_from_being_deleted() {
                     fs.write_new(&format!("/data/{key}"), BYTES).await.unwrap();
                     cluster.put(key, bytes);
                 }
-                delete_without_pruning(&fs, &keys).await;
+                for outcome in fs.delete_files(targets(&keys), None).await {
+                    assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
+                }
                 assert!(cluster.keys().is_empty(), "{profile:?}");
                 assert!(fs.metadata(&format!("/data/{}", keys[0])).await.is_err());
             }
@@ -183,7 +178,12 @@ async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_t
                     bucket.put(BUCKET, &first, "new");
                 }
             };
-            delete_without_pruning(&client_with_hook(&cluster, hook).await, &keys).await;
+            let deleter = client_with_hook(&cluster, hook).await;
+            let outcomes = deleter.delete_files(targets(&keys), None).await;
+            // Without a check before it, the delete cannot prove that the write came later.
+            let errors = outcomes.iter().filter_map(|it| it.as_ref().err());
+            let expected = Vec::from_iter(is_known.then_some(ErrorKind::Conflict));
+            assert_eq!(Vec::from_iter(errors.map(FsError::kind)), expected);
             assert_eq!(cluster.keys(), keys[..1], "{profile:?}, {top}");
             assert!(cluster.bucket().delete(BUCKET, &keys[0]));
         }
@@ -271,4 +271,23 @@ async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_d
     fs.close().await.unwrap();
     assert_eq!(observer.pending_ops().await, []);
     assert_eq!(cluster.keys(), ["key"]);
+}
+
+#[tokio::test]
+async fn p7_a_retried_delete_does_not_rely_on_the_first_check() {
+    let (cluster, fs) = mounted(Profile::Aws).await;
+    fs.write_new("/data/opens-the-store", "").await.unwrap();
+    for (count, operation) in [
+        (1, S3Operation::DeleteObject),
+        (5, S3Operation::DeleteObjects),
+    ] {
+        let keys = keys("t", count, 1);
+        keys.iter().for_each(|key| cluster.put(key, BYTES));
+        cluster.fault(FaultRule::new(FaultAction::SlowDown).on(operation).times(1));
+        requests(&cluster);
+        for outcome in fs.delete_files(targets(&keys), None).await {
+            assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
+        }
+        assert_eq!(requests(&cluster), [0, 2 * count as u64, 2]);
+    }
 }
