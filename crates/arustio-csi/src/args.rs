@@ -15,7 +15,9 @@ pub(crate) enum Command {
     Controller(PluginArgs),
     /// Mount volumes on this node; requires root and /dev/fuse
     Node(NodeArgs),
-    /// Serve one volume; the node driver starts this command
+    /// Run the processes of this node's volumes; requires root
+    Mounter(MounterArgs),
+    /// Serve the volume in the working directory; the mounter starts this command
     Mount(MountArgs),
     /// Set up a cluster; the pods of the Helm chart run these commands
     #[command(subcommand)]
@@ -52,28 +54,53 @@ pub(crate) struct NodeArgs {
     /// Fingerprint of the cluster's CA, which service account tokens require
     #[arg(long, env = "ARUSTIO_CA", value_name = "sha256:HEX")]
     pub(crate) ca: Option<String>,
-    /// Template of the mount pods [default: serve volumes in child processes, for tests]
-    #[arg(long, value_name = "JSON")]
-    pub(crate) mount_pod: Option<String>,
-    /// The `arustio` binary for child processes
+    /// Unix socket of this node's mounter
+    #[arg(long, value_name = "SOCKET")]
+    pub(crate) mounter: PathBuf,
+    /// Namespace of the mounter pods [default: do not use the Kubernetes API]
+    #[arg(long, value_name = "NAME", requires = "mounter_selector")]
+    pub(crate) mounter_namespace: Option<String>,
+    /// Label selector of the mounter pods
+    #[arg(long, value_name = "LABELS", requires = "mounter_namespace")]
+    pub(crate) mounter_selector: Option<String>,
+    /// Memory above which the FUSE process of a new volume is killed
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    pub(crate) memory_limit: ByteSize,
+    /// Limit for the staging files and the read cache of a new volume
+    #[arg(long, value_name = "SIZE", default_value = "10GiB")]
+    pub(crate) cache_limit: ByteSize,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MounterArgs {
+    /// Unix socket on which to serve the node driver
+    #[arg(long, value_name = "SOCKET")]
+    pub(crate) socket: PathBuf,
+    /// The node driver's state directory
+    #[arg(long, value_name = "DIR")]
+    pub(crate) state_dir: PathBuf,
+    /// Directory for the tokens in use, on a tmpfs
+    #[arg(long, value_name = "DIR")]
+    pub(crate) token_dir: PathBuf,
+    /// Directory for staging files and read caches
+    #[arg(long, value_name = "DIR")]
+    pub(crate) cache_dir: PathBuf,
+    /// The `arustio` binary, which every user must be able to run
     #[arg(long, value_name = "PATH", default_value = "arustio")]
     pub(crate) arustio: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct MountArgs {
-    /// Directory that the node driver has created for the volume
-    #[arg(long, value_name = "DIR")]
-    pub(crate) volume_dir: PathBuf,
+    /// ID of the user and of the group to run as
+    #[arg(long, value_name = "ID")]
+    pub(crate) user: u32,
     /// Private directory for the token in use, on a tmpfs
     #[arg(long, value_name = "DIR")]
     pub(crate) token_dir: PathBuf,
     /// Directory for staging files and the read cache
     #[arg(long, value_name = "DIR")]
     pub(crate) cache_dir: PathBuf,
-    /// Size that the cache directory must never reach [default: depends on the free space]
-    #[arg(long, value_name = "SIZE")]
-    pub(crate) cache_limit: Option<ByteSize>,
     /// The `arustio` binary
     #[arg(long, value_name = "PATH", default_value = "arustio")]
     pub(crate) arustio: PathBuf,

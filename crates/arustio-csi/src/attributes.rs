@@ -66,6 +66,8 @@ pub(crate) struct MountOptions {
     pub(crate) path: String,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    /// The pod's `fsGroup`.
+    pub(crate) fs_group: Option<u32>,
     pub(crate) read_only: bool,
 }
 
@@ -83,8 +85,21 @@ impl MountOptions {
             path: attributes.path.to_string(),
             uid: attributes.uid.unwrap_or(0),
             gid: attributes.gid.or(fs_group).unwrap_or(0),
+            fs_group,
             read_only,
         })
+    }
+
+    /// Returns the arguments of `arustio fuse mount` that select owners and modes (K6).
+    pub(crate) fn fuse_arguments(&self) -> Vec<String> {
+        let mut arguments = vec![
+            format!("--uid={}", self.uid),
+            format!("--gid={}", self.gid),
+            // Kubelet creates a `subPath` as root, with the mode of the volume's directory.
+            "-owritable_root".to_owned(),
+        ];
+        arguments.extend(self.fs_group.map(|gid| format!("-oshared_group={gid}")));
+        arguments
     }
 }
 
@@ -156,6 +171,21 @@ mod tests {
         let valid = parse(&[("path", "/data/"), ("uid", "7"), pod]).unwrap();
         assert_eq!(valid, parse(&[("path", "/data"), ("uid", "7")]).unwrap());
         assert_eq!(VolumeAttributes::parse(&valid.to_map()).unwrap(), valid);
+    }
+
+    #[test]
+    fn k6_the_fs_group_shares_the_files_even_if_the_volume_has_another_group() {
+        let attributes = parse(&[("path", "/data"), ("gid", "7")]).unwrap();
+        let mut capability = capability(Mode::MultiNodeMultiWriter, &[]);
+        let arguments = |capability: &VolumeCapability| {
+            let options = MountOptions::new(&attributes, capability, false);
+            options.unwrap().fuse_arguments().join(" ")
+        };
+        let plain = "--uid=0 --gid=7 -owritable_root";
+        let shared = format!("{plain} -oshared_group=2000");
+        assert_eq!(arguments(&capability), shared);
+        capability.mount = Some(MountVolume::default());
+        assert_eq!(arguments(&capability), plain);
     }
 
     #[test]

@@ -1,14 +1,16 @@
-//! The exchange in which the node driver passes a mounted `/dev/fuse` descriptor to a mount pod.
+//! The exchange in which the node driver passes a mounted `/dev/fuse` descriptor to a supervisor.
 //!
-//! 1. The mount pod connects, and reports whether its token gives access to the directory.
-//! 2. The driver mounts, sends one byte with the descriptor, and closes its own copy.
-//! 3. The mount pod reports whether it serves the descriptor.
+//! 1. The driver connects to the mounter and sends one line with the name of the volume's directory.
+//!    The mounter starts a supervisor unless one is running, and reports the result.
+//! 2. The supervisor connects to the driver, and reports whether its token gives access to the path.
+//! 3. The driver mounts, sends one byte with the descriptor, and closes its own copy.
+//! 4. The supervisor reports whether it serves the descriptor.
 //!
-//! After the unmount, the mount pod connects once more and reports whether all writes were uploaded.
+//! After the unmount, the supervisor connects once more and reports whether all writes were uploaded.
 //! Until then, it connects periodically to report [`STILL_MOVING`] while its renames make progress.
 //!
 //! A report is one line: a gRPC status code, a space and a message. The driver is privileged and
-//! does not trust the mount pod, so it only shows that message to the user.
+//! does not trust the supervisor, so it only shows that message to the user.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -37,6 +39,18 @@ impl Handoff {
         Self(BufReader::new(stream))
     }
 
+    /// Requests that the mounter starts the supervisor of the volume `name`, and returns its report.
+    pub(crate) async fn request_start(&mut self, name: &str) -> Result<(), Status> {
+        // After an error, no report arrives.
+        let _ = self.0.write_all(format!("{name}\n").as_bytes()).await;
+        self.receive_report().await
+    }
+
+    /// Waits for the driver's request, and returns the name in it.
+    pub(crate) async fn receive_start(&mut self) -> String {
+        self.receive_line().await
+    }
+
     /// Reports success, or `error`. If the driver has exited, the report is dropped. The next
     /// driver checks whether the volume is served, and treats a missing final report as an error.
     pub(crate) async fn report(&mut self, error: Option<&Status>) {
@@ -49,19 +63,15 @@ impl Handoff {
 
     /// Waits for the next report, and returns its error if it has one.
     pub(crate) async fn receive_report(&mut self) -> Result<(), Status> {
-        let mut line = String::new();
-        let mut limited = (&mut self.0).take(MAX_REPORT_BYTES);
-        // After an error, `line` is empty or incomplete.
-        let _ = limited.read_line(&mut line).await;
-        match line.trim_end_matches('\n').split_once(' ') {
+        match self.receive_line().await.split_once(' ') {
             Some(("0", _)) => Ok(()),
             Some((code, message)) => match Code::from_bytes(code.as_bytes()) {
                 Code::Ok => Err(failure(Code::Unknown, message)),
                 code => Err(failure(code, message)),
             },
             None => Err(Status::unavailable(
-                "the mount pod exited while it was starting; ask an administrator to check the \
-                 limits in the chart's `csi.mount.resources`",
+                "the volume's process exited while it was starting; ask an administrator to check \
+                 the log of the node's mounter pod",
             )),
         }
     }
@@ -103,5 +113,13 @@ impl Handoff {
             device.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
         };
         stream.async_io(Interest::READABLE, receive).await
+    }
+
+    /// Returns the next line without its end. After an error, it is empty or incomplete.
+    async fn receive_line(&mut self) -> String {
+        let mut line = String::new();
+        let mut limited = (&mut self.0).take(MAX_REPORT_BYTES);
+        let _ = limited.read_line(&mut line).await;
+        line.trim_end_matches('\n').to_owned()
     }
 }

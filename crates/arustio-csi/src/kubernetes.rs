@@ -13,7 +13,7 @@ use serde_json::Value;
 const CA_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest response is the list of a node's mount pods, with about 10 KiB for each.
+/// The largest response is a list of a few pods or revisions, with about 10 KiB for each.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// A connection to the API server of the cluster that this pod runs in.

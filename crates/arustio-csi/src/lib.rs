@@ -1,16 +1,17 @@
-//! The Container Storage Interface (CSI) driver of Arustio. ADR 0067 explains the design.
+//! The Container Storage Interface (CSI) driver of Arustio. ADRs 0067 and 0124 explain the design.
 //!
-//! One binary runs in three roles:
+//! One binary runs in four roles:
 //!
 //! | role | privileges | modules |
 //! |---|---|---|
 //! | The *controller* creates and deletes the directories of claims. | A `write` grant on their mounts | `controller` |
-//! | The *node driver* mounts `/dev/fuse` for each pod and volume, and passes the descriptor on. It never connects to Arustio. | Root on its node | `node`, `publisher`, `launcher`, `fuse` |
-//! | A *mount pod* serves one of those descriptors with `arustio fuse mount`. | The grants of one pod | `supervisor` |
+//! | The *node driver* mounts `/dev/fuse` for each pod and volume, and passes the descriptor on. It never connects to Arustio. | Root on its node | `node`, `publisher`, `fuse`, `rollout` |
+//! | The *mounter* starts a supervisor for each volume of its node, in a pod that outlives the driver. | Root in its container | `mounter` |
+//! | A *supervisor* serves one descriptor with `arustio fuse mount`. | The grants of one pod | `supervisor` |
 //!
-//! The node driver and a mount pod share only a directory (`volume_dir`) and a short exchange on a
-//! socket in it (`handoff`). Mount pods outlive upgrades of the driver, so both formats must stay
-//! compatible with earlier releases.
+//! The node driver and the mounter pod share only a directory for each volume (`volume_dir`) and
+//! short exchanges on sockets (`handoff`). A busy mounter is not upgraded with the driver, so both
+//! formats must stay compatible with earlier releases.
 
 #![forbid(unsafe_code)]
 
@@ -18,15 +19,17 @@ mod args;
 mod attributes;
 mod chart;
 mod controller;
+mod events;
 mod fuse;
 mod handoff;
 mod identity;
 mod kubernetes;
-mod launcher;
+mod mounter;
 mod node;
 #[doc(hidden)]
 pub mod proto;
 mod publisher;
+mod rollout;
 mod socket;
 mod status;
 mod supervisor;
@@ -38,7 +41,7 @@ use clap::Parser as _;
 
 use crate::args::Command;
 
-/// The work is mostly waiting, and every mount pod runs this binary, so more threads would only
+/// The work is mostly waiting, and every volume runs this binary, so more threads would only
 /// cost memory.
 const WORKER_THREADS: usize = 2;
 
@@ -59,6 +62,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
+    if let Command::Mount(args) = &command {
+        supervisor::switch_user(args.user)?;
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .enable_all()
@@ -67,6 +73,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Controller(args) => runtime.block_on(controller::run(args)),
         Command::Node(args) => runtime.block_on(node::run(args)),
         Command::Chart(command) => runtime.block_on(chart::run(command)),
+        Command::Mounter(args) => runtime.block_on(mounter::run(args)),
         Command::Mount(args) => runtime.block_on(supervisor::run(args)),
     };
     // A system call on an unresponsive mount must not prevent the exit.

@@ -10,8 +10,9 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::args::NodeArgs;
 use crate::attributes::{MountOptions, VolumeAttributes};
+use crate::events::EventRecorder;
 use crate::identity::Plugin;
-use crate::launcher::Launcher;
+use crate::kubernetes::Api;
 use crate::proto::identity_server::IdentityServer;
 use crate::proto::node_server::{Node, NodeServer};
 use crate::proto::node_service_capability::{Rpc, rpc};
@@ -22,9 +23,10 @@ use crate::proto::{
     NodeServiceCapability, NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse,
 };
 use crate::publisher::Publisher;
+use crate::rollout::MounterRollout;
 use crate::socket;
 use crate::status::{cannot, failure, invalid};
-use crate::volume_dir::{PodReference, VolumeRecord};
+use crate::volume_dir::{PodReference, VolumeLimits, VolumeRecord};
 
 /// The key under which kubelet passes the pod's service account tokens, by audience.
 const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
@@ -34,17 +36,43 @@ const MAX_TOKEN_BYTES: usize = 48 * 1024;
 
 /// Serves the node driver until the process is signaled. Published volumes stay mounted (K4).
 pub(crate) async fn run(args: NodeArgs) -> anyhow::Result<()> {
-    let publisher = Publisher::open(&args.state_dir, Launcher::new(&args)?)
+    let api = args.mounter_namespace.as_ref().map(|_| Api::in_cluster());
+    let api = api.transpose()?.map(Arc::new);
+    let events = EventRecorder {
+        api: api.clone(),
+        driver: args.plugin.driver_name.clone(),
+        node: args.node_name.clone(),
+    };
+    let publisher = Publisher::open(&args.state_dir, args.mounter, events)
         .with_context(|| format!("cannot use the directory {}", args.state_dir.display()))?;
     let publisher = Arc::new(publisher);
     let plugin = Plugin::new(&args.plugin);
     let routes = Routes::new(IdentityServer::new(plugin.clone()));
     let routes = routes.add_service(NodeServer::new(NodeService {
         publisher: Arc::clone(&publisher),
-        node_name: args.node_name,
+        node_name: args.node_name.clone(),
         servers: args.server,
         ca: args.ca,
+        limits: VolumeLimits {
+            memory_bytes: args.memory_limit.get(),
+            cache_bytes: args.cache_limit.get(),
+        },
     }));
+    let rollout = async {
+        let (Some(api), Some(namespace), Some(selector)) =
+            (&api, &args.mounter_namespace, &args.mounter_selector)
+        else {
+            return std::future::pending().await;
+        };
+        let rollout = MounterRollout {
+            api,
+            namespace,
+            selector,
+            node: &args.node_name,
+            state_dir: &args.state_dir,
+        };
+        rollout.run().await;
+    };
     let registration = async {
         let Some(dir) = &args.registration_dir else {
             return std::future::pending().await;
@@ -60,6 +88,7 @@ pub(crate) async fn run(args: NodeArgs) -> anyhow::Result<()> {
         served = socket::serve(&args.plugin.endpoint, routes) => served,
         served = registration => served,
         () = publisher.repair() => Ok(()),
+        () = rollout => Ok(()),
     }
 }
 
@@ -68,6 +97,7 @@ struct NodeService {
     node_name: String,
     servers: Vec<String>,
     ca: Option<String>,
+    limits: VolumeLimits,
 }
 
 impl NodeService {
@@ -89,6 +119,7 @@ impl NodeService {
             options,
             servers: self.servers.clone(),
             ca: self.ca.clone(),
+            limits: self.limits,
         };
         Ok((record, token))
     }

@@ -20,32 +20,32 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
+use crate::events::EventRecorder;
 use crate::handoff::{Handoff, STILL_MOVING};
-use crate::launcher::Launcher;
 use crate::status::{cannot, failure};
 use crate::volume_dir::{VolumeDir, VolumeRecord};
 use crate::{fuse, socket};
 
-/// How long a new mount pod may take to start. Together with [`HANDOFF_TIMEOUT`], it is below
+/// How long a new volume waits for the mounter. Together with [`HANDOFF_TIMEOUT`], it is below
 /// kubelet's timeout of two minutes, so that the user sees the driver's error.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long one attempt waits for a crashed mount pod. It is short because it delays unpublishing.
+/// How long one attempt waits to replace a crashed mount. It is short because it delays unpublishing.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long unpublishing waits for pending uploads, or for the next report that moves are still in
-/// progress. The mount pod continues them afterward.
+/// progress. The FUSE process continues them afterward.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const POD_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const REPAIR_BACKOFF: Duration = Duration::from_secs(5);
-const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Each volume takes a pod slot of the node that no quota of its user counts.
+/// Each volume takes memory and disk space of the node that no quota of its user counts.
 const MAX_VOLUMES_PER_POD: usize = 16;
 
-const REPLACED_MESSAGE: &str = "its process exited and was replaced. Writes that were not yet \
-    uploaded are lost, and files that were open fail with ENOTCONN. Restart the containers that do \
-    not mount the volume with `mountPropagation: HostToContainer`";
+const REPLACED_MESSAGE: &str = "its process crashed or exceeded its memory limit, and was \
+    replaced. Writes that were not yet uploaded are lost, and files that were open fail with \
+    ENOTCONN. Restart the containers that do not mount the volume with \
+    `mountPropagation: HostToContainer`";
 const UNCONFIRMED_MESSAGE: &str = "its process exited without confirming its uploads, so the last \
     writes may be lost";
 
@@ -56,7 +56,8 @@ type Slot = Arc<Mutex<Option<VolumeDir>>>;
 #[derive(Debug)]
 pub(crate) struct Publisher {
     state_dir: PathBuf,
-    launcher: Launcher,
+    mounter_socket: PathBuf,
+    events: EventRecorder,
     slots: parking_lot::Mutex<HashMap<PathBuf, Slot>>,
     /// Held while a pod's volumes are counted and one is added. It is taken after a slot's lock.
     admission: parking_lot::Mutex<()>,
@@ -66,9 +67,13 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     /// Creates `state_dir` if necessary, and loads the volumes in it.
-    pub(crate) fn open(state_dir: &Path, launcher: Launcher) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        state_dir: &Path,
+        mounter_socket: PathBuf,
+        events: EventRecorder,
+    ) -> anyhow::Result<Self> {
         fs::create_dir_all(state_dir)?;
-        // This is what protects the tokens from the other users of the node.
+        // This is what protects the tokens from the other users of the node and of the mounter pod.
         fs::set_permissions(state_dir, Permissions::from_mode(0o700))?;
         let lock = File::open(state_dir)?;
         lock.try_lock().context("another node driver uses it")?;
@@ -87,7 +92,8 @@ impl Publisher {
         }
         Ok(Self {
             state_dir: state_dir.to_owned(),
-            launcher,
+            mounter_socket,
+            events,
             slots: parking_lot::Mutex::new(slots),
             admission: parking_lot::Mutex::new(()),
             _lock: lock,
@@ -141,27 +147,16 @@ impl Publisher {
         self.remove(target, &mut slot, true).await
     }
 
-    /// Replaces crashed mounts and removes abandoned volumes and mount pods. It never returns.
+    /// Replaces crashed mounts and removes abandoned volumes. It never returns.
     pub(crate) async fn repair(self: Arc<Self>) {
-        let volumes = async {
-            let mut repairs = JoinSet::new();
-            loop {
-                while repairs.try_join_next().is_some() {}
-                for slot in self.unserved() {
-                    repairs.spawn(Arc::clone(&self).repair_volume(slot));
-                }
-                sleep(REPAIR_INTERVAL).await;
+        let mut repairs = JoinSet::new();
+        loop {
+            while repairs.try_join_next().is_some() {}
+            for slot in self.unserved() {
+                repairs.spawn(Arc::clone(&self).repair_volume(slot));
             }
-        };
-        let orphans = async {
-            while let Launcher::Pods(pods) = &self.launcher {
-                if let Err(error) = pods.delete_orphans(&self.state_dir).await {
-                    tracing::warn!("cannot list the mount pods: {error}");
-                }
-                sleep(ORPHAN_CHECK_INTERVAL).await;
-            }
-        };
-        tokio::join!(volumes, orphans);
+            sleep(REPAIR_INTERVAL).await;
+        }
     }
 
     async fn lock(&self, target: &Path) -> OwnedMutexGuard<Option<VolumeDir>> {
@@ -227,27 +222,41 @@ impl Publisher {
             return Ok(());
         }
         let (listener, _file) = socket::listen(&dir.socket_path(), 0o666)
-            .map_err(cannot("listen for the mount pod"))?;
+            .map_err(cannot("listen for the volume's process"))?;
         let deadline = Instant::now() + wait;
         let stream = loop {
-            let state = self.launcher.start(dir).await?;
-            if let Ok(accepted) = timeout(POD_POLL_INTERVAL, listener.accept()).await {
-                break accepted.map_err(cannot("accept the mount pod"))?.0;
+            let started = self.request_start(dir).await;
+            if let Ok(accepted) = timeout(START_RETRY_INTERVAL, listener.accept()).await {
+                break accepted.map_err(cannot("accept the volume's process"))?.0;
             }
             if Instant::now() >= deadline {
+                let reason = started.as_ref().err();
                 let message = format!(
-                    "the mount pod is not running ({state}); ask an administrator to check its \
-                     events and logs"
+                    "the volume's process has not started ({}); ask an administrator to check the \
+                     events and the log of the node's mounter pod",
+                    reason.map_or("it does not respond", Status::message)
                 );
                 return Err(failure(Code::Unavailable, message));
             }
         };
         mount(&dir.record, Handoff::new(stream)).await?;
         if was_mounted {
-            let launcher = &self.launcher;
-            launcher.warn(dir, "MountReplaced", REPLACED_MESSAGE).await;
+            let events = &self.events;
+            events
+                .warn(&dir.record, "MountReplaced", REPLACED_MESSAGE)
+                .await;
         }
         Ok(())
+    }
+
+    /// Requests that the mounter starts the volume's process, unless that is running.
+    async fn request_start(&self, dir: &VolumeDir) -> Result<(), Status> {
+        let request = async {
+            let stream = socket::connect(&self.mounter_socket).await?;
+            Some(Handoff::new(stream).request_start(&dir.name()).await)
+        };
+        let response = timeout(START_RETRY_INTERVAL, request).await.ok().flatten();
+        response.unwrap_or_else(|| Err(Status::unavailable("the mounter is not running")))
     }
 
     /// Removes the mount point and its volume. If a writable volume `was_published`, it warns unless
@@ -271,10 +280,11 @@ impl Publisher {
             && was_published
             && !dir.record.options.read_only
         {
-            let launcher = &self.launcher;
-            launcher.warn(dir, "UnsavedWrites", error.message()).await;
+            let events = &self.events;
+            events
+                .warn(&dir.record, "UnsavedWrites", error.message())
+                .await;
         }
-        self.launcher.stop(dir).await;
         dir.remove().map_err(cannot("remove the volume's record"))?;
         tracing::info!(?target, mount = dir.name(), "unpublished");
         *slot = None;
@@ -295,7 +305,7 @@ async fn wait_for_exit(dir: &VolumeDir, listener: &UnixListener) -> Result<(), S
                     deadline = Instant::now() + FLUSH_TIMEOUT;
                     continue;
                 }
-                // A later report is the access check of a restarted mount pod.
+                // A later report is the access check of a supervisor that was started for a repair.
                 Ok(received) => report = report.or(Some(received)),
                 Err(_) => break,
             }
@@ -316,8 +326,8 @@ async fn mount(record: &VolumeRecord, mut handoff: Handoff) -> Result<(), Status
     let deadline = Instant::now() + HANDOFF_TIMEOUT;
     let timed_out = |_| {
         Status::unavailable(
-            "the mount pod did not respond in time; check that the metadata servers and the store \
-             are available",
+            "the volume's process did not respond in time; check that the metadata servers and the \
+             store are available",
         )
     };
     let checked = timeout_at(deadline, handoff.receive_report()).await;
@@ -326,7 +336,7 @@ async fn mount(record: &VolumeRecord, mut handoff: Handoff) -> Result<(), Status
     let device = device.map_err(cannot("mount /dev/fuse (is the fuse module loaded?)"))?;
     let served = timeout_at(deadline, async {
         let sent = handoff.send_device(device).await;
-        sent.map_err(cannot("pass the mount to the mount pod"))?;
+        sent.map_err(cannot("pass the mount to its process"))?;
         handoff.receive_report().await
     });
     let served = served.await.unwrap_or_else(|error| Err(timed_out(error)));

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 const MAX_MESSAGE_CHARS: usize = 800;
 
 /// Returns an error whose message is truncated and has its control characters escaped, because it
-/// can contain text from users or mount pods.
+/// can contain text from users or supervisors.
 pub(crate) fn failure(code: Code, message: impl Display) -> Status {
     let mut text = String::new();
     for c in message.to_string().chars().take(MAX_MESSAGE_CHARS) {

@@ -1,10 +1,8 @@
-//! The main process of a mount pod: checks the volume's token, receives the FUSE descriptor, and
-//! runs `arustio fuse mount` on it.
+//! The unprivileged process that serves one volume: checks its token, receives the FUSE descriptor,
+//! runs `arustio fuse mount` on it, and enforces its memory limit.
 //!
-//! It exits with its child, and kubelet restarts it after a crash. The child has the only copy of
-//! the descriptor, so a crash makes requests fail instead of blocking them (K5). SIGTERM is ignored
-//! while the volume is mounted: a node drain signals all pods together, and the application must be
-//! able to write while it shuts down.
+//! It exits with its child, and the driver has it restarted after a crash. The child has the only
+//! copy of the descriptor, so a crash makes requests fail instead of blocking them (K5).
 
 use std::fs::Metadata;
 use std::io::{self, Write as _};
@@ -18,11 +16,13 @@ use anyhow::{Context as _, bail};
 use arustio_client::{
     Builder, ByteSize, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tonic::{Code, Status};
+use tracing::Instrument as _;
 
 use crate::args::MountArgs;
 use crate::handoff::{Handoff, STILL_MOVING};
@@ -31,12 +31,14 @@ use crate::status::{failure, from_connect, if_exists, invalid};
 use crate::volume_dir::{VolumeDir, VolumeRecord, replace_file};
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// A process can exceed its memory limit by what it allocates in this time.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const TOKEN_RETRY_BACKOFF: Duration = Duration::from_secs(5);
 /// Lets a check fail with its own error before the driver stops waiting for it.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The share of the cache limit that the FUSE mount may fill. Kubelet evicts a pod that exceeds the
-/// limit, and also counts directories and partially used disk blocks.
+/// The share of the cache limit that the FUSE mount may fill. It does not count directories and
+/// partially used disk blocks.
 const CACHE_PERCENT: u64 = 90;
 /// The share of the cache limit that a new FUSE process needs for a usable volume.
 const MIN_CACHE_PERCENT: u64 = 25;
@@ -49,28 +51,46 @@ struct Login {
     user: String,
 }
 
-/// Serves the volume until it is unmounted. Fails if the FUSE process fails.
+/// Drops all privileges, and continues as the user and the group `id`. It changes only the calling
+/// thread, so the process must not have started another.
+pub(crate) fn switch_user(id: u32) -> anyhow::Result<()> {
+    let uid = Uid::from_raw(id);
+    let gid = Gid::from_raw(id);
+    set_thread_groups(&[])
+        .and_then(|()| set_thread_res_gid(gid, gid, gid))
+        .and_then(|()| set_thread_res_uid(uid, uid, uid))
+        .with_context(|| format!("cannot switch to the user {id}; run the mounter as root"))
+}
+
+/// Serves the volume in the working directory until it is unmounted. Fails if the FUSE process fails.
 pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
-    let mut sigterm = signal(SignalKind::terminate())?;
-    let dir = match VolumeDir::open(args.volume_dir.clone()) {
+    let dir = match VolumeDir::open(".".into()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         dir => dir.context("cannot read the volume's record")?,
     };
-    let (mut handoff, device, login) = tokio::select! {
-        received = receive_mount(&dir) => match received {
-            Some(received) => received,
-            None => return Ok(()),
-        },
-        _ = sigterm.recv() => return Ok(()),
+    // All volumes of a node share one log.
+    let pod = dir.record.pod.as_ref();
+    let pod = pod.map_or_else(String::new, |pod| format!("{}/{}", pod.namespace, pod.name));
+    let span = tracing::info_span!("volume", %pod);
+    let served = serve(&args, &dir, &pod).instrument(span).await;
+    served.with_context(|| format!("volume{{pod={pod}}}"))
+}
+
+async fn serve(args: &MountArgs, dir: &VolumeDir, pod: &str) -> anyhow::Result<()> {
+    let limits = dir.record.limits;
+    let Some((mut handoff, device, login)) = receive_mount(dir).await else {
+        return Ok(());
     };
     let _served = dir.mark_served()?;
     let token_file = args.token_dir.join("token");
     replace_file(&token_file, login.token.as_bytes()).context("cannot store the token")?;
-    let discarded = discard_unsaved_files_if_full(&args.cache_dir, args.cache_limit)
+    let discarded = discard_unsaved_files_if_full(&args.cache_dir, limits.cache_bytes)
         .context("cannot delete the staging files of a crashed mount")?;
-    let mut child = spawn(&args, &dir.record, &token_file, device)
+    let mut child = spawn(args, &dir.record, &token_file, device)
         .with_context(|| format!("cannot run {}", args.arustio.display()))?;
-    let log = tokio::spawn(forward_log(child.stderr.take().context("no stderr")?));
+    let pid = child.id().context("no process ID")?;
+    let stderr = child.stderr.take().context("no stderr")?;
+    let log = tokio::spawn(forward_log(stderr, pod.to_owned()));
     let mut stdout = BufReader::new(child.stdout.take().context("no stdout")?).lines();
     // The child prints one line when it serves the mount.
     let Some(ready) = stdout.next_line().await? else {
@@ -85,14 +105,42 @@ pub(crate) async fn run(args: MountArgs) -> anyhow::Result<()> {
     handoff.report(None).await;
     let status = tokio::select! {
         status = child.wait() => status?,
-        () = refresh_token(&dir, &token_file, login) => unreachable!("it never returns"),
-        () = forward_progress(&dir, stdout) => unreachable!("it never returns"),
+        used = wait_for_memory_above(pid, limits.memory_bytes) => {
+            tracing::error!(
+                "killing the FUSE process, whose {} exceed its memory limit of {}; raise \
+                 `csi.mount.memoryLimit` in the chart's values",
+                ByteSize(used),
+                ByteSize(limits.memory_bytes)
+            );
+            child.start_kill()?;
+            child.wait().await?
+        }
+        () = refresh_token(dir, &token_file, login) => unreachable!("it never returns"),
+        () = forward_progress(dir, stdout) => unreachable!("it never returns"),
     };
     log.await?;
     let unsaved = discarded + unsaved_files(&args.cache_dir).len();
-    send_final_report(&dir, status.success(), unsaved).await;
+    send_final_report(dir, status.success(), unsaved).await;
     anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
     Ok(())
+}
+
+/// Waits until the process `pid` has more than `limit` bytes of anonymous memory, and returns how many.
+/// The page cache and the blocks that a block node shares with it are not counted.
+async fn wait_for_memory_above(pid: u32, limit: u64) -> u64 {
+    let path = format!("/proc/{pid}/statm");
+    loop {
+        let statm = std::fs::read_to_string(&path).unwrap_or_default();
+        let pages = |index| statm.split(' ').nth(index)?.parse::<u64>().ok();
+        // The second field counts all resident pages, and the third those that a file backs.
+        let anonymous = pages(1).zip(pages(2));
+        let anonymous = anonymous.map_or(0, |(resident, shared)| resident.saturating_sub(shared));
+        let used = anonymous * rustix::param::page_size() as u64;
+        if used > limit {
+            return used;
+        }
+        sleep(MEMORY_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns the staging files that FUSE processes have left when they exited or crashed. Those are
@@ -106,17 +154,16 @@ fn unsaved_files(cache_dir: &Path) -> Vec<Metadata> {
 }
 
 /// Returns how many of the `limit` bytes in `cache_dir` a new FUSE process may use. It does not
-/// count the files of earlier processes, but kubelet does.
+/// count the files of earlier processes.
 fn cache_size(cache_dir: &Path, limit: u64) -> u64 {
     let blocks: u64 = unsaved_files(cache_dir).iter().map(Metadata::blocks).sum();
     limit.saturating_sub(blocks * STAT_BLOCK_BYTES) / 100 * CACHE_PERCENT
 }
 
 /// Deletes the staging files of earlier processes if they leave too little of the `limit` for a new
-/// one, and returns their number. No process uploads them, and they would be deleted with the pod.
-fn discard_unsaved_files_if_full(cache_dir: &Path, limit: Option<ByteSize>) -> io::Result<usize> {
-    let is_full = |limit| cache_size(cache_dir, limit) < limit / 100 * MIN_CACHE_PERCENT;
-    if !limit.map(ByteSize::get).is_some_and(is_full) {
+/// one, and returns their number. No process uploads them, and they would be deleted with the volume.
+fn discard_unsaved_files_if_full(cache_dir: &Path, limit: u64) -> io::Result<usize> {
+    if cache_size(cache_dir, limit) >= limit / 100 * MIN_CACHE_PERCENT {
         return Ok(0);
     }
     let count = unsaved_files(cache_dir).len();
@@ -186,7 +233,7 @@ async fn check_access(dir: &VolumeDir) -> Result<Login, Status> {
     let path = FsPath::new(&dir.record.options.path).map_err(invalid)?;
     let token = dir.read_token()?;
     let (fs, caller) = authenticate(&dir.record, &token).await?;
-    // Every user can see the root directory, but that is no reason to run a pod for it.
+    // Every user can see the root directory, but that is no reason to run a mount for it.
     let has_grants = caller.admin || !caller.grants.is_empty();
     let user = caller.user;
     let found = fs.stat(&path, StatOptions::new()).await;
@@ -265,26 +312,24 @@ fn spawn(
     command.envs(record.ca.as_ref().map(|ca| ("ARUSTIO_CA", ca)));
     command.arg("--token-file").arg(token_file);
     command.args(["fuse", "mount", "--foreground", "--fd", "0"]);
-    command.arg(format!("--uid={}", options.uid));
-    command.arg(format!("--gid={}", options.gid));
+    command.args(options.fuse_arguments());
     command.args(["-o", &format!("cache_dir={}", args.cache_dir.display())]);
-    if let Some(limit) = args.cache_limit {
-        let bytes = cache_size(&args.cache_dir, limit.get());
-        command.args(["-o", &format!("cache_size={bytes}")]);
-    }
+    let bytes = cache_size(&args.cache_dir, record.limits.cache_bytes);
+    command.args(["-o", &format!("cache_size={bytes}")]);
     command.arg("--").arg(&record.target).arg(&options.path);
     command.stdin(device).kill_on_drop(true);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn()
 }
 
-/// Copies the child's log to stderr until it ends, and returns its last line.
-async fn forward_log(stderr: ChildStderr) -> String {
+/// Copies the child's log to stderr with the name of its `pod`, and returns its last line.
+async fn forward_log(stderr: ChildStderr, pod: String) -> String {
     let mut lines = BufReader::new(stderr).split(b'\n');
     let mut last = String::new();
     while let Ok(Some(line)) = lines.next_segment().await {
         last = String::from_utf8_lossy(&line).into_owned();
-        let _ = writeln!(io::stderr(), "{last}");
+        // A single write is not interleaved with those of other volumes.
+        let _ = io::stderr().write_all(format!("volume{{pod={pod}}}: {last}\n").as_bytes());
     }
     last
 }
@@ -312,12 +357,11 @@ mod tests {
         let mount = dir.path().join("staging/crashed");
         std::fs::create_dir_all(&mount).unwrap();
         std::fs::write(mount.join("7"), vec![1; 500_000]).unwrap();
-        let used_kib = mount.join("7").metadata().unwrap().blocks() * STAT_BLOCK_BYTES / 1024;
+        let used = mount.join("7").metadata().unwrap().blocks() * STAT_BLOCK_BYTES;
         let discard = |limit| discard_unsaved_files_if_full(dir.path(), limit).unwrap();
-        assert_eq!(discard(None), 0);
-        assert_eq!(discard(Some(ByteSize::kib(2 * used_kib))), 0);
+        assert_eq!(discard(2 * used), 0);
         assert!(mount.join("7").exists());
-        assert_eq!(discard(Some(ByteSize::kib(used_kib))), 1);
+        assert_eq!(discard(used), 1);
         assert!(!mount.exists());
     }
 }

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | `volume.json` | The [`VolumeRecord`]. It is written last, so a directory without it is incomplete. |
 //! | `token` | The newest token that kubelet has sent. |
-//! | `fuse.sock` | The socket of the `handoff`, while the driver waits for a mount pod to start or exit. |
+//! | `fuse.sock` | The socket of the `handoff`, while the driver waits for a supervisor to start or exit. |
 //!
 //! Only the node driver writes to it. Its parent is private to root, so the only other reader is
-//! the volume's mount pod, which gets a read-only bind mount. The mount pod holds a shared `flock`
-//! on the directory while it serves the volume. The driver therefore detects a crash without a
-//! request to the mount, which could block.
+//! the volume's supervisor, which inherits it as its working directory. The supervisor holds a shared
+//! `flock` on the directory while it serves the volume. The driver therefore detects a crash without
+//! a request to the mount, which could block.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write as _};
@@ -35,6 +35,15 @@ pub(crate) struct VolumeRecord {
     pub(crate) pod: Option<PodReference>,
     pub(crate) servers: Vec<String>,
     pub(crate) ca: Option<String>,
+    pub(crate) limits: VolumeLimits,
+}
+
+/// What the FUSE process of a volume may use. The driver sets the limits, so that new values apply
+/// to new volumes even while the node has an old mounter.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct VolumeLimits {
+    pub(crate) memory_bytes: u64,
+    pub(crate) cache_bytes: u64,
 }
 
 /// The application pod that uses a volume.
@@ -53,7 +62,7 @@ pub(crate) struct VolumeDir {
 }
 
 impl VolumeDir {
-    /// Creates a directory in `parent`. Its name is random, so that a mount pod from an earlier
+    /// Creates a directory in `parent`. Its name is random, so that a supervisor from an earlier
     /// attempt can never attach to it.
     pub(crate) fn create(parent: &Path, record: VolumeRecord, token: &str) -> io::Result<Self> {
         let name = format!("{NAME_PREFIX}{:016x}", Entropy::from_os().bits() as u64);
@@ -79,13 +88,19 @@ impl VolumeDir {
     /// Removes `path`, which has no record, if it has the name of a volume's directory.
     pub(crate) fn remove_incomplete(path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default();
-        if name.to_string_lossy().starts_with(NAME_PREFIX) {
+        if Self::is_valid_name(&name.to_string_lossy()) {
             fs::remove_dir_all(path)?;
         }
         Ok(())
     }
 
-    /// Returns the directory's name on the node, which is also the name of the mount pod.
+    /// Returns whether `name` can be the name of a volume's directory.
+    pub(crate) fn is_valid_name(name: &str) -> bool {
+        let suffix = name.strip_prefix(NAME_PREFIX);
+        suffix.is_some_and(|suffix| suffix.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    }
+
+    /// Returns the directory's name in the state directory.
     pub(crate) fn name(&self) -> String {
         let name = self.path.file_name().unwrap_or_default();
         name.to_string_lossy().into_owned()

@@ -1,9 +1,11 @@
 """What the guide expects of a cluster: images, a storage class and a MinIO server.
 
-The tests inspect the node through a privileged pod, so they work on any single-node cluster.
+The tests inspect each node through a privileged pod. MinIO and, by default, the application pods
+run on the first node, so the second one can be drained.
 """
 
 import functools
+import itertools
 import os
 import re
 import secrets
@@ -21,15 +23,17 @@ from kubernetes_api import Pod, apply, kubectl, manifest, metric_total, run
 from repository import CHART, ROOT, guide_sections
 
 RELEASE_NAMESPACE = "arustio"
-MOUNT_NAMESPACE = "arustio-mounts"
 APP_NAMESPACE = "arustio-test"
 NODE_NAMESPACE = "arustio-test-node"
 # All namespaces that the tests and the guide create, in the order of their deletion.
-NAMESPACES = ("ml", APP_NAMESPACE), (RELEASE_NAMESPACE, MOUNT_NAMESPACE), ("minio",)
+NAMESPACES = ("ml", APP_NAMESPACE), (RELEASE_NAMESPACE,), ("minio",)
 LABELS = {"arustio.io/test": "true"}
 VOLUME_DIR = "/var/lib/arustio-test"
 # For three metadata servers and three block nodes, and for the replacement of a block node.
 VOLUME_COUNT = 8
+# Their volumes are on the second node. A majority of the metadata servers is on the first.
+SECOND_NODE_CLAIMS = "data-arustio-metadata-2", "cache-arustio-block-1"
+HOSTNAME_LABEL = "kubernetes.io/hostname"
 TOOLS_IMAGE = "arustio-test/tools:1"
 # Unlike `sleep` as the first process, it exits on SIGTERM.
 IDLE = ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
@@ -42,28 +46,45 @@ class Environment:
         self.was_created = False
         (directory / "deploy").symlink_to(ROOT / "deploy")
 
+    @functools.cached_property
+    def node_names(self):
+        return sorted(node["metadata"]["name"] for node in self.cluster.list("Node"))
+
     @property
     def node(self):
-        """The privileged pod, which shares the node's processes and network."""
-        return Pod(self.cluster, NODE_NAMESPACE, "node")
+        """The privileged pod of the first node."""
+        return self.node_named(self.node_names[0])
+
+    @property
+    def nodes(self):
+        """The privileged pods of all nodes."""
+        return self.cluster.pods(NODE_NAMESPACE)
+
+    def node_named(self, name):
+        """Returns the privileged pod that shares the processes and the network of a node."""
+        pods = self.cluster.pods(NODE_NAMESPACE, node=name)
+        assert pods, f"{name} has no privileged pod; run the stage `install` first"
+        return pods[0]
+
+    def node_of(self, pod):
+        return self.node_named(pod.node_name)
 
     def pid(self, pod, programs):
-        """Returns the node's PID of one of `programs` in the pod's first container."""
+        """Returns the PID, on the pod's node, of one of `programs` in its first container."""
         state = pod.wait_until_ready().state()
         name = state["spec"]["containers"][0]["name"]
         [status] = (one for one in state["status"]["containerStatuses"] if one["name"] == name)
         script = f"""for pid in $(pidof {programs}); do
             if grep -q {status["containerID"].split("//")[1]} /proc/$pid/cgroup; then echo $pid; fi
         done"""
-        return int(self.node.sh(script))
+        return int(self.node_of(pod).sh(script))
 
     def create(self, store_audience=None):
         """Deletes what an earlier run has left, and sets up the cluster.
 
         With `store_audience`, MinIO accepts the service account tokens with that audience.
         """
-        nodes = [node["metadata"]["name"] for node in self.cluster.list("Node")]
-        assert len(nodes) == 1, "the tests need a cluster with one node"
+        assert len(self.node_names) <= 2, "the tests need a cluster with one or two nodes"
         self.delete()
         taken = [
             name
@@ -76,7 +97,7 @@ class Environment:
         self._start_pods(store_audience)
         for cached in "store", "store_endpoint":
             vars(self).pop(cached, None)
-        self._create_volumes(nodes[0])
+        self._create_volumes()
         for bucket in "data", "test", "private":
             self.store.create_bucket(Bucket=bucket)
 
@@ -93,10 +114,8 @@ class Environment:
             if volume["spec"].get("claimRef", {}).get("namespace") in applications:
                 self.delete_volume(volume["metadata"]["name"])
         kubectl(*delete, "pv,storageclass,clusterrolebinding", "-l", "arustio.io/test")
-        if self.cluster.get("Pod", NODE_NAMESPACE, "node"):
-            self.node.sh(
-                f"rm -rf /proc/1/root{VOLUME_DIR} /proc/1/root/run/arustio-block/arustio.*"
-            )
+        for node in self.nodes:
+            node.sh(f"rm -rf /proc/1/root{VOLUME_DIR} /proc/1/root/run/arustio-block/arustio.*")
         kubectl(*delete, "namespace", NODE_NAMESPACE)
 
     def delete_volume(self, name):
@@ -185,7 +204,7 @@ class Environment:
             result = subprocess.run(["kubectl", *arguments], capture_output=True)
             return (result.stdout + result.stderr).decode(errors="replace")
 
-        pods = output("get", "pods", "--all-namespaces")
+        pods = output("get", "pods", "--all-namespaces", "-owide")
         parts = [failure, pods, output("events", "--all-namespaces")]
         for namespace in sum(NAMESPACES, ()):
             for pod in self.cluster.list("Pod", namespace):
@@ -203,7 +222,7 @@ class Environment:
         archive.unlink()
 
     def _load_third_party_images(self):
-        tools = [self.bin_dir / "arustio", *map(shutil.which, ["minio", "curl"])]
+        tools = [self.bin_dir / "arustio", *map(shutil.which, ["minio", "curl", "flock"])]
         for name, programs, entrypoint in [
             ("registry.k8s.io/pause:test", [], ["sleep", "infinity"]),
             ("busybox:1.37", [], None),
@@ -247,6 +266,7 @@ class Environment:
         }
         minio = {
             "serviceAccountName": "minio",
+            "nodeSelector": {HOSTNAME_LABEL: self.node_names[0]},
             "containers": [
                 {
                     "name": "minio",
@@ -271,13 +291,16 @@ class Environment:
         if store_audience:
             minio["containers"][0]["env"] += self._enable_web_identity(store_audience)
         service = {"selector": {"app": "minio"}, "ports": [{"port": 9000}]}
+        labels = {"app": "node"}
+        template = {"metadata": {"labels": labels}, "spec": node}
+        nodes = {"selector": {"matchLabels": labels}, "template": template}
         apply(
             *(manifest("ServiceAccount", *account) for account in accounts),
-            manifest("Pod", NODE_NAMESPACE, "node", spec=node),
+            manifest("DaemonSet", NODE_NAMESPACE, "node", spec=nodes),
             manifest("Pod", "minio", "minio", labels={"app": "minio"}, spec=minio),
             manifest("Service", "minio", "minio", spec=service),
         )
-        self.node.wait_until_ready()
+        kubectl("rollout", "status", "-n", NODE_NAMESPACE, "daemonset/node", "--timeout=5m")
         Pod(self.cluster, "minio", "minio").wait_until_ready()
 
     def _enable_web_identity(self, audience):
@@ -295,7 +318,7 @@ class Environment:
         }
         return [{"name": name, "value": value} for name, value in variables.items()]
 
-    def _create_volumes(self, node_name):
+    def _create_volumes(self):
         """Creates a default storage class with local volumes, unless the cluster has one."""
         default = {"storageclass.kubernetes.io/is-default-class": "true"}
         for existing in self.cluster.list("StorageClass"):
@@ -305,11 +328,13 @@ class Environment:
         provisioner = "kubernetes.io/no-provisioner"
         storage_class = manifest("StorageClass", None, name, labels=LABELS, provisioner=provisioner)
         storage_class["metadata"]["annotations"] = default
-        this_node = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node_name]}
         volumes = []
-        for index in range(VOLUME_COUNT):
+        for index, claim in itertools.zip_longest(range(VOLUME_COUNT), SECOND_NODE_CLAIMS):
+            node_name = self.node_names[-1 if claim else 0]
+            this_node = {"key": HOSTNAME_LABEL, "operator": "In", "values": [node_name]}
             spec = {
                 "storageClassName": name,
+                "claimRef": claim and {"namespace": RELEASE_NAMESPACE, "name": claim},
                 "capacity": {"storage": "20Gi"},
                 "accessModes": ["ReadWriteOnce"],
                 "local": {"path": f"{VOLUME_DIR}/{index}"},
@@ -322,5 +347,7 @@ class Environment:
                 manifest("PersistentVolume", None, volume_name, labels=LABELS, spec=spec)
             )
         directories = (f"/proc/1/root{VOLUME_DIR}/{index}" for index in range(VOLUME_COUNT))
-        self.node.sh(f"mkdir -p {' '.join(directories)}")
+        script = f"mkdir -p {' '.join(directories)}"
+        for node in self.nodes:
+            node.sh(script)
         apply(storage_class, *volumes)

@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 # In seconds. It only turns a hang into a failure.
 WAIT_TIMEOUT = 300
 API_GROUPS = {
+    "DaemonSet": "apis/apps/v1",
     "StatefulSet": "apis/apps/v1",
     "Job": "apis/batch/v1",
     "StorageClass": "apis/storage.k8s.io/v1",
@@ -93,6 +94,10 @@ class Cluster(contextlib.ExitStack):
         query = urlencode({"labelSelector": labels, "fieldSelector": fields})
         return json.loads(self.request("GET", f"{_collection(kind, namespace)}?{query}"))["items"]
 
+    def pods(self, namespace, labels="", node=None):
+        found = self.list("Pod", namespace, labels, f"spec.nodeName={node}" if node else "")
+        return [Pod(self, namespace, one["metadata"]["name"], one) for one in found]
+
     def create(self, body):
         path = _collection(body["kind"], body["metadata"]["namespace"])
         return json.loads(self.request("POST", path, body))
@@ -124,14 +129,18 @@ class Cluster(contextlib.ExitStack):
 class Pod:
     """A handle to the pod that currently has this name."""
 
-    def __init__(self, cluster, namespace, name):
+    def __init__(self, cluster, namespace, name, state=None):
         self.cluster, self.namespace, self.name = cluster, namespace, name
-        state = self.state()
+        state = state or self.state()
         assert state, f"the pod {namespace}/{name} does not exist; run the stage `install` first"
         self.uid = state["metadata"]["uid"]
 
     def state(self):
         return self.cluster.get("Pod", self.namespace, self.name)
+
+    @property
+    def node_name(self):
+        return wait_for(f"a node for {self.name}", lambda: self.state()["spec"].get("nodeName"))
 
     def wait_until_ready(self):
         wait_for(f"the pod {self.name}", lambda: is_ready(self.state()))
@@ -146,6 +155,11 @@ class Pod:
             return next((e["message"] for e in events if re.search(pattern, e["message"])), None)
 
         return wait_for(f"an event of {self.name} that matches {pattern!r}", find)
+
+    def logs(self, text=""):
+        """Returns the lines of the pod's log that contain `text`."""
+        lines = kubectl("logs", "-n", self.namespace, self.name).splitlines(keepends=True)
+        return "".join(line for line in lines if text in line)
 
     def restarts(self):
         return sum(one["restartCount"] for one in self.state()["status"]["containerStatuses"])

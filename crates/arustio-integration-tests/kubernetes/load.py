@@ -1,4 +1,4 @@
-"""Runs load.sh in two pods during a fault, and compares every byte that they have written."""
+"""Runs load.sh in a pod on each node during a fault, and compares every byte that they wrote."""
 
 import itertools
 import random
@@ -21,7 +21,8 @@ class Load:
     def __init__(self, apps):
         self._apps, self._seed = apps, random.randbytes(SEED_BYTES)
         self._processes, self._logs = {}, {}
-        self.pods = {name: apps.create_pod() for name in "ab"}
+        nodes = apps.release.environment.node_names
+        self.pods = {"a": apps.create_pod(node=nodes[0]), "b": apps.create_pod(node=nodes[-1])}
         apps.put("seed", self._seed)
         apps.release.cli("fs", "load", f"/test/{apps.name}/seed")
 
@@ -83,8 +84,7 @@ class Load:
         wait_for("the store to match", lambda: self._apps.stored_files() == expected)
 
     def _mount_processes(self):
-        mount_pods = map(self._apps.release.mount_pod, self.pods.values())
-        return [(pod.uid, pod.wait_until_ready().restarts()) for pod in mount_pods]
+        return [self._apps.release.mount_pid(pod) for pod in self.pods.values()]
 
     def _log(self, name):
         return Path(self._logs[name].name).read_text()

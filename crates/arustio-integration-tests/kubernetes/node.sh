@@ -1,24 +1,27 @@
 #!/usr/bin/env bash
-# Runs a single-node Kubernetes cluster in its own namespaces and cgroups, with its files in DIR.
+# Runs a Kubernetes cluster of two nodes, each in its own namespaces and cgroups, with files in DIR.
 #
 #   node.sh DIR up                 start the cluster, unless it is running
-#   node.sh DIR run COMMAND...     run a command on the node, with the cluster's kubeconfig
+#   node.sh DIR run COMMAND...     run a command on the first node, with the cluster's kubeconfig
 #   node.sh DIR once COMMAND...    the same, but start the cluster first and delete it afterward
+#   node.sh DIR load ARCHIVE       load an image on both nodes; use it within `run` or `once`
 #   node.sh DIR down               delete the cluster, except for DIR/logs
 #
-# `cargo xtask kube` installs the programs, and sets PATH and CNI_PATH for `up`. The node has no
-# route to the host's network, so it cannot pull images. The script needs root and cgroup v1.
+# `cargo xtask kube` installs the programs, and sets PATH and CNI_PATH for `up`. The nodes have no
+# route to the host's network, so they cannot pull images. The script needs root and cgroup v1.
 set -euo pipefail
 
-[ $# -ge 2 ] || { sed -n '2,7s/^# \?//p' "$0"; exit 2; }
+[ $# -ge 2 ] || { sed -n '2,8s/^# \?//p' "$0"; exit 2; }
 self=$(realpath "$0")
 dir=$(realpath -m "$1")
 verb=$2
 shift 2
 state=$dir/state
+# Node N has the address 10.200.0.N, and its pods 10.244.N.0/24. The first runs the control plane.
 node=10.200.0.1
 # A forgotten cluster stops using CPU time after three hours.
 max_lifetime_seconds=10800
+unshare=(unshare --mount --pid --uts --ipc --cgroup --fork --mount-proc)
 export KUBECONFIG=$state/kubeconfig
 unset HTTP_PROXY HTTPS_PROXY http_proxy https_proxy
 
@@ -33,7 +36,7 @@ await() { # DESCRIPTION COMMAND...
     done
 }
 
-# Prints the host's PID of the node's init process. Fails if the cluster is not running.
+# Prints the host's PID of the first node's init process. Fails if the cluster is not running.
 init_pid() {
     local pid
     pid=$(cat "$state/pid" 2>/dev/null) && grep -qszxF "$dir" "/proc/$pid/cmdline" && echo "$pid"
@@ -52,7 +55,7 @@ create_certificates() {
     "${new[@]}" -subj /CN=ca -keyout ca.key -out ca.crt
     "${new[@]}" "${leaf[@]}" -subj /O=system:masters/CN=admin -keyout admin.key -out admin.crt
     "${new[@]}" "${leaf[@]}" -subj /CN=node -keyout node.key -out node.crt -addext \
-        "subjectAltName=IP:$node,IP:10.96.0.1,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local"
+        "subjectAltName=IP:$node,IP:10.200.0.2,IP:10.96.0.1,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local"
     openssl genrsa -out accounts.key 2048
 }
 
@@ -66,20 +69,6 @@ clusters: [{name: here, cluster: {server: "https://$node:6443", certificate-auth
 users: [{name: admin, user: {client-certificate: admin.crt, client-key: admin.key}}]
 END
     chmod 600 kubeconfig
-    cat >containerd.toml <<END
-version = 2
-disabled_plugins = ["io.containerd.internal.v1.opt"]
-[plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "registry.k8s.io/pause:test"
-restrict_oom_score_adj = true # lowering a score needs CAP_SYS_RESOURCE
-disable_apparmor = true
-cni = { bin_dir = "$CNI_PATH", conf_dir = "$state/cni" }
-END
-    mkdir cni
-    cat >cni/pods.conflist <<END
-{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "isDefaultGateway": true,
-  "hairpinMode": true, "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}]}
-END
     cat >kubelet.yaml <<END
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
@@ -108,7 +97,39 @@ cluster.local {
 END
 }
 
+write_runtime_settings() { # NUMBER
+    mkdir /run/cni
+    cat >/run/cni/pods.conflist <<END
+{"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "isDefaultGateway": true,
+  "hairpinMode": true, "ipam": {"type": "host-local", "subnet": "10.244.$1.0/24"}}]}
+END
+    cat >/run/containerd.toml <<END
+version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "registry.k8s.io/pause:test"
+restrict_oom_score_adj = true # lowering a score needs CAP_SYS_RESOURCE
+disable_apparmor = true
+cni = { bin_dir = "$CNI_PATH", conf_dir = "/run/cni" }
+END
+    [ "$1" = 1 ] || cat >>/run/containerd.toml <<END
+containerd.runtimes.runc = { runtime_type = "io.containerd.runc.v2", base_runtime_spec = "$state/spec.json" }
+END
+}
+
+# Arustio identifies a host by the kernel's boot ID, so the second node's containers need another one.
+# runc rejects such a mount in a specification, but a hook can add it. The default limit of 1,024
+# open files is removed, as it is on the first node.
+write_container_spec() {
+    local path=proc/sys/kernel/random/boot_id
+    local arguments="\"mount\", \"--no-mtab\", \"--no-canonicalize\", \"--bind\", \"$state/boot_id\", \"$path\""
+    local hook="{\"path\": \"$(command -v mount)\", \"args\": [$arguments]}"
+    install -m 444 /proc/sys/kernel/random/uuid boot_id
+    ctr oci spec | sed -e '/"rlimits"/,/]/d' -e "1a \"hooks\": {\"createContainer\": [$hook]}," >spec.json
+}
+
 # Moves this process into a new child of each of its cgroups, so that their limits still apply.
+# Prints the new directories.
 enter_new_cgroups() {
     local controllers path mount group
     while IFS=: read -r _ controllers path; do
@@ -116,7 +137,7 @@ enter_new_cgroups() {
         [ -n "$controllers" ] || mount=/sys/fs/cgroup/unified
         group=$mount${path%/}/kube-$$
         [ -d "$mount" ] && mkdir "$group" || continue
-        echo "$group" >>"$state/cgroups"
+        echo "$group"
         if [ "$controllers" = cpuset ]; then
             cat "$group/../cpuset.cpus" >"$group/cpuset.cpus"
             cat "$group/../cpuset.mems" >"$group/cpuset.mems"
@@ -125,13 +146,12 @@ enter_new_cgroups() {
     done <<<"$(cat /proc/self/cgroup)"
 }
 
-start() { "$@" >"$dir/logs/$1.log" 2>&1 & }
+start() { "$@" >"$dir/logs/$HOSTNAME.$1.log" 2>&1 & }
 
-init() {
+set_up_node() { # NUMBER
     local controllers setting path
-    [ $$ = 1 ] || die "init is an internal command"
-    cd "$state"
-    hostname node
+    HOSTNAME=node-$1
+    hostname "$HOSTNAME"
 
     mount -t sysfs sysfs /sys
     mount -t tmpfs cgroup /sys/fs/cgroup
@@ -140,8 +160,8 @@ init() {
         mount -t cgroup -o "$controllers" cgroup "/sys/fs/cgroup/${controllers#name=}"
     done
     for path in /var/lib /var/log; do
-        mkdir -p "$state$path"
-        mount --bind "$state$path" $path
+        mkdir -p "$HOSTNAME$path"
+        mount --bind "$HOSTNAME$path" $path
     done
     mount -t tmpfs node /run
     # kubelet requires these values, but they apply to the whole host. Regular files replace them.
@@ -154,12 +174,36 @@ init() {
     mount --make-rshared / # only with pods, because unshare has made the mounts private
 
     ip link set lo up
-    ip link add node type bridge
-    ip address add $node/24 dev node
+    ip address add "10.200.0.$1/24" dev node
     ip link set node up
     ip route add default dev node # Service addresses need a route before they are translated
+    ip route add "10.244.$((3 - $1)).0/24" via "10.200.0.$((3 - $1))"
 
-    start containerd --config containerd.toml
+    write_runtime_settings "$1"
+    start containerd --config /run/containerd.toml
+}
+
+join_cluster() { # NUMBER
+    await "API server" kubectl --cache-dir cache get --raw /readyz
+    start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip "10.200.0.$1"
+    start kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --cluster-cidr 10.244.0.0/16 \
+        --conntrack-max-per-core 0 --oom-score-adj 0
+}
+
+# The second node's namespaces and cgroups are nested in the first's, so they are deleted with them.
+start_second_node() {
+    await "containerd" ctr version
+    write_container_spec
+    ip netns add node-2
+    ip link set peer netns node-2 name node
+    (
+        enter_new_cgroups >/dev/null
+        exec nsenter --net=/run/netns/node-2 "${unshare[@]}" bash "$self" "$dir" init 2
+    ) &
+    ln -s /proc/$!/root /run/node-2
+}
+
+start_control_plane() {
     start etcd --data-dir etcd --unsafe-no-fsync
     start kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address $node --allow-privileged \
         --service-cluster-ip-range 10.96.0.0/16 --authorization-mode RBAC --client-ca-file ca.crt \
@@ -171,12 +215,29 @@ init() {
     start kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --root-ca-file ca.crt \
         --service-account-private-key-file accounts.key --flex-volume-plugin-dir /run/volume-plugins
     start kube-scheduler --kubeconfig kubeconfig --leader-elect=false
-    start kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip $node
-    start kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --cluster-cidr 10.244.0.0/24 \
-        --conntrack-max-per-core 0 --oom-score-adj 0
     start coredns -conf Corefile
+}
+
+init() { # NUMBER
+    [ $$ = 1 ] || die "init is an internal command"
+    cd "$state"
+    [ "$1" = 2 ] || ip link add node type veth peer name peer
+    set_up_node "$1"
+    if [ "$1" = 1 ]; then
+        start_second_node
+        start_control_plane
+    fi
+    join_cluster "$1"
     sleep $max_lifetime_seconds &
     wait $!
+}
+
+load() { # ARCHIVE
+    local root
+    [ -e /run/node-2 ] || die "load works only within \`run\` or \`once\`"
+    for root in "" /run/node-2; do
+        ctr --address "$root/run/containerd/containerd.sock" -n k8s.io images import "$1"
+    done
 }
 
 down() {
@@ -194,7 +255,7 @@ down() {
 up() {
     if init_pid >/dev/null; then return; fi
     case $dir/ in
-    /run/* | /var/lib/* | /var/log/*) die "the node has its own /run, /var/lib and /var/log; choose another directory" ;;
+    /run/* | /var/lib/* | /var/log/*) die "each node has its own /run, /var/lib and /var/log; choose another directory" ;;
     esac
     down
     mkdir -p "$dir/logs"
@@ -203,17 +264,17 @@ up() {
     echo "$PATH" >"$state/path"
     (cd "$state" && create_certificates 2>"$dir/logs/openssl.log" && write_settings)
     (
-        enter_new_cgroups
+        enter_new_cgroups >"$state/cgroups"
         # An inherited pipe or lock would stay open for as long as the cluster runs.
         for path in "/proc/$BASHPID/fd"/*; do
             descriptor=${path##*/}
             [ "$descriptor" -le 2 ] || exec {descriptor}>&-
         done
-        exec setsid unshare --mount --net --pid --uts --ipc --cgroup --fork --mount-proc bash "$self" "$dir" init
+        exec setsid "${unshare[@]}" --net bash "$self" "$dir" init 1
     ) </dev/null >"$dir/logs/node.log" 2>&1 &
-    await "the init process" pgrep -P $! -f ' init$'
+    await "the init process" pgrep -P $! -f ' init 1$'
     pgrep -P $! >"$state/pid"
-    await "the node" run kubectl wait --for condition=Ready node/node --timeout 5s
+    await "the nodes" run kubectl wait --for condition=Ready node/node-1 node/node-2 --timeout 5s
     await "the default service account" run kubectl get serviceaccount default
 }
 
@@ -225,6 +286,6 @@ once() {
 }
 
 case $verb in
-up | run | once | down | init) "$verb" "$@" ;;
+up | run | once | load | down | init) "$verb" "$@" ;;
 *) die "unknown command: $verb" ;;
 esac

@@ -5,14 +5,14 @@ import json
 import secrets
 import tarfile
 
-from environment import APP_NAMESPACE, IDLE, MOUNT_NAMESPACE, RELEASE_NAMESPACE
+from environment import APP_NAMESPACE, HOSTNAME_LABEL, IDLE, RELEASE_NAMESPACE
 from kubernetes_api import Pod, is_ready, kubectl, manifest, metric_total, run, wait_for
 from repository import CHART
 
 DRIVER = "csi.arustio.io"
 MIB = 1 << 20
-# The limits of mount pods. They are below the defaults, so that a test can exceed them quickly.
-MOUNT_MEMORY_MIB = 512
+MOUNT_MEMORY_MIB = 1024
+# It is below the default, so that a test can exceed it quickly.
 MOUNT_CACHE_MIB = 128
 # The lowest lifetime that the API server accepts.
 TOKEN_LIFETIME_SECONDS = 600
@@ -51,6 +51,14 @@ def inline_volume(path="/test", secret=None, **attributes):
     return {"csi": volume | ({"nodePublishSecretRef": {"name": secret}} if secret else {})}
 
 
+def fuse_processes(node, pod_uids):
+    """Returns the PIDs on `node` of the FUSE processes whose mount points belong to those pods."""
+    script = f"""for pid in $(pidof arustio); do
+        if grep -qsE '/pods/({"|".join(pod_uids)})/' /proc/$pid/cmdline; then echo $pid; fi
+    done"""
+    return [int(pid) for pid in node.sh(script).split()]
+
+
 class Release:
     def __init__(self, environment):
         self.environment, self.cluster = environment, environment.cluster
@@ -58,10 +66,9 @@ class Release:
     def pod(self, suffix):
         return Pod(self.cluster, RELEASE_NAMESPACE, f"arustio-{suffix}")
 
-    def pods(self, component):
+    def pods(self, component, node=None):
         labels = f"app.kubernetes.io/component={component}"
-        pods = self.cluster.list("Pod", RELEASE_NAMESPACE, labels)
-        return [Pod(self.cluster, RELEASE_NAMESPACE, pod["metadata"]["name"]) for pod in pods]
+        return self.cluster.pods(RELEASE_NAMESPACE, labels, node)
 
     def cli(self, *arguments):
         """Runs the CLI as an administrator, and returns its output."""
@@ -124,29 +131,35 @@ class Release:
         target = "statefulset/arustio-metadata"
         kubectl("scale", "-n", RELEASE_NAMESPACE, target, f"--replicas={replicas}")
 
-    def mount_pods(self, pod):
-        """Returns the pods that serve the volumes of the application pod `pod`."""
-        found = self.cluster.list("Pod", MOUNT_NAMESPACE, f"arustio.io/pod-uid={pod.uid}")
-        return [one["metadata"]["name"] for one in found]
+    def mounter(self, pod):
+        """Returns the mounter pod that serves the volumes of the application pod `pod`."""
+        [mounter] = self.pods("csi-mounter", pod.node_name)
+        return mounter
 
-    def mount_pod(self, pod):
-        [name] = self.mount_pods(pod)
-        return Pod(self.cluster, MOUNT_NAMESPACE, name)
+    def mount_pids(self, pod):
+        """Returns the PIDs, on the pod's node, of the FUSE processes that serve its volumes."""
+        return fuse_processes(self.environment.node_of(pod), [pod.uid])
+
+    def mount_pid(self, pod):
+        [pid] = self.mount_pids(pod)
+        return pid
 
     def mount_points(self, text=""):
-        """Returns the node's FUSE mount points of volumes whose paths contain `text`."""
-        mounts = [
-            line.split() for line in self.environment.node.read("/proc/1/mounts").splitlines()
-        ]
+        """Returns all nodes' FUSE mount points of volumes whose paths contain `text`."""
+        tables = [node.read("/proc/1/mounts") for node in self.environment.nodes]
+        mounts = [line.split() for table in tables for line in table.splitlines()]
         paths = [fields[1].decode() for fields in mounts if fields[2].startswith(b"fuse")]
         return [path for path in paths if "kubernetes.io~csi" in path and text in path]
 
     def wait_until_released(self, *pods):
-        """Waits until the deleted `pods` have no mount pod and no mount point."""
+        """Waits until the deleted `pods` have no FUSE process and no mount point."""
         for pod in pods:
             self.cluster.wait_until_deleted("Pod", pod.namespace, pod.name)
-            wait_for(f"the removal of {pod.name}'s mount pod", lambda: not self.mount_pods(pod))  # noqa: B023
         uids = [pod.uid for pod in pods]
+        wait_for(
+            "the FUSE processes to exit",
+            lambda: not any(fuse_processes(node, uids) for node in self.environment.nodes),
+        )
         wait_for(
             "the removal of the mount points",
             lambda: not any(uid in path for path in self.mount_points() for uid in uids),
@@ -168,10 +181,10 @@ class Applications:
         self.directory = f"/data/{self.name}"
         self._pods, self._objects = [], []
 
-    def create_pod(self, account="writer", volume=None, name=None, **mount):
-        """Creates a pod that meets the `restricted` standard, with `volume` at /data.
+    def pod_spec(self, account="writer", volume=None, node=None, security=None, **mount):
+        """Returns a pod spec that meets the `restricted` standard, with `volume` at /data.
 
-        `close` does not delete a pod that has an explicit `name`.
+        It runs on `node`, or else on the first node. `security` overrides its security context.
         """
         container = {
             "name": "app",
@@ -183,17 +196,23 @@ class Applications:
             },
             "volumeMounts": [{"name": "data", "mountPath": "/data", **mount}],
         }
-        spec = {
+        return {
             "serviceAccountName": account,
+            "nodeSelector": {HOSTNAME_LABEL: node or self.release.environment.node_names[0]},
             "securityContext": {
                 "runAsNonRoot": True,
                 "runAsUser": UID,
                 "runAsGroup": UID,
                 "seccompProfile": {"type": "RuntimeDefault"},
+                **(security or {}),
             },
             "containers": [container],
             "volumes": [{"name": "data", **(volume or inline_volume())}],
         }
+
+    def create_pod(self, account="writer", volume=None, name=None, **options):
+        """Creates a pod from `pod_spec`. `close` does not delete a pod with an explicit `name`."""
+        spec = self.pod_spec(account, volume, **options)
         pod_name = name or f"{self.name}-{account}-{len(self._pods)}"
         self.cluster.create(manifest("Pod", APP_NAMESPACE, pod_name, spec=spec))
         pod = Pod(self.cluster, APP_NAMESPACE, pod_name)

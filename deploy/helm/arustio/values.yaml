@@ -17,7 +17,7 @@ image:
 # Further labels for all pods.
 podLabels: {}
 # Further environment variables, as in a container's `env`, for the servers, the Jobs, the CSI
-# controller and the mount pods. Mount pods do not get entries with `valueFrom`.
+# controller and the mounters. Mounters do not get entries with `valueFrom`.
 env: []
 # The HTTP proxies through which the same pods reach stores and identity providers.
 proxy:
@@ -29,7 +29,7 @@ proxy:
   noProxy: []
 
 # The cloud identity from which users get their access to mounts without a credentialsSecret. Only
-# the metadata servers (service account FULLNAME-metadata), the Job for `mounts` and `helm test`
+# the metadata servers (service account FULLNAME-metadata), the pod for `mounts` and `helm test`
 # (both FULLNAME-admin) have it.
 identity:
   # The stores for which the servers may use it, such as s3://warehouse.
@@ -44,8 +44,8 @@ identity:
   # This is for clusters in which no webhook adds one.
   tokenAudience: ""
 
-# Stores to mount, and their grants. A Job applies this list after each installation and upgrade.
-# It revokes every other grant on these mounts. It never unmounts a store.
+# Stores to mount, and their grants. The Deployment FULLNAME-apply applies this list. It revokes every
+# other grant on these mounts, and all grants of a mount that is removed. It never unmounts a store.
 mounts: []
 #  - path: /data
 #    uri: s3://warehouse
@@ -199,7 +199,8 @@ csi:
   kubeletDir: /var/lib/kubelet
   # The lifetime of the service account tokens of volumes. Kubelet replaces a token after 80% of it.
   tokenExpirationSeconds: 3600
-  # Storage classes that give each claim a directory under `mount`/`directory`.
+  # Storage classes that give each claim a directory under `mount`/`directory`. Kubernetes rejects
+  # changes to an existing class, so add one with another name.
   storageClasses: []
   #  - name: arustio
   #    mount: /data
@@ -207,7 +208,7 @@ csi:
   #    reclaimPolicy: Retain   # With Delete, deleting a claim deletes its files from the store.
   #    uid: 1000               # The owner and group of files that have none.
   #    gid: 1000
-  # The privileged driver on each node.
+  # The privileged driver on each node. The mounter has the same nodes and the same priority.
   node:
     resources:
       requests: {cpu: 10m, memory: 32Mi}
@@ -215,20 +216,16 @@ csi:
     nodeSelector: {kubernetes.io/os: linux}
     tolerations: [{operator: Exists}]
     priorityClassName: system-node-critical
-  # The unprivileged pod that serves one volume of one application pod. Changes apply to new mounts.
+  # The pod on each node that runs a process for each volume. Changes apply once a node has no volumes.
+  mounter:
+    # What the scheduler reserves for all volumes of a node together. They can use more.
+    requests: {cpu: 100m, memory: 256Mi}
+  # The limits of one volume of one pod. Changes apply to new volumes.
   mount:
-    # A namespace that the chart creates for these pods alone. Default: FULLNAME-mounts.
-    namespace: ""
-    # The memory limit must be at least 512Mi.
-    resources:
-      requests: {cpu: 10m, memory: 64Mi}
-      limits: {memory: 1Gi}
-    # The limit for staging files and the read cache, on the node's ephemeral storage.
+    # Its process is killed and replaced above this. A multiple of 1Gi, which its buffers can need.
+    memoryLimit: 1Gi
+    # For staging files and the read cache, on the node's ephemeral storage.
     cacheSize: 10Gi
-    # How long a mount keeps serving its application after it was evicted, as in a node drain.
-    terminationGracePeriodSeconds: 600
-    # Default: the highest priority of ordinary pods, without the right to preempt any.
-    priorityClassName: ""
   # The pod that creates and deletes the directories of claims. It runs if there is a storage class.
   controller:
     resources:

@@ -1,5 +1,7 @@
 """Deletes servers and the driver under load, and crashes a mount."""
 
+import subprocess
+
 import pytest
 
 from kubernetes_api import wait_for
@@ -11,7 +13,8 @@ DELETIONS = pytest.mark.parametrize("how", ["deleted", "killed"])
 def remove(environment, pod, how):
     """Deletes a pod, after killing its server if `how` is "killed"."""
     if how == "killed":
-        environment.node.sh(f"kill -KILL {environment.pid(pod, 'arustio-server arustio-csi')}")
+        pid = environment.pid(pod, "arustio-server arustio-csi")
+        environment.node_of(pod).sh(f"kill -KILL {pid}")
     pod.delete()
 
 
@@ -43,11 +46,13 @@ def test_no_operation_fails_when_a_block_node_is_removed(apps, release, measured
 @DELETIONS
 def test_no_operation_fails_when_the_driver_is_removed(apps, release, measured, how):
     with Load(apps) as load:
-        [driver] = release.pods("csi-node")
-        remove(release.environment, driver, how)
+        drivers = release.pods("csi-node")
+        for driver in drivers:
+            remove(release.environment, driver, how)
         release.pods("csi-controller")[0].delete()
-        release.cluster.wait_until_deleted("Pod", driver.namespace, driver.name)
-        wait_for("a new driver", lambda: release.pods("csi-node"))
+        for driver in drivers:
+            release.cluster.wait_until_deleted("Pod", driver.namespace, driver.name)
+        wait_for("the new drivers", lambda: len(release.pods("csi-node")) == len(drivers))
         release.wait_until_healthy()
     measured(f"driver {how}", load.summary, "no failure")
 
@@ -63,7 +68,7 @@ def test_a_crashed_mount_is_replaced_and_pods_see_what_the_guide_describes(apps,
     plain.wait_until_ready()
 
     for pod in following, plain:
-        node.sh(f"kill -KILL {release.environment.pid(release.mount_pod(pod), 'arustio')}")
+        node.sh(f"kill -KILL {release.mount_pid(pod)}")
     for pod in following, plain:
         pod.wait_for_event("MountReplaced", "ENOTCONN")
 
@@ -73,16 +78,7 @@ def test_a_crashed_mount_is_replaced_and_pods_see_what_the_guide_describes(apps,
     assert following.read(path) == b"before the crash"
     # Any other container gets errors until it restarts.
     assert "not connected" in plain.error_of(f"cat {path}")
-    plain.sh("kill 1")
+    # The exit status is ignored, because the container's exit can kill this command too.
+    subprocess.run(plain.command("kill", "1"), stdin=subprocess.DEVNULL)
     wait_for("the container's restart", plain.restarts)
     assert plain.wait_until_ready().read(path) == b"before the crash"
-
-
-def test_a_force_deleted_mount_pod_is_replaced(apps, release):
-    apps.put("file", b"contents")
-    pod = apps.start_pod(mountPropagation="HostToContainer")
-
-    release.mount_pod(pod).delete(force=True)
-
-    pod.wait_for_event("MountReplaced", "")
-    assert pod.read(f"{apps.directory}/file") == b"contents"

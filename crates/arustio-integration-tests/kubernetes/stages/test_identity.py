@@ -143,7 +143,7 @@ def test_a_volume_is_writable_with_credentials_from_the_servers_identity(apps, r
     files["renamed"] = files.pop("small")
 
     wait_for("the store to match", lambda: apps.stored_files() == files)
-    assert "AWS_" not in json.dumps(release.mount_pod(writer).state())
+    assert "AWS_" not in json.dumps(release.mounter(writer).state())
     wait_for("the audit record", lambda: audit_records(release, "metadata", "credential.temporary"))
 
     # A reader's cache miss is filled by a block node, which has no identity either.

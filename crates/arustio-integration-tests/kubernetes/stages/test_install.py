@@ -5,7 +5,7 @@ import re
 
 from environment import APP_NAMESPACE, NODE_NAMESPACE
 from kubernetes_api import wait_for
-from release import MOUNT_CACHE_MIB, MOUNT_MEMORY_MIB, TOKEN_LIFETIME_SECONDS
+from release import MOUNT_CACHE_MIB, TOKEN_LIFETIME_SECONDS
 
 
 def test_the_guide_leads_from_an_empty_cluster_to_a_pod_that_reads_a_file(environment, measured):
@@ -15,10 +15,7 @@ def test_the_guide_leads_from_an_empty_cluster_to_a_pod_that_reads_a_file(enviro
         "image": {"tag": environment.load_arustio_image()},
         "csi": {
             "tokenExpirationSeconds": TOKEN_LIFETIME_SECONDS,
-            "mount": {
-                "cacheSize": f"{MOUNT_CACHE_MIB}Mi",
-                "resources": {"limits": {"memory": f"{MOUNT_MEMORY_MIB}Mi"}},
-            },
+            "mount": {"cacheSize": f"{MOUNT_CACHE_MIB}Mi"},
         },
     }
     path = environment.directory / "test-values.json"

@@ -29,5 +29,5 @@ def test_a_volume_works_after_its_first_service_account_token_has_expired(releas
     wait_for("the open file's new line", lambda: stored()["log"].endswith(f"{line}\n".encode()))
     assert stored()["log"].startswith(b"first\n")
     assert pod.read("/tmp/errors") == b""
-    assert release.mount_pod(pod).restarts() == 0
+    assert len(release.mount_points(pod.uid)) == 1, "the mount was replaced"
     measured("age of a mount with 10-minute tokens", f"{(time.time() - started) / 60:.1f} min")

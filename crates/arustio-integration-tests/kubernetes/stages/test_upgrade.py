@@ -1,7 +1,7 @@
 """Scales the block nodes and upgrades the release under load, with the guide's commands."""
 
 from environment import RELEASE_NAMESPACE
-from kubernetes_api import wait_for
+from kubernetes_api import is_ready, wait_for
 from load import Load
 
 COMPONENTS = "metadata", "block", "s3", "csi-node", "csi-controller"
@@ -36,3 +36,15 @@ def test_no_operation_fails_during_a_rolling_upgrade_which_keeps_the_keys(apps, 
         release.wait_until_healthy()
     assert release.keys() == keys
     measured("rolling upgrade", load.summary, "no failure")
+
+    # A mounter is replaced once its node has no volumes.
+    def mounter_images():
+        states = [pod.state() for pod in release.pods("csi-mounter", idle_node)]
+        return [one["spec"]["containers"][0]["image"] for one in states if is_ready(one)]
+
+    idle_node = release.environment.node_names[-1]
+    assert mounter_images() != [f"arustio/arustio:{tag}"]
+    apps.delete_pods()
+    # The pod of the stage `tokens` keeps its volume on the first node.
+    if len(release.environment.node_names) > 1:
+        wait_for("the new mounter", lambda: mounter_images() == [f"arustio/arustio:{tag}"])

@@ -4,7 +4,7 @@ import json
 import random
 import re
 
-from environment import APP_NAMESPACE, MOUNT_NAMESPACE, RELEASE_NAMESPACE
+from environment import APP_NAMESPACE, RELEASE_NAMESPACE
 from kubernetes_api import apply, kubectl, manifest, wait_for
 from release import (
     DRIVER,
@@ -38,15 +38,15 @@ def test_a_pod_reads_what_another_pod_has_written_to_a_claim(apps, environment):
     assert_same_files(read_tree(reader.wait_until_ready(), "/data"), files)
     prefix = f"volumes/{volume_name(apps.cluster, claim)}/"
     assert_same_files(environment.stored_files("test", prefix), files)
-    # The two identities have separate mount pods, and the reader gets only its own grant.
-    assert apps.release.mount_pod(writer).uid != apps.release.mount_pod(reader).uid
+    # The two identities have separate processes, and the reader gets only its own grant.
+    assert apps.release.mount_pid(writer) != apps.release.mount_pid(reader)
     assert re.search("Read-only|Permission denied", reader.error_of("touch /data/new"))
 
 
 def test_the_second_read_comes_from_a_block_node_on_the_same_host(apps, environment, release):
     data = random.randbytes(32 * MIB)
     apps.put("file", data)
-    first, second = apps.create_pod("reader"), apps.create_pod("reader")
+    first = apps.create_pod("reader")
     store_reads = environment.store_reads()
 
     assert_same_bytes(first.wait_until_ready().read(f"{apps.directory}/file"), data)
@@ -57,12 +57,17 @@ def test_the_second_read_comes_from_a_block_node_on_the_same_host(apps, environm
         "the cache", lambda: release.query("fs", "du", "-s", path)[0]["cached_bytes"] == len(data)
     )
     store_reads = environment.store_reads()
-    served, over_tcp = release.served_bytes(), release.served_bytes("tcp")
-    assert_same_bytes(second.wait_until_ready().read(f"{apps.directory}/file"), data)
 
-    assert environment.store_reads() == store_reads
-    assert release.served_bytes() - served >= len(data)
-    assert release.served_bytes("tcp") == over_tcp
+    def read_from_cache():
+        """Reads the file in a new pod, and returns the number of bytes that were sent over TCP."""
+        served, over_tcp = release.served_bytes(), release.served_bytes("tcp")
+        assert_same_bytes(apps.start_pod("reader").read(f"{apps.directory}/file"), data)
+        assert environment.store_reads() == store_reads
+        assert release.served_bytes() - served >= len(data)
+        return release.served_bytes("tcp") - over_tcp
+
+    # The first of these reads may still copy blocks from the other node.
+    assert any(read_from_cache() == 0 for _ in range(3))
 
 
 def test_static_and_read_only_volumes(apps):
@@ -144,20 +149,18 @@ def test_a_secret_gives_its_identity_and_its_new_token_replaces_a_revoked_one(ap
     write = f"echo new | dd of=/data/private/{apps.name} 2>/dev/null && echo ok || true"
     wait_for("the new token", lambda: pod.sh(write))
     assert release.environment.stored_files("private", apps.name) == {"": b"new\n"}
-    mount_pod = release.mount_pod(pod)
-    visible = json.dumps(mount_pod.state()) + kubectl("logs", "-n", MOUNT_NAMESPACE, mount_pod.name)
-    visible += kubectl("logs", "-n", RELEASE_NAMESPACE, "daemonset/arustio-csi-node")
+    visible = release.mounter(pod).logs()
+    [driver] = release.pods("csi-node", pod.node_name)
+    visible += kubectl("logs", "-n", RELEASE_NAMESPACE, driver.name)
     assert first_token not in visible
     assert new_token not in visible
 
 
 def test_an_unprivileged_mount_stays_within_its_memory_and_cache_limits(apps, release, measured):
     pod = apps.start_pod()
-    mount_pod = release.mount_pod(pod).wait_until_ready()
-    limits = mount_pod.state()["spec"]["containers"][0]["resources"]["limits"]
-    assert limits["memory"] == f"{MOUNT_MEMORY_MIB}Mi"
-    pid, node = release.environment.pid(mount_pod, "arustio"), release.environment.node
-    cache = f"/proc/1/root/var/lib/kubelet/pods/{mount_pod.uid}/volumes/kubernetes.io~empty-dir"
+    pid, node = release.mount_pid(pod), release.environment.node
+    cache = re.search(r"cache_dir=([^\0]+)", node.read(f"/proc/{pid}/cmdline").decode())[1]
+    cache = f"/proc/{pid}/root{cache}"
     node.sh(f"""
         set +e
         (while [ -e /proc/{pid} ]; do du -sm {cache}; sleep 0.2; done) >/tmp/du.{pid} 2>/dev/null &
@@ -176,7 +179,7 @@ def test_an_unprivileged_mount_stays_within_its_memory_and_cache_limits(apps, re
     status = dict(re.findall(r"(\w+):\s+(\w+)", node.read(f"/proc/{pid}/status").decode()))
     assert status["Uid"] != "0"
     assert int(status["CapEff"], 16) == 0
-    assert mount_pod.restarts() == 0
+    assert release.mount_pid(pod) == pid
     cache_mib = max(map(int, re.findall(r"^\d+", node.read(f"/tmp/du.{pid}").decode(), re.M)))
     assert 0 < cache_mib <= MOUNT_CACHE_MIB
     measured("peak cache of a mount", f"{cache_mib} MiB", f"at most {MOUNT_CACHE_MIB} MiB")
@@ -216,29 +219,33 @@ def test_the_s3_endpoint_and_the_console_respond_at_their_services(apps, release
     assert "Arustio" in node.sh(f"{curl} -L https://arustio-console.{RELEASE_NAMESPACE}:7413/")
 
 
-def test_the_node_driver_cannot_read_secrets_or_create_pods_on_other_nodes(release):
-    [driver] = release.pods("csi-node")
+def test_the_node_driver_cannot_read_secrets_or_change_any_pod_but_its_mounter(release):
+    [driver] = release.pods("csi-node", release.environment.node_names[0])
     pid = release.environment.pid(driver, "arustio-csi")
     account = f"/proc/{pid}/root/var/run/secrets/kubernetes.io/serviceaccount"
     curl = f'curl -sS --cacert {account}/ca.crt -H "Authorization: Bearer $(cat {account}/token)"'
     url, node = "https://kubernetes.default.svc/api/v1/namespaces", release.environment.node
 
-    def create_pod(node_name, **container):
-        spec = {
-            "nodeName": node_name,
-            "automountServiceAccountToken": False,
-            "containers": [{"name": "app", "image": "busybox:1.37", **container}],
-        }
-        body = json.dumps(manifest("Pod", MOUNT_NAMESPACE, "test", spec=spec)).encode()
-        request = f"-H content-type:application/json -d @- {url}/{MOUNT_NAMESPACE}/pods?dryRun=All"
-        return json.loads(node.sh(f"{curl} {request}", stdin=body))
+    def send(method, pod, body):
+        content_type = "merge-patch+json" if method == "PATCH" else "json"
+        request = f"-X {method} -H content-type:application/{content_type} -d @-"
+        target = f"{url}/{RELEASE_NAMESPACE}/pods/{pod.name}?dryRun=All"
+        return json.loads(node.sh(f"{curl} {request} {target}", stdin=json.dumps(body).encode()))
 
-    own_node = driver.state()["spec"]["nodeName"]
-    assert create_pod(own_node)["kind"] == "Pod"
-    variable = {"name": "KEY", "valueFrom": {"secretKeyRef": {"name": "any", "key": "key"}}}
-    for container in {"env": [variable]}, {"envFrom": [{"secretRef": {"name": "any"}}]}:
-        assert "must not refer to a Secret" in create_pod(own_node, **container)["message"]
-    assert "only on its own node" in create_pod("other")["message"]
+    # The API server ignores the query of a `DELETE` that has a body.
+    delete = {"dryRun": ["All"]}
+    relabel = {"metadata": {"labels": {"controller-revision-hash": "other"}}}
+    mounter = release.mounter(driver)
+    others = [pod for pod in release.pods("csi-mounter") if pod.uid != mounter.uid]
+    for method, body in ("DELETE", delete), ("PATCH", relabel):
+        assert send(method, mounter, body)["kind"] == "Pod"
+        for pod in [*others, release.pod("metadata-0")]:
+            assert "only the mounter pod of its own node" in send(method, pod, body)["message"]
+    for change in [
+        {"metadata": {"labels": {"app.kubernetes.io/component": "s3"}}},
+        {"spec": {"activeDeadlineSeconds": 1}},
+    ]:
+        assert "only the revision labels" in send("PATCH", mounter, change)["message"]
     assert json.loads(node.sh(f"{curl} {url}/{RELEASE_NAMESPACE}/secrets"))["code"] == 403
     assert not kubectl(
         "get", "validatingadmissionpolicy", f"{DRIVER}-node", "-ojsonpath={..expressionWarnings}"

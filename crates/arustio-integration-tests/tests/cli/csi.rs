@@ -1,10 +1,9 @@
-//! The CSI driver with real FUSE mounts. The tests take the place of kubelet and csi-provisioner,
-//! and child processes take the place of mount pods.
+//! The CSI driver with real FUSE mounts. The tests take the place of kubelet and csi-provisioner.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -21,27 +20,57 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, eventually};
 use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
+use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::cli::env::TestEnv;
 
-/// Starts `arustio-csi ROLE`, after `configure` has completed its command, and connects to it.
-async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (Child, Channel) {
-    let socket = env.path(&format!("{role}.sock"));
+/// Returns the command `arustio-csi ROLE`, which logs to `csi.log`.
+fn command(env: &TestEnv, role: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
-    command.arg(role).arg("--endpoint").arg(&socket);
-    command.envs(env.environment()).kill_on_drop(true);
+    command.arg(role).envs(env.environment()).kill_on_drop(true);
     let log = File::options()
         .create(true)
         .append(true)
         .open(env.path("csi.log"));
     command.stdout(Stdio::null()).stderr(log.unwrap());
-    configure(&mut command);
+    command
+}
+
+/// Starts `arustio-csi ROLE`, after `configure` has completed its command, and connects to it.
+async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (Child, Channel) {
+    let socket = env.path(&format!("{role}.sock"));
+    let mut command = command(env, role);
+    configure(command.arg("--endpoint").arg(&socket));
     let process = command.spawn().unwrap();
     let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap();
     (process, eventually(|| endpoint.connect()).await)
+}
+
+/// Starts a mounter, whose private directories are in `tokens` and `cache`.
+async fn start_mounter(env: &TestEnv) -> Child {
+    // The users of volumes may have no access to the build directory.
+    fs::set_permissions(env.temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
+    let arustio = env.path("arustio");
+    if !arustio.exists() {
+        // A file that this process has written could still be open in a child of another test.
+        let mut copy = Command::new("cp");
+        copy.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
+        assert!(copy.arg(&arustio).status().await.unwrap().success());
+    }
+    let mut command = command(env, "mounter");
+    for (flag, name) in [
+        ("--socket", "mounter.sock"),
+        ("--state-dir", "state"),
+        ("--token-dir", "tokens"),
+        ("--cache-dir", "cache"),
+        ("--arustio", "arustio"),
+    ] {
+        command.arg(flag).arg(env.path(name));
+    }
+    command.spawn().unwrap()
 }
 
 fn capability() -> VolumeCapability {
@@ -56,9 +85,10 @@ fn map(key: &str, value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(key.to_owned(), value.to_owned())])
 }
 
-/// A running node driver. Its mount points are in the directory `pods`.
+/// A running node driver and its mounter. Its mount points are in the directory `pods`.
 struct NodeDriver {
     process: Child,
+    mounter: Child,
     client: NodeClient<Channel>,
     pods: PathBuf,
     state: PathBuf,
@@ -67,30 +97,37 @@ struct NodeDriver {
 impl NodeDriver {
     async fn start(env: &TestEnv) -> Self {
         let pods = env.path("pods");
-        let state = env.path("state");
         fs::create_dir_all(&pods).unwrap();
-        let (process, channel) = start(env, "node", |command| {
-            command.args(["--node-name", "node", "--state-dir"]);
-            command.arg(&state).arg("--arustio");
-            command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
-        })
-        .await;
+        let mounter = start_mounter(env).await;
+        let (process, client) = Self::start_process(env, &[]).await;
         Self {
             process,
-            client: NodeClient::new(channel),
+            mounter,
+            client,
             pods,
-            state,
+            state: env.path("state"),
         }
     }
 
-    /// Kills the driver and starts another one.
-    async fn restart(&mut self, env: &TestEnv) {
+    async fn start_process(env: &TestEnv, flags: &[&str]) -> (Child, NodeClient<Channel>) {
+        let (process, channel) = start(env, "node", |command| {
+            command.args(["--node-name", "node"]).args(flags);
+            command.arg("--state-dir").arg(env.path("state"));
+            command.arg("--mounter").arg(env.path("mounter.sock"));
+        })
+        .await;
+        (process, NodeClient::new(channel))
+    }
+
+    /// Kills the driver, and starts another one with `flags`.
+    async fn restart(&mut self, env: &TestEnv, flags: &[&str]) {
         self.process.kill().await.unwrap();
-        let mut new = Self::start(env).await;
-        std::mem::swap(&mut self.process, &mut new.process);
-        self.client = new.client.clone();
-        // The mounts belong to `self`.
-        new.pods = env.path("no-pods");
+        (self.process, self.client) = Self::start_process(env, flags).await;
+    }
+
+    /// Waits until the log of the driver, the mounter and the volumes contains `text`.
+    async fn wait_for_log(&self, text: &str) {
+        eventually(|| async { self.log().contains(text).then_some(()).ok_or(text) }).await;
     }
 
     fn request(&self, pod: &str, path: &str, token: &str) -> NodePublishVolumeRequest {
@@ -230,7 +267,7 @@ async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
         driver.assert_clean();
     }
     env.address = "127.0.0.1:1".to_owned();
-    driver.restart(&env).await;
+    driver.restart(&env, &[]).await;
     let down = driver.publish("pod", "/data", &ann).await;
     assert_fails(down, Code::Unavailable, "cannot reach the metadata servers");
     driver.assert_clean();
@@ -279,7 +316,7 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
     let target = driver.publish("pod", "/data", &ann).await.unwrap();
     let mut file = File::create(target.join("f")).unwrap();
     file.write_all(b"before,").unwrap();
-    driver.restart(&env).await;
+    driver.restart(&env, &[]).await;
     driver.publish("pod", "/data", &ann).await.unwrap();
     file.write_all(b"after").unwrap();
     file.sync_all().unwrap();
@@ -361,7 +398,7 @@ async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_unpublishing_reports_a_mount_pod_that_is_killed_before_its_final_report() {
+async fn k4_unpublishing_reports_a_supervisor_that_is_killed_before_its_final_report() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -377,6 +414,143 @@ async fn k4_unpublishing_reports_a_mount_pod_that_is_killed_before_its_final_rep
     unpublished.unwrap();
     driver.assert_clean();
     assert!(driver.log().contains("UnsavedWrites"), "{}", driver.log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let driver = NodeDriver::start(&env).await;
+    let names = || -> Vec<_> {
+        let dirs = fs::read_dir(&driver.state).unwrap();
+        dirs.map(|dir| dir.unwrap().file_name()).collect()
+    };
+    let victim = driver.publish("victim", "/data", &ann).await.unwrap();
+    let name = names().remove(0).into_string().unwrap();
+    let attacker = driver.publish("attacker", "/data", &ann).await.unwrap();
+    let pid_of = |target| fuse_processes(target)[0].as_raw_nonzero();
+    let user_of = |target| {
+        let status = fs::read_to_string(format!("/proc/{}/status", pid_of(target))).unwrap();
+        assert!(status.contains("CapPrm:\t0000000000000000"), "{status}");
+        let ids = status.lines().find_map(|line| line.strip_prefix("Uid:\t"));
+        ids.unwrap().split('\t').next().unwrap().parse().unwrap()
+    };
+    let succeeds = async |user: u32, script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).uid(user).gid(user);
+        let output = shell.current_dir(env.temp_dir.path()).output().await;
+        output.unwrap().status.success()
+    };
+
+    let pid = pid_of(&victim);
+    for script in [
+        format!("cat tokens/{name}/token"),
+        format!("ls cache/{name}"),
+        format!("cat /proc/{pid}/cwd/token"),
+        format!("ls /proc/{pid}/fd"),
+        format!("kill -0 {pid}"),
+    ] {
+        assert!(succeeds(user_of(&victim), &script).await, "{script}");
+        assert!(!succeeds(user_of(&attacker), &script).await, "{script}");
+    }
+    for script in [
+        format!("cat state/{name}/token"),
+        format!("cat /proc/{}/cwd/../{name}/token", pid_of(&attacker)),
+        "test -w mounter.sock".to_owned(),
+    ] {
+        assert!(succeeds(0, &script).await, "{script}");
+        assert!(!succeeds(user_of(&attacker), &script).await, "{script}");
+    }
+
+    for pod in ["victim", "attacker"] {
+        driver.unpublish(pod).await.unwrap();
+    }
+    for dir in ["tokens", "cache"] {
+        eventually(|| async {
+            let is_empty = fs::read_dir(env.path(dir)).unwrap().count() == 0;
+            is_empty.then_some(()).ok_or("a private directory remains")
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k8_a_volume_that_exceeds_its_memory_is_replaced_and_others_continue() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    let neighbor = driver.publish("neighbor", "/data", &ann).await.unwrap();
+    let mut file = File::create(neighbor.join("f")).unwrap();
+    file.write_all(b"before,").unwrap();
+
+    driver.restart(&env, &["--memory-limit=64KiB"]).await;
+    driver.publish("greedy", "/data", &ann).await.unwrap();
+    driver.wait_for_log("exceed its memory limit").await;
+    driver.wait_for_log("MountReplaced").await;
+
+    file.write_all(b"after").unwrap();
+    file.sync_all().unwrap();
+    let stored = env.run(&["fs", "cat", "/data/f"]).await.ok();
+    assert_eq!(stored, "before,after");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k9_a_mounter_exits_after_sigterm_only_when_its_last_volume_is_unmounted() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    driver.publish("old", "/data", &ann).await.unwrap();
+    let mounter = Pid::from_raw(driver.mounter.id().unwrap().cast_signed());
+    kill_process(mounter.unwrap(), Signal::TERM).unwrap();
+    driver.wait_for_log("exiting when the last volume").await;
+
+    let new = driver.publish("new", "/data", &ann).await.unwrap();
+    driver.unpublish("old").await.unwrap();
+    fs::write(new.join("f"), "data").unwrap();
+    assert!(driver.mounter.try_wait().unwrap().is_none());
+    driver.unpublish("new").await.unwrap();
+    assert!(driver.mounter.wait().await.unwrap().success());
+    assert!(!driver.log().contains("UnsavedWrites"), "{}", driver.log());
+
+    // A volume waits for the next mounter.
+    let (next, _mounter) = tokio::join!(driver.publish("next", "/data", &ann), start_mounter(&env));
+    assert_eq!(fs::read(next.unwrap().join("f")).unwrap(), b"data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k4_k5_a_restarted_mounter_reports_the_unsaved_files_of_its_predecessor() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    let target = driver.publish("pod", "/data", &ann).await.unwrap();
+    let supervisor = getpgid(Some(fuse_processes(&target)[0])).unwrap();
+    // A child of another test could inherit a descriptor of this process, and publish it on `exec`.
+    let mut writer = Command::new("dd");
+    writer.arg(format!("of={}/f", target.display())).arg("bs=1");
+    let writer = writer.stdin(Stdio::piped()).kill_on_drop(true);
+    let mut writer = writer.stderr(Stdio::null()).spawn().unwrap();
+    let input = writer.stdin.as_mut().unwrap();
+    input.write_all(b"x").await.unwrap();
+    eventually(|| async {
+        let is_written = fs::metadata(target.join("f")).is_ok_and(|file| file.len() == 1);
+        is_written.then_some(()).ok_or("nothing was written")
+    })
+    .await;
+
+    // All processes of a container are killed with its first.
+    driver.mounter.kill().await.unwrap();
+    kill_process_group(supervisor, Signal::KILL).unwrap();
+    driver.mounter = start_mounter(&env).await;
+    driver.wait_for_log("MountReplaced").await;
+
+    writer.kill().await.unwrap();
+    driver.unpublish("pod").await.unwrap();
+    let log = driver.log();
+    assert!(log.contains("1 file(s) may be lost"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -420,7 +594,7 @@ async fn a_volume_whose_mount_point_was_removed_is_cleaned_up() {
     arustio_fuse::unmount(&target, true).unwrap();
     fs::remove_dir(&target).unwrap();
     env.file("state/mount-incomplete/token", b"");
-    driver.restart(&env).await;
+    driver.restart(&env, &[]).await;
     eventually(|| async {
         let remaining = fs::read_dir(&driver.state).unwrap().count();
         (remaining == 0).then_some(()).ok_or("a record remains")

@@ -35,8 +35,8 @@ What the values podLabels, env, proxy and identity add to a component's pods. Ea
 {{- end }}
 {{- end }}
 {{- range $values.env }}
-{{- /* Mount pods are in another namespace than the Secrets and ConfigMaps of the release. */}}
-{{- if not (and .valueFrom (eq (last $) "mount")) }}
+{{- /* The processes that serve the volumes of applications get no Secret of the release. */}}
+{{- if not (and .valueFrom (eq (last $) "csi-mounter")) }}
 - {{ toJson . }}
 {{- end }}
 {{- end }}

@@ -34,7 +34,7 @@
 {{- $mount := dict "name" "sockets" "mountPath" "/run/arustio-block" }}
 {{- $mounts = append $mounts $mount }}
 {{- $hostMounts = append $hostMounts $mount }}
-{{- /* Mount pods run as another user, so that they cannot reopen a shared block for writing. */}}
+{{- /* Volumes are served by other users, so that they cannot reopen a shared block for writing. */}}
 {{- $_ := set $settings "frames.pass" "anyone" }}
 {{- $_ := set $settings "frames.socket" "/run/arustio-block/$(POD_NAME).sock" }}
 {{- end }}

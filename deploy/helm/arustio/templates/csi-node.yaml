@@ -1,10 +1,9 @@
 {{- if .Values.csi.enabled }}
 {{- $csi := .Values.csi }}
 {{- $account := printf "%s-csi-node" (include "arustio.fullname" .) }}
-{{- $namespace := include "arustio.csi.mountNamespace" . }}
 {{- $kubelet := trimSuffix "/" $csi.kubeletDir }}
 {{- $plugin := printf "%s/plugins/%s" $kubelet $csi.driverName }}
-{{- $state := printf "/run/arustio-csi/%s" $csi.driverName }}
+{{- $run := include "arustio.csi.runDir" . }}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata:
@@ -22,28 +21,6 @@ spec:
   requiresRepublish: true
 ---
 apiVersion: v1
-kind: Namespace
-metadata:
-  name: {{ quote $namespace }}
-  labels:
-    {{- include "arustio.labels" (list . "mount") | nindent 4 }}
-    # Mount pods are unprivileged, but have hostPath volumes.
-    pod-security.kubernetes.io/enforce: privileged
-  annotations:
-    # Deleting the namespace would end the mounts of running pods.
-    helm.sh/resource-policy: keep
----
-{{- if not $csi.mount.priorityClassName }}
-apiVersion: scheduling.k8s.io/v1
-kind: PriorityClass
-metadata:
-  {{- include "arustio.csi.clusterMeta" (list . "mount") | nindent 2 }}
-description: Arustio's mount pods, which must outlive the pods whose volumes they serve.
-value: 1000000000
-preemptionPolicy: Never
----
-{{- end }}
-apiVersion: v1
 kind: ServiceAccount
 metadata:
   {{- include "arustio.objectMeta" (list . "csi-node" "csi-node") | nindent 2 }}
@@ -53,7 +30,6 @@ kind: ClusterRole
 metadata:
   {{- include "arustio.csi.clusterMeta" (list . "csi-node") | nindent 2 }}
 rules:
-  - {apiGroups: [""], resources: [nodes], verbs: [get]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 {{ include "arustio.csi.clusterRoleBinding" (list . "csi-node") }}
@@ -61,25 +37,20 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: {{ $account }}
-  namespace: {{ quote $namespace }}
-  labels:
-    {{- include "arustio.labels" (list . "csi-node") | nindent 4 }}
+  {{- include "arustio.objectMeta" (list . "csi-node" "csi-node") | nindent 2 }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [get, list, create, delete]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch, delete]}
+  - {apiGroups: [apps], resources: [controllerrevisions], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: {{ $account }}
-  namespace: {{ quote $namespace }}
-  labels:
-    {{- include "arustio.labels" (list . "csi-node") | nindent 4 }}
+  {{- include "arustio.objectMeta" (list . "csi-node" "csi-node") | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $account }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote .Release.Namespace }}}
 ---
-# Without this policy, root on one node could use the driver's token to run pods on all others.
+# Without this policy, root on one node could use the driver's token to change any pod of the release.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -88,36 +59,26 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     namespaceSelector:
-      matchLabels: {kubernetes.io/metadata.name: {{ quote $namespace }}}
+      matchLabels: {kubernetes.io/metadata.name: {{ quote .Release.Namespace }}}
     resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, DELETE], resources: [pods]}
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE, DELETE], resources: [pods]}
   matchConditions:
     - name: node-driver
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ $account }}'
   variables:
-    - name: pod
-      expression: "request.operation == 'DELETE' ? oldObject : object"
+    - name: revisionLabels
+      expression: "['controller-revision-hash', 'arustio.io/original-revision']"
   validations:
     - expression: >-
-        has(variables.pod.spec.nodeName) && has(request.userInfo.extra) &&
-        'authentication.kubernetes.io/node-name' in request.userInfo.extra &&
-        variables.pod.spec.nodeName in request.userInfo.extra['authentication.kubernetes.io/node-name']
-      message: the Arustio node driver may create and delete pods only on its own node
+        oldObject.metadata.labels['app.kubernetes.io/component'] == 'csi-mounter' &&
+        oldObject.spec.nodeName in request.userInfo.extra['authentication.kubernetes.io/node-name']
+      message: the Arustio node driver may change and delete only the mounter pod of its own node
       reason: Forbidden
     - expression: >-
-        request.operation == 'DELETE' || !has(object.spec.volumes) ||
-        object.spec.volumes.all(volume, has(volume.emptyDir) || has(volume.hostPath))
-      message: an Arustio mount pod may have only emptyDir and hostPath volumes; exclude its namespace from webhooks that add others
-      reason: Forbidden
-    - expression: request.operation == 'DELETE' || object.spec.serviceAccountName == 'default'
-      message: an Arustio mount pod must use the service account `default`
-      reason: Forbidden
-    - expression: >-
-        request.operation == 'DELETE' ||
-        (dyn(object.spec.containers) + (has(object.spec.initContainers) ? dyn(object.spec.initContainers) : [])).all(container,
-        (!has(container.env) || container.env.all(entry, !has(entry.valueFrom) || !has(entry.valueFrom.secretKeyRef))) &&
-        (!has(container.envFrom) || container.envFrom.all(source, !has(source.secretRef))))
-      message: an Arustio mount pod must not refer to a Secret in env or envFrom; exclude its namespace from webhooks that add one
+        request.operation == 'DELETE' || (object.spec == oldObject.spec &&
+        object.metadata.labels.all(key, key in variables.revisionLabels ||
+        (key in oldObject.metadata.labels && object.metadata.labels[key] == oldObject.metadata.labels[key])))
+      message: the Arustio node driver may change only the revision labels of a mounter pod
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -163,8 +124,12 @@ spec:
             - --node-name=$(NODE_NAME)
             - --endpoint={{ $plugin }}/csi.sock
             - --registration-dir=/registration
-            - --state-dir={{ $state }}
-            - {{ print "--mount-pod=" (include "arustio.csi.mountPod" . | fromYaml | toJson) | quote }}
+            - --state-dir={{ $run }}/volumes
+            - --mounter={{ $run }}/mounter.sock
+            - --mounter-namespace={{ .Release.Namespace }}
+            - --mounter-selector=app.kubernetes.io/instance={{ .Release.Name }},app.kubernetes.io/component=csi-mounter
+            - --memory-limit={{ $csi.mount.memoryLimit }}B
+            - --cache-limit={{ $csi.mount.cacheSize }}B
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -174,15 +139,15 @@ spec:
           volumeMounts:
             - {name: pods, mountPath: {{ $kubelet }}/pods, mountPropagation: Bidirectional}
             - {name: plugin, mountPath: {{ $plugin }}}
-            - {name: state, mountPath: {{ $state }}}
+            - {name: run, mountPath: {{ $run }}}
             - {name: registration, mountPath: /registration}
       volumes:
         - name: pods
           hostPath: {path: {{ $kubelet }}/pods, type: Directory}
         - name: plugin
           hostPath: {path: {{ $plugin }}, type: DirectoryOrCreate}
-        - name: state
-          hostPath: {path: {{ $state }}, type: DirectoryOrCreate}
+        - name: run
+          hostPath: {path: {{ $run }}, type: DirectoryOrCreate}
         - name: registration
           hostPath: {path: {{ $kubelet }}/plugins_registry, type: Directory}
 {{- end }}

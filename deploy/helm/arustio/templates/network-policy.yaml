@@ -16,11 +16,6 @@ spec:
       from:
         - podSelector:
             matchLabels: *release
-        {{- if .Values.csi.enabled }}
-        - namespaceSelector:
-            matchLabels:
-              kubernetes.io/metadata.name: {{ include "arustio.csi.mountNamespace" . }}
-        {{- end }}
         {{- with .Values.networkPolicy.clients }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
