@@ -45,7 +45,9 @@ jobs:
         if: inputs.full
         run: |
           sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-          kind create cluster
+          echo '{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, nodes: [{role: control-plane}, {role: worker}]}' | kind create cluster --config -
+          kubectl taint node kind-control-plane node-role.kubernetes.io/control-plane-
+          kubectl delete storageclass standard
           echo 'ARUSTIO_KUBE_LOAD_IMAGE=kind load image-archive' >>"$GITHUB_ENV"
       - name: Run the checks as root
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run ${{ inputs.full && '--full' || '' }}

@@ -41,6 +41,8 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
     apps.put("file", data)
     release.cli("fs", "load", "--require-cached", f"/test/{apps.name}")
     claim = apps.create_static_claim(f"/test/{apps.name}")
+    # This node's block node now copies the blocks that the other one owns.
+    apps.start_pod("writer", claim).sh("cat /data/file >/dev/null")
     # The host's mount has no memory limit, and the same cache size and sockets as the claim's.
     settings = " ".join(f"{name}={value}" for name, value in release.client_settings().items())
     mount = f"""
