@@ -7,6 +7,8 @@ use arustio_types::meta::{FileKind, FileStatus, mode_without_privileges};
 use crate::host::owner::Owners;
 
 pub(crate) const SETGID: u32 = 0o2000;
+/// A mode without any of these bits is *private*.
+pub(crate) const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,8 +43,7 @@ pub(crate) struct Grant {
     pub(crate) groups: Option<Vec<u32>>,
     pub(crate) reads: bool,
     pub(crate) writes: bool,
-    /// The permission bits that the mount hides.
-    pub(crate) umask: u32,
+    pub(crate) view: PermissionView,
 }
 
 impl Grant {
@@ -54,13 +55,14 @@ impl Grant {
     /// Returns whether this user would certainly be allowed the same read or write access to a file
     /// with `permissions`. The file's owner is always allowed, because they can change the mode.
     pub(crate) fn is_allowed_by(&self, permissions: Permissions) -> bool {
-        let gid = permissions.gid;
-        let mode = permissions.mode & !self.umask;
+        let Permissions { mode, gid, .. } = self.view.show(permissions, Kind::File);
         let bits = match &self.groups {
             _ if self.owns(permissions) => return true,
             _ if self.user.gid == gid => mode >> 3,
             Some(groups) if groups.contains(&gid) => mode >> 3,
             Some(_) => mode,
+            // The containers of a pod are in other PID namespaces, and all have its `fsGroup`.
+            None if self.view.shared_group.is_some() => mode >> 3,
             None => mode & mode >> 3,
         };
         (!self.reads || bits & 0o4 != 0) && (!self.writes || bits & 0o2 != 0)
@@ -87,6 +89,10 @@ impl Permissions {
         self
     }
 
+    fn is_private(self) -> bool {
+        self.mode & GROUP_AND_OTHER_BITS == 0
+    }
+
     /// Returns whether `other` has the same owner and group.
     pub(crate) fn has_owner_of(self, other: Self) -> bool {
         (self.uid, self.gid) == (other.uid, other.gid)
@@ -105,6 +111,42 @@ impl Permissions {
             group: owners.group(self.gid),
             modified: None,
         }
+    }
+}
+
+/// How the permissions that a mount shows differ from the stored ones. It never widens a private
+/// mode, because programs such as ssh and PostgreSQL require one (M24).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PermissionView {
+    /// The permission bits that the mount hides.
+    pub(crate) umask: u32,
+    /// The group that every entry is shown with, and that has the access of the entry's owner.
+    pub(crate) shared_group: Option<u32>,
+    pub(crate) has_writable_root: bool,
+}
+
+impl PermissionView {
+    /// Returns the permissions to show for an inode of type `kind`.
+    pub(crate) fn show(self, mut permissions: Permissions, kind: Kind) -> Permissions {
+        if let Some(gid) = self.shared_group {
+            permissions.gid = gid;
+            if !permissions.is_private() {
+                permissions.mode |= (permissions.mode & 0o700) >> 3;
+                if kind == Kind::Directory {
+                    permissions.mode |= SETGID;
+                }
+            }
+        }
+        permissions.mode &= !self.umask;
+        permissions
+    }
+
+    /// Returns the permissions to show for the mounted directory.
+    pub(crate) fn show_root(self, mut permissions: Permissions) -> Permissions {
+        if self.has_writable_root && !permissions.is_private() {
+            permissions.mode |= 0o777;
+        }
+        self.show(permissions, Kind::Directory)
     }
 }
 

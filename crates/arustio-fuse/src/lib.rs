@@ -64,6 +64,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
+use attributes::PermissionView;
 use budget::Budget;
 use cache_dir::CacheDir;
 pub use cache_dir::UnpublishedFile;
@@ -150,6 +151,10 @@ pub struct MountConfig {
     pub gid: u32,
     /// Permission bits that are hidden from every file.
     pub umask: u32,
+    /// Shows every entry with this group, which gets the owner's access unless the entry is private.
+    pub shared_group: Option<u32>,
+    /// Shows the mounted directory with the mode 0777, unless it is private.
+    pub writable_root: bool,
     /// Which files the kernel reads directly from the read cache.
     pub passthrough: Passthrough,
     /// How long a call may make no progress, across all its retries, before it fails with `EIO`.
@@ -168,6 +173,8 @@ impl MountConfig {
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
             umask: 0,
+            shared_group: None,
+            writable_root: false,
             passthrough: Passthrough::default(),
             timeout: Duration::from_secs(60),
         }
@@ -389,6 +396,11 @@ fn compose(
         publisher: Arc::clone(&publisher),
         retries: KernelRetries::default(),
     });
+    let view = PermissionView {
+        umask: config.umask,
+        shared_group: config.shared_group,
+        has_writable_root: config.writable_root,
+    };
     let files = Arc::new(Files {
         inodes,
         handles: handles::HandleTable::default(),
@@ -397,7 +409,7 @@ fn compose(
         writes,
         kernel,
         passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
-        umask: config.umask,
+        view,
         fetch_credits: FetchCredits::default(),
         page_cache_files: reader::PageCacheFiles::new(),
         prefetched: parking_lot::Mutex::default(),
@@ -413,7 +425,7 @@ fn compose(
         waits: Arc::new(Waits::new(config.timeout)),
         runtime: Handle::current(),
         backing_dir,
-        umask: config.umask,
+        view,
     }
 }
 

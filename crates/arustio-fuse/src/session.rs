@@ -26,6 +26,7 @@ use rustix::fs::{FallocateFlags, FileType, OFlags};
 use rustix::io::Errno;
 use tokio::runtime::Handle;
 
+use crate::attributes::PermissionView;
 use crate::errno::{self, Result};
 use crate::handles::{FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT};
@@ -69,7 +70,7 @@ pub(crate) struct Session {
     /// The directory of the local files that the kernel reads directly (FUSE passthrough), or
     /// `None` to disable that.
     pub(crate) backing_dir: Option<PathBuf>,
-    pub(crate) umask: u32,
+    pub(crate) view: PermissionView,
 }
 
 impl Session {
@@ -475,13 +476,13 @@ impl Filesystem for Session {
             created.map(Arc::new)
         });
         let files = Arc::clone(&self.files);
-        let umask = self.umask;
+        let view = self.view;
         let send = move |reply: ReplyCreate, handle: Arc<FileHandle>| {
             // The kernel applies these attributes even if it has newer ones. Another process may
             // already have written the file through a second inode of a moved directory, so they
             // must not be cached.
             let ttl = Duration::ZERO;
-            let attr = file_attr(&handle.inode, umask);
+            let attr = file_attr(&handle.inode, view);
             let flags = open_flags(&handle);
             let number = HandleNo(files.handles.insert(handle));
             reply.created_with_ttls(&ttl, &ttl, &attr, GENERATION, number, flags);
@@ -763,7 +764,7 @@ impl Filesystem for Session {
             reply,
             inodes: Arc::clone(&self.entries.inodes),
             directory: inode.0,
-            umask: self.umask,
+            view: self.view,
             has_references: false,
         };
         self.reply_listing(Call::new(request, inode), listing, handle.0, offset);

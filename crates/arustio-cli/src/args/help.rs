@@ -7,7 +7,7 @@ use arustio_ufs::uri::Scheme;
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
-pub const FUSE_OPTIONS: [(&str, &str); 15] = [
+pub const FUSE_OPTIONS: [(&str, &str); 17] = [
     ("ro", "Rejects all changes. Same as `--read-only`."),
     (
         "allow_other",
@@ -25,6 +25,16 @@ pub const FUSE_OPTIONS: [(&str, &str); 15] = [
     (
         "umask=OCTAL",
         "Permission bits to hide from every file, such as 022. Same as `--umask`.",
+    ),
+    (
+        "shared_group=N",
+        "Shows every file with this group, which gets the owner's access unless the file is \
+      private. The CSI driver sets it to a pod's `fsGroup`.",
+    ),
+    (
+        "writable_root",
+        "Shows the mounted directory with the mode 777, unless it is private. The CSI driver \
+      sets it.",
     ),
     (
         "server=HOST:PORT",

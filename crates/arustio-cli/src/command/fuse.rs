@@ -398,6 +398,7 @@ fn apply_option(
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
+        None if option == "writable_root" => config.writable_root = true,
         None if option == MKDIR_OPTION || option == UNMOUNT_OPTION => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
@@ -421,6 +422,7 @@ fn apply_option(
         }
         Some(("uid", uid)) => config.uid = number(uid)?,
         Some(("gid", gid)) => config.gid = number(gid)?,
+        Some(("shared_group", gid)) => config.shared_group = Some(number(gid)?),
         Some(("passthrough", "yes")) => config.passthrough = Passthrough::Always,
         Some(("passthrough", "no")) => config.passthrough = Passthrough::Never,
         Some(("passthrough", _)) => return Err(reject("expected yes or no")),

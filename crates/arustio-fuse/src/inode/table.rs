@@ -281,6 +281,15 @@ impl InodeTable {
         current.is_some_and(|current| Arc::ptr_eq(&current, inode))
     }
 
+    /// Returns whether the path of `inode` no longer leads to it in the kernel, because this mount has
+    /// unlinked one of its components, or a lookup has returned another inode for one.
+    pub(crate) fn is_replaced(&self, inode: &Arc<Inode>) -> bool {
+        inode.ancestors().any(|component| {
+            let current = component.entry().and_then(|entry| self.find(&entry));
+            component.is_unlinked() || current.is_some_and(|it| !Arc::ptr_eq(&it, &component))
+        })
+    }
+
     /// Records that the local changes of `inode` were uploaded and committed at `entry`, with the
     /// resulting `status`.
     pub(crate) fn published(&self, inode: &Arc<Inode>, entry: &Entry, status: Arc<FileStatus>) {

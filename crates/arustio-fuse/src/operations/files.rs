@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::links::FetchCredits;
-use crate::attributes::{Attributes, Grant, Kind, Permissions, User};
+use crate::attributes::{Attributes, Grant, Kind, PermissionView, Permissions, User};
 use crate::contents::{Contents, is_gone};
 use crate::errno::{self, Result, disk_error};
 use crate::handles::{FileHandle, HandleTable};
@@ -60,8 +60,8 @@ impl OpenRequest {
     }
 
     /// Returns the access that the kernel has granted to this `open` of a file whose owner has the
-    /// uid `owner`. `umask` has the permission bits that the mount hides.
-    fn grant(self, owner: u32, umask: u32) -> Grant {
+    /// uid `owner`.
+    fn grant(self, owner: u32, view: PermissionView) -> Grant {
         let writes = self.write_mode().is_some();
         // Reading `/proc` would slow down the most common opens, which rarely depend on a group.
         let needs_groups = self.user.uid != 0 && (writes || self.user.uid != owner);
@@ -72,7 +72,7 @@ impl OpenRequest {
                 .flatten(),
             reads: !self.is_write_only(),
             writes,
-            umask,
+            view,
         }
     }
 
@@ -100,7 +100,7 @@ pub(crate) struct Files {
     /// Whether files in writable stores also use FUSE passthrough, in which the kernel reads a
     /// local copy directly.
     pub(crate) passthrough_if_writable: bool,
-    pub(crate) umask: u32,
+    pub(crate) view: PermissionView,
     pub(crate) page_cache_files: PageCacheFiles,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
@@ -152,7 +152,7 @@ impl Files {
             return Err(Errno::ISDIR);
         }
         let mode = request.write_mode();
-        let grant = request.grant(inode.attributes().permissions.uid, self.umask);
+        let grant = request.grant(inode.attributes().permissions.uid, self.view);
         self.entries.validate(&inode, mode.is_some()).await?;
         if mode.is_some() {
             self.entries.verify_regular_file(&inode).await?;
@@ -450,7 +450,7 @@ impl Files {
             Some(mode),
             direct,
             request.thread,
-            request.grant(permissions.uid, self.umask),
+            request.grant(permissions.uid, self.view),
         );
         if mode == WriteMode::Append {
             staging.record().timer.record_append(Instant::now());
@@ -688,7 +688,18 @@ impl Files {
     /// Refreshes the attributes of an inode. If the kernel reads the file directly from a local
     /// copy (FUSE passthrough), also adds any newly appended data to that copy.
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
-        self.entries.refresh(inode).await?;
+        match self.entries.refresh(inode).await {
+            // The kernel has looked the path up again, so this call came through a bind mount or a
+            // descriptor. Kubelet replaces the bind mount of a `subPath` only if it can `stat` it (M25).
+            Err(Errno::STALE) if self.inodes.is_replaced(inode) => {
+                if inode.kind == Kind::File && !inode.is_detached() {
+                    // Otherwise `open` could return the old contents from a cache.
+                    self.inodes.detach(inode);
+                }
+                return Ok(());
+            }
+            refreshed => refreshed?,
+        }
         if inode.io().backing.is_some() {
             let _open = inode.open_lock.lock().await;
             let extended = self.contents.extend_backing(inode).await;

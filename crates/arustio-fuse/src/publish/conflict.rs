@@ -6,12 +6,10 @@ use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
 
-use crate::attributes::{Kind, overlay, permissions_of};
+use crate::attributes::{GROUP_AND_OTHER_BITS, Kind, overlay, permissions_of};
 use crate::contents::is_gone;
 use crate::staging::state::WriteMode;
 use crate::staging::{Record, Staging};
-
-const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// What to do after an attempt to upload and commit a file has failed, based on the file's current
 /// version in the namespace.

@@ -12,9 +12,9 @@ use fuser::{
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::attributes::{Attributes, Kind, PermissionView, Permissions, User};
 use crate::errno::Result;
-use crate::inode::{Inode, InodeTable, Source};
+use crate::inode::{Inode, InodeTable, ROOT, Source};
 use crate::operations::directory::Sink;
 use crate::operations::files::OpenRequest;
 
@@ -57,10 +57,14 @@ pub(super) fn user(request: &Request) -> User {
     }
 }
 
-/// Returns the attributes of `inode` without the mode bits in `umask`.
-pub(super) fn file_attr(inode: &Inode, umask: u32) -> FileAttr {
-    let mut attr = convert(inode.number, &inode.attributes());
-    attr.perm &= !umask as u16;
+/// Returns the attributes of `inode`, with the permissions that `view` shows.
+pub(super) fn file_attr(inode: &Inode, view: PermissionView) -> FileAttr {
+    let mut attributes = inode.attributes();
+    attributes.permissions = match inode.number {
+        ROOT => view.show_root(attributes.permissions),
+        _ => view.show(attributes.permissions, inode.kind),
+    };
+    let mut attr = convert(inode.number, &attributes);
     // Applications that lock a file check that it is still linked. For a directory, 1 means that the
     // number of subdirectories is unknown.
     attr.nlink = u32::from(!inode.is_unlinked() && !inode.io().is_deleted);
@@ -127,7 +131,7 @@ pub(super) struct PlusListing {
     pub(super) inodes: Arc<InodeTable>,
     /// The inode number of the directory that is listed.
     pub(super) directory: u64,
-    pub(super) umask: u32,
+    pub(super) view: PermissionView,
     /// Whether the reply has entries that count as kernel references, so that it must be sent.
     pub(super) has_references: bool,
 }
@@ -158,7 +162,7 @@ impl Sink for PlusListing {
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
         self.has_references = true;
         let lease = self.inodes.lease(inode, self.directory, Source::Listing);
-        let attr = file_attr(inode, self.umask);
+        let attr = file_attr(inode, self.view);
         let attributes = &lease.attributes;
         let entry = &lease.entry;
         !self

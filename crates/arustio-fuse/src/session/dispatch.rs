@@ -128,11 +128,11 @@ impl Session {
         work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
         let inodes = Arc::clone(&self.entries.inodes);
-        let umask = self.umask;
+        let view = self.view;
         let source = Source::Lookup(Instant::now());
         let send = move |reply: ReplyEntry, inode: Arc<Inode>| {
             let lease = inodes.lease(&inode, call.inode, source);
-            let attr = file_attr(&inode, umask);
+            let attr = file_attr(&inode, view);
             reply.entry_with_ttls(&lease.attributes, &lease.entry, &attr, GENERATION);
         };
         let release = |files: Arc<Files>, inode: Arc<Inode>| async move {
@@ -148,10 +148,10 @@ impl Session {
         work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
         let inodes = Arc::clone(&self.entries.inodes);
-        let umask = self.umask;
+        let view = self.view;
         self.run(call, reply, work, move |reply, inode| {
             inodes.record_cached(&inode);
-            reply.attr(&inode.attribute_ttl(), &file_attr(&inode, umask));
+            reply.attr(&inode.attribute_ttl(), &file_attr(&inode, view));
         });
     }
 

@@ -18,7 +18,7 @@ use crate::syscalls::close;
 
 const USER: u32 = 61_234;
 /// A supplementary group of [`USER`].
-const GROUP: u32 = 61_235;
+pub(crate) const GROUP: u32 = 61_235;
 const APPEND: OFlags = OFlags::RDWR.union(OFlags::APPEND);
 
 /// Runs `test` with two mounts of a directory in which every user can create files.
@@ -37,7 +37,7 @@ fn with_two_hosts(test: fn(&Cluster, &Mount, &Mount)) {
 }
 
 /// Runs `call` on a thread with the credentials of [`USER`].
-fn as_user<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(crate) fn as_user<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let run = || {
         set_thread_groups(&[Gid::from_raw(GROUP)])?;
         set_thread_gid(Gid::from_raw(USER))?;

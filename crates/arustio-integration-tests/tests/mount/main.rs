@@ -36,3 +36,4 @@ mod round_trips;
 mod signals;
 mod small_files;
 mod stale_reads;
+mod volumes;
