@@ -23,9 +23,14 @@ pub(crate) enum Command {
     Agent(agent::AgentArgs),
     /// Create or update mounts, and make their grants match a file
     Apply {
+        /// User whose grant marks the mounts that the file has declared
+        #[arg(long)]
+        marker: String,
         /// JSON file with the mounts
         file: PathBuf,
     },
+    /// Do nothing until SIGTERM
+    Idle,
     /// Change the owner of directories, but not of their contents
     Chown {
         /// ID of the user and of the group
@@ -40,7 +45,7 @@ pub(crate) enum Command {
 pub(crate) async fn run(command: Command) -> Result<()> {
     // The first process of a container ignores a signal for which it has no handler.
     let mut terminate = signal(SignalKind::terminate()).context("cannot handle SIGTERM")?;
-    let is_daemon = matches!(command, Command::Agent(_));
+    let is_daemon = matches!(command, Command::Agent(_) | Command::Idle);
     tokio::select! {
         result = Box::pin(dispatch(command)) => result,
         _ = terminate.recv() => {
@@ -56,7 +61,8 @@ async fn dispatch(command: Command) -> Result<()> {
     match command {
         Command::Init(args) => init::run(&args).await,
         Command::Agent(args) => agent::run(&args).await,
-        Command::Apply { file } => apply::run(&file).await,
+        Command::Apply { marker, file } => apply::run(&file, &marker).await,
+        Command::Idle => std::future::pending().await,
         Command::Chown { owner, directories } => directories.iter().try_for_each(|path| {
             std::os::unix::fs::lchown(path, Some(owner), Some(owner))
                 .with_context(|| format!("cannot change the owner of {}", path.display()))

@@ -77,6 +77,7 @@ INVALID_VALUES = [
     ({"proxy": {"https": "proxy:3128"}}, r"proxy.https"),
     ({"mounts": [MOUNT, MOUNT]}, r"/data is listed twice"),
     ({"warmups": [{"name": "a", "paths": ["/data"], "shards": 0}]}, r"warmups.0.shards.*1"),
+    ({"csi": {"mount": {"memoryLimit": "512Mi"}}}, r"csi.mount.memoryLimit.*Gi"),
     ({"csi": {"tokenExpirationSeconds": 60}}, r"tokenExpirationSeconds.*600"),
     (
         {"csi": {"storageClasses": [{"name": "a", "mount": "/data", "reclaimPolicy": "Recycle"}]}},
@@ -106,18 +107,23 @@ def pod_templates(value):
 
 
 def pods_by_component(values):
-    """Returns all pod templates, including that of the mount pods."""
-    pods = {
+    """Returns all pod templates."""
+    return {
         pod["metadata"]["labels"]["app.kubernetes.io/component"]: pod
         for manifest in render(values)
         for pod in pod_templates(manifest)
     }
-    flag = pods["csi-node"]["spec"]["containers"][0]["command"][-1]
-    return pods | {"mount": json.loads(flag.removeprefix("--mount-pod="))}
 
 
 def variables(pod):
-    return {one["name"]: one.get("value") for one in pod["spec"]["containers"][0].get("env", [])}
+    containers = pod["spec"]["containers"] + pod["spec"].get("initContainers", [])
+    container = next((one for one in containers if one["name"] == "apply"), containers[0])
+    return {one["name"]: one.get("value") for one in container.get("env", [])}
+
+
+def declared_mounts(values):
+    pod = pods_by_component(values)["apply"]
+    return json.loads(pod["metadata"]["annotations"]["arustio.io/mounts"])
 
 
 @pytest.fixture(scope="module", params=VALID_VALUES)
@@ -144,17 +150,21 @@ def test_every_container_has_a_memory_limit_and_only_the_node_driver_is_privileg
         for pod in (template["spec"] for template in pod_templates(manifest)):
             for container in pod["containers"] + pod.get("initContainers", []):
                 checked += 1
-                assert "memory" in container["resources"]["limits"], name
+                # The mounter limits each volume, and changes the user of its processes.
+                is_mounter = name == "arustio-csi-mounter"
+                assert ("memory" in container["resources"].get("limits", {})) != is_mounter, name
                 context = pod.get("securityContext", {}) | container["securityContext"]
                 if name != "arustio-csi-node":
                     assert context["allowPrivilegeEscalation"] is False, name
                     assert context["capabilities"]["drop"] == ["ALL"], name
-                    assert context["runAsNonRoot"] or container["name"] == "chown", name
+                    assert is_mounter or context["runAsNonRoot"] or container["name"] == "chown", (
+                        name
+                    )
     assert checked
 
 
 def test_the_options_add_their_objects():
-    optional = {"ServiceMonitor", "NetworkPolicy", "StorageClass", "CronJob", "Job"}
+    optional = {"ServiceMonitor", "NetworkPolicy", "StorageClass", "CronJob"}
     assert not optional & {manifest["kind"] for manifest in render({})}
     assert optional <= {manifest["kind"] for manifest in render(VALID_VALUES["every option"])}
 
@@ -162,14 +172,19 @@ def test_the_options_add_their_objects():
 def test_warm_ups_and_storage_classes_get_grants_on_their_own_mounts_only():
     values = VALID_VALUES["every option"]
     values = values | {"mounts": values["mounts"] + [MOUNT | {"path": "/database"}]}
-    (config,) = (it for it in render(values) if "mounts.json" in it.get("data", {}))
-    mounts = json.loads(config["data"]["mounts.json"])
+    mounts = declared_mounts(values)
     assert mounts["/database"]["grants"] == {}
     assert mounts["/data"]["grants"] == {
         "oidc:system:serviceaccount:ml:trainer": "read",
         "oidc:system:serviceaccount:arustio:arustio-warmup": "read",
         "oidc:system:serviceaccount:arustio:arustio-csi-controller": "write",
     }
+
+
+def test_the_pod_that_applies_the_mounts_has_them_in_its_template_even_if_there_are_none():
+    assert declared_mounts({}) == {}
+    mounts = declared_mounts({"mounts": [MOUNT | {"options": {"audit_opens": True}}]})
+    assert mounts["/data"]["options"] == {"audit_opens": "true"}
 
 
 def test_labels_variables_and_proxies_reach_every_pod_that_needs_them():
@@ -181,8 +196,8 @@ def test_labels_variables_and_proxies_reach_every_pod_that_needs_them():
         expected = {"PLAIN": "1", "HTTP_PROXY": "http://a:3128", "HTTPS_PROXY": "http://b:3128"}
         assert expected.items() <= found.items(), component
         assert {".svc", ".cluster.local", "minio.minio"} <= set(found["NO_PROXY"].split(","))
-        # The admission policy would reject the mount pod.
-        assert ("SECRET" in found) == (component != "mount")
+        # The processes that serve applications get no Secret of the release.
+        assert ("SECRET" in found) == (component != "csi-mounter")
 
 
 def test_only_metadata_servers_and_administrators_have_the_cloud_identity():
@@ -225,18 +240,18 @@ def test_adding_or_replacing_a_member_restarts_no_other_member():
     assert pod_template({"replicas": 1}) == pod_template({"replicas": 3, "memberIds": {"1": 6}})
 
 
-def test_the_admission_policy_checks_a_mount_pods_variables_for_secrets():
-    (policy,) = (it for it in render({}) if it["kind"] == "ValidatingAdmissionPolicy")
-    rules = " ".join(rule["expression"] for rule in policy["spec"]["validations"])
-    for field in ("initContainers", "valueFrom.secretKeyRef", "envFrom", "secretRef"):
-        assert f".{field}" in rules
+def test_the_chart_creates_no_namespace_and_uses_only_that_of_the_release(values):
+    # Helm rejects a namespace that already exists.
+    for manifest in render(values):
+        assert manifest["kind"] != "Namespace"
+        assert manifest["metadata"].get("namespace", "arustio") == "arustio"
 
 
 def test_the_guide_deletes_no_namespace_of_an_application():
     # That would delete its claims, and with them files in the store.
     guide = (ROOT / "docs/kubernetes.md").read_text()
     deleted = " ".join(re.findall(r"kubectl delete namespace ([\w -]+?) --", guide))
-    assert deleted.split() == ["arustio", "arustio-mounts"]
+    assert deleted.split() == ["arustio"]
 
 
 @pytest.mark.parametrize(("invalid", "message"), INVALID_VALUES)

@@ -34,7 +34,7 @@ pub(crate) struct Kube {
     /// Only delete the cluster that `--keep` has left
     #[arg(long, conflicts_with_all = ["stages", "keep", "current_context"])]
     down: bool,
-    /// Use the current context of your kubeconfig, which must be a disposable single-node cluster
+    /// Use the current context of your kubeconfig, which must be a disposable cluster of two nodes
     #[arg(long, requires = "load_image")]
     current_context: bool,
     /// The command that loads an image archive into that cluster, such as `kind load image-archive`
@@ -60,16 +60,24 @@ enum Stage {
     Install,
     /// Use every kind of volume, and check caching, grants and limits
     Volumes,
+    /// Use `subPath` and `fsGroup`
+    SubPaths,
     /// Check that each kind of bad input gives a useful error and leaves no mount
     BadInput,
     /// Delete the leader, a block node and the driver under load, and crash a mount
     Faults,
+    /// Run a Job that reads and takes a lock on two nodes, and drain one of them
+    Nodes,
+    /// Fill a node with pods, refuse its drain, and delete and crash its mounter
+    Capacity,
     /// Scale the block nodes and upgrade the release under load
     Upgrade,
     /// Measure the time to mount a volume, and the read throughput
     Targets,
     /// Use a volume after its first token has expired, 16 minutes after `install`
     Tokens,
+    /// Change, revert and remove mounts and grants, with Helm and with `kubectl apply`
+    Values,
     /// Uninstall the chart, and install it again on the same volumes
     Reinstall,
     /// Uninstall the chart, and check that nothing is left
@@ -123,10 +131,8 @@ impl Kube {
             }
             script.arg("once").arg(libraries.interpreter())
         };
-        let load_image = self
-            .load_image
-            .as_deref()
-            .unwrap_or("ctr -n k8s.io images import");
+        // Within the cluster, `load` does not use its directory.
+        let load_image = self.load_image.as_deref().unwrap_or("./node.sh . load");
         let pytest = pytest(python, &dirs)
             .words("--verbose --exitfirst")
             .args(self.selected_stages().into_iter().filter_map(Stage::file))

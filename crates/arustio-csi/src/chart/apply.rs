@@ -1,10 +1,14 @@
 //! Creates or updates the mounts that the chart's values declare, and makes their grants match.
 //!
 //! A grant that already matches is not touched, because a revocation ends its writers' sessions.
-//! Access is reduced before the store is contacted, so an outage cannot delay a revocation. It is
+//! Access is reduced before any store is contacted, so an outage cannot delay a revocation. It is
 //! extended only after the mount has been updated, so it never applies to another store.
+//!
+//! A grant for the release's administrator, the *marker*, records that a mount was declared. It is
+//! added before the other grants and revoked after them, so a mount that is removed from the values
+//! loses its grants even if an earlier run was interrupted (K7, ADR 0125).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -33,10 +37,20 @@ struct DeclaredMount {
     uri: String,
     read_only: bool,
     options: BTreeMap<String, String>,
-    /// The directory in which the Secret with the store's credentials is mounted.
-    credentials_dir: Option<PathBuf>,
+    credentials: Option<MountedSecret>,
     grants: BTreeMap<String, DeclaredAccess>,
 }
+
+/// The Secret with a store's credentials. Its directory is empty while it does not exist.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MountedSecret {
+    name: String,
+    dir: PathBuf,
+}
+
+/// The grants on one mount.
+type Grants = BTreeMap<Grantee, Access>;
 
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -45,74 +59,151 @@ enum DeclaredAccess {
     Write,
 }
 
-/// Applies the mounts in `file`. One that fails does not stop the others.
-pub(super) async fn run(file: &Path) -> Result<()> {
+/// Applies the mounts in `file`, and revokes the grants of the other mounts on which the user
+/// `marker` has a grant. One mount that fails does not stop the others.
+pub(super) async fn run(file: &Path, marker: &str) -> Result<()> {
     let failed = || format!("cannot read {}", file.display());
     let text = fs::read(file).with_context(failed)?;
     // The order of the paths puts each mount before those that are nested in it.
     let mounts: BTreeMap<String, DeclaredMount> =
         serde_json::from_slice(&text).with_context(failed)?;
     let config = ClientConfig::from_env();
-    let admin = Admin::new(&config)?;
-    let client = Builder::new().config(config).connect().await?;
-    let mut failures = Vec::new();
-    for (path, mount) in &mounts {
-        if let Err(error) = apply(&client, &admin, path, mount).await {
-            failures.push(format!("cannot apply the mount {path}: {error:#}"));
-        }
-    }
-    let closed = client.close().await;
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    let reconciler = Reconciler {
+        admin: Admin::new(&config)?,
+        client: Builder::new().config(config).connect().await?,
+        marker: marker.parse()?,
+    };
+    let applied = reconciler.apply_all(&mounts).await;
+    let closed = reconciler.client.close().await;
+    applied?;
     Ok(closed?)
 }
 
-async fn apply(client: &Client, admin: &Admin, path: &str, mount: &DeclaredMount) -> Result<()> {
-    let path = FsPath::new(path)?;
-    let mut missing = BTreeMap::new();
-    for (name, access) in &mount.grants {
-        let grantee = name.parse::<Grantee>();
-        let grantee = grantee.with_context(|| format!("invalid grant for {name:?}"))?;
-        let access = match access {
-            DeclaredAccess::Read => Access::Read,
-            DeclaredAccess::Write => Access::Write,
-        };
-        missing.insert(grantee, access);
-    }
-    for grant in admin.grants().await?.iter().filter(|it| it.path == path) {
-        let grantee = &grant.grantee;
-        match missing.get(grantee).copied() {
-            None => {
-                admin.revoke(grantee, &path).await?;
-                tracing::info!("revoked the grant of {grantee} on {path}");
-            }
-            Some(access) if access > grant.access => continue,
-            Some(access) if access < grant.access => {
-                admin.grant(grantee, &path, access).await?;
-                tracing::info!("reduced the grant of {grantee} on {path} to {access}");
-            }
-            Some(_) => {}
+struct Reconciler {
+    admin: Admin,
+    client: Client,
+    marker: Grantee,
+}
+
+impl Reconciler {
+    async fn apply_all(&self, mounts: &BTreeMap<String, DeclaredMount>) -> Result<()> {
+        let mut current: BTreeMap<FsPath, Grants> = BTreeMap::new();
+        for grant in self.admin.grants().await? {
+            let grants = current.entry(grant.path).or_default();
+            grants.insert(grant.grantee, grant.access);
         }
-        missing.remove(grantee);
+        let existing = self.client.mounts().await?.into_iter();
+        let existing: BTreeSet<FsPath> = existing.map(|it| it.spec.path).collect();
+        let mut failures = Vec::new();
+        let mut report = |path: &FsPath, error: anyhow::Error| {
+            failures.push(format!("cannot apply the mount {path}: {error:#}"));
+        };
+
+        let mut reduced = Vec::new();
+        for (path, mount) in mounts {
+            let path = FsPath::new(path)?;
+            let grants = current.remove(&path).unwrap_or_default();
+            match self.reduce(&path, &grants, &mount.grants).await {
+                Ok(missing) => reduced.push((path, mount, missing)),
+                Err(error) => report(&path, error),
+            }
+        }
+        current.retain(|_, grants| grants.contains_key(&self.marker));
+        for (path, grants) in &current {
+            if let Err(error) = self.release(path, grants).await {
+                report(path, error);
+            }
+        }
+        for (path, mount, missing) in reduced {
+            let exists = existing.contains(&path);
+            if let Err(error) = self.extend(&path, mount, exists, &missing).await {
+                report(&path, error);
+            }
+        }
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
+        Ok(())
     }
 
-    let mut request = MountRequest::new(path.clone(), &mount.uri).readonly(mount.read_only);
-    request.options.clone_from(&mount.options);
-    if let Some(dir) = &mount.credentials_dir {
-        request.options.extend(read_credentials(dir)?);
-    }
-    if client.mounts().await?.iter().any(|it| it.spec.path == path) {
-        client.update_mount(request).await?;
-        tracing::info!("updated the mount {path}");
-    } else {
-        client.mount(request).await?;
-        tracing::info!("mounted {path}");
+    /// Removes the access in `current` that is not `declared`, and returns the grants to add.
+    async fn reduce(
+        &self,
+        path: &FsPath,
+        current: &Grants,
+        declared: &BTreeMap<String, DeclaredAccess>,
+    ) -> Result<Grants> {
+        let mut missing = Grants::new();
+        for (name, access) in declared {
+            let grantee = name.parse::<Grantee>();
+            let grantee = grantee.with_context(|| format!("invalid grant for {name:?}"))?;
+            let access = match access {
+                DeclaredAccess::Read => Access::Read,
+                DeclaredAccess::Write => Access::Write,
+            };
+            missing.insert(grantee, access);
+        }
+        for (grantee, granted) in current.iter().filter(|(it, _)| **it != self.marker) {
+            match missing.get(grantee).copied() {
+                None => {
+                    self.admin.revoke(grantee, path).await?;
+                    tracing::info!("revoked the grant of {grantee} on {path}");
+                }
+                Some(access) if access > *granted => continue,
+                Some(access) if access < *granted => {
+                    self.admin.grant(grantee, path, access).await?;
+                    tracing::info!("reduced the grant of {grantee} on {path} to {access}");
+                }
+                Some(_) => {}
+            }
+            missing.remove(grantee);
+        }
+        Ok(missing)
     }
 
-    for (grantee, access) in &missing {
-        admin.grant(grantee, &path, *access).await?;
-        tracing::info!("granted {grantee} {access} on {path}");
+    /// Revokes all grants of a mount that is no longer declared.
+    async fn release(&self, path: &FsPath, current: &Grants) -> Result<()> {
+        self.reduce(path, current, &BTreeMap::new()).await?;
+        self.admin.revoke(&self.marker, path).await?;
+        tracing::info!("{path} is no longer declared; `arustio fs unmount` removes it");
+        Ok(())
     }
-    Ok(())
+
+    /// Creates or updates a mount, and then adds the `missing` grants.
+    async fn extend(
+        &self,
+        path: &FsPath,
+        mount: &DeclaredMount,
+        exists: bool,
+        missing: &Grants,
+    ) -> Result<()> {
+        let mark = || self.admin.grant(&self.marker, path, Access::Read);
+        if exists {
+            mark().await?;
+            self.client.update_mount(mount.request(path)?).await?;
+            tracing::info!("updated the mount {path}");
+        } else {
+            self.client.mount(mount.request(path)?).await?;
+            tracing::info!("mounted {path}");
+            mark().await?;
+        }
+        for (grantee, access) in missing {
+            self.admin.grant(grantee, path, *access).await?;
+            tracing::info!("granted {grantee} {access} on {path}");
+        }
+        Ok(())
+    }
+}
+
+impl DeclaredMount {
+    fn request(&self, path: &FsPath) -> Result<MountRequest> {
+        let mut request = MountRequest::new(path.clone(), &self.uri).readonly(self.read_only);
+        request.options.clone_from(&self.options);
+        if let Some(MountedSecret { name, dir }) = &self.credentials {
+            let credentials = read_credentials(dir);
+            let credentials = credentials.with_context(|| format!("cannot use the Secret {name}"));
+            request.options.extend(credentials?);
+        }
+        Ok(request)
+    }
 }
 
 /// Returns the mount options in a mounted Secret. The mount validates that they suit its store.
@@ -129,9 +220,9 @@ fn read_credentials(dir: &Path) -> Result<BTreeMap<String, String>> {
     }
     ensure!(
         !options.is_empty(),
-        "its credentialsSecret has no credentials; add the keys access_key_id and \
-         secret_access_key for S3, account_key or sas_token for Azure, or service_account_key for \
-         Google Cloud Storage"
+        "it does not exist or has no credentials; create it in the release's namespace, with the \
+         keys access_key_id and secret_access_key for S3, account_key or sas_token for Azure, or \
+         service_account_key for Google Cloud Storage"
     );
     Ok(options)
 }

@@ -1,6 +1,6 @@
 """Checks that bad input gives an error that says what to fix.
 
-The fixture `apps` then deletes the pods, and checks that no mount point and no mount pod is left.
+The fixture `apps` then deletes the pods, and checks that no mount point and no process is left.
 """
 
 import json
@@ -31,11 +31,14 @@ def test_an_upgrade_names_the_missing_secret_of_a_store_and_continues_once_it_ex
     path = apps.release.environment.directory / "changed.json"
     path.write_text(json.dumps(changed))
 
+    def apply_statuses():
+        pods = cluster.list("Pod", RELEASE_NAMESPACE, "app.kubernetes.io/component=apply")
+        return json.dumps([pod["status"] for pod in pods])
+
     with path.open() as stdin:
-        helm = subprocess.Popen(apps.release.helm_command("upgrade"), stdin=stdin)
+        helm = subprocess.Popen(apps.release.helm_command("upgrade", "--wait"), stdin=stdin)
     try:
-        [job] = wait_for("the Job's pod", lambda: apps.release.pods("apply"))
-        job.wait_for_event("FailedMount", f'secret "{apps.name}" not found')
+        wait_for("the error", lambda: f"cannot use the Secret {apps.name}" in apply_statuses())
     finally:
         secret = cluster.get("Secret", RELEASE_NAMESPACE, "store")
         cluster.create(secret | {"metadata": {"name": apps.name, "namespace": RELEASE_NAMESPACE}})
@@ -141,7 +144,7 @@ def test_repeated_and_concurrent_calls_publish_and_unpublish_a_volume_once(apps,
         for _ in range(2):
             call_concurrently(node, [publish] * 8)
             assert release.mount_points(parent) == [target]
-            assert len(release.mount_pods(pod)) == 2
+            assert len(release.mount_pids(pod)) == 2
             assert node.read(f"/proc/1/root{target}/file") == b"published"
         call_concurrently(node, [unpublish, publish] * 3)
         assert len(release.mount_points(parent)) <= 1
@@ -151,7 +154,7 @@ def test_repeated_and_concurrent_calls_publish_and_unpublish_a_volume_once(apps,
 
     assert not release.mount_points(parent)
     node.sh(f"rmdir /proc/1/root{parent}")
-    wait_for("the removal of the mount pods", lambda: len(release.mount_pods(pod)) == 1)
+    wait_for("the FUSE process to exit", lambda: len(release.mount_pids(pod)) == 1)
     assert pod.read(f"{apps.directory}/file") == b"published"
 
 

@@ -6,19 +6,23 @@ use tokio::process::Command;
 
 use crate::cli::env::{CommandOutput, TestEnv};
 
+const MARKER: &str = "oidc:chart";
+
 async fn apply(env: &TestEnv, mounts: &Value) -> CommandOutput {
     let file = env.file("mounts.json", mounts.to_string().as_bytes());
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
-    command.args(["chart", "apply", &file]);
+    command.args(["chart", "apply", "--marker", MARKER, &file]);
     command.envs(env.environment()).kill_on_drop(true);
     env.finish(command).await
 }
 
-/// Returns the lines of `arustio admin grants`, with single spaces and without the header.
+/// Returns the sorted lines of `arustio admin grants`, with single spaces and without the header.
 async fn grants(env: &TestEnv) -> Vec<String> {
     let table = env.run(&["admin", "grants"]).await.ok();
     let compact = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-    table.lines().skip(1).map(compact).collect()
+    let mut lines: Vec<_> = table.lines().skip(1).map(compact).collect();
+    lines.sort();
+    lines
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +36,7 @@ async fn declared_grants_replace_those_of_their_mount_only() {
             "uri": uri,
             "read_only": false,
             "options": {"endpoint": env.s3.endpoint()},
-            "credentials_dir": env.path("secret"),
+            "credentials": {"name": "store", "dir": env.path("secret")},
             "grants": grants,
         })
     };
@@ -54,6 +58,7 @@ async fn declared_grants_replace_those_of_their_mount_only() {
         "group:b /data read",
         "group:c /data read",
         "group:m /manual read",
+        "oidc:chart /data read",
     ];
     assert_eq!(grants(&env).await, expected);
 
@@ -68,7 +73,7 @@ async fn declared_grants_replace_those_of_their_mount_only() {
     assert!(failed.stderr.contains("unmount it first"), "{failed:?}");
     let on_data = async || {
         let mut grants = grants(&env).await;
-        grants.retain(|line| line.contains("/data"));
+        grants.retain(|line| line.contains("/data") && !line.contains(MARKER));
         grants
     };
     assert_eq!(
@@ -85,4 +90,42 @@ async fn declared_grants_replace_those_of_their_mount_only() {
         "group:d /data read",
     ];
     assert_eq!(on_data().await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k7_a_removed_mount_loses_its_grants_once_and_stays_mounted() {
+    let env = TestEnv::start().await;
+    env.file("secret/access_key_id", ACCESS_KEY.as_bytes());
+    env.file("secret/secret_access_key", SECRET_KEY.as_bytes());
+    let mount = |name: &str, secret: &str| {
+        json!({
+            "uri": format!("s3://test-bucket/{name}"),
+            "read_only": false,
+            "options": {"endpoint": env.s3.endpoint()},
+            "credentials": {"name": secret, "dir": env.path(secret)},
+            "grants": {"group:a": "write"},
+        })
+    };
+    let both = json!({"/one": mount("one", "secret"), "/two": mount("two", "secret")});
+    apply(&env, &both).await.ok();
+    let original = grants(&env).await;
+    env.put("/two/f", b"data").await;
+
+    // The failure of an earlier mount does not delay the revocation.
+    let failed = apply(&env, &json!({"/one": mount("one", "missing")})).await;
+    assert_eq!(failed.code, 1, "{failed:?}");
+    assert!(failed.stderr.contains("the Secret missing"), "{failed:?}");
+    let expected = ["group:a /one write", "oidc:chart /one read"];
+    assert_eq!(grants(&env).await, expected);
+
+    apply(&env, &json!({})).await.ok();
+    assert_eq!(grants(&env).await, [""; 0]);
+    assert_eq!(env.run(&["fs", "cat", "/two/f"]).await.ok(), "data");
+    let grant = ["admin", "grant", "group:m", "/two", "read"];
+    env.run(&grant).await.ok();
+    apply(&env, &json!({})).await.ok();
+    assert_eq!(grants(&env).await, ["group:m /two read"]);
+
+    apply(&env, &both).await.ok();
+    assert_eq!(grants(&env).await, original);
 }

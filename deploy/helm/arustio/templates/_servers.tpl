@@ -105,13 +105,12 @@ affinity:
       requests: {storage: {{ (last .).size }}}
 {{- end -}}
 
-{{/* The pod of a Job that runs a client as FULLNAME-ACCOUNT, without containers. Takes (list $ ACCOUNT). */}}
+{{/* A pod that runs a client as FULLNAME-ACCOUNT, without containers. Takes (list $ ACCOUNT). */}}
 {{- define "arustio.jobPodFields" -}}
 {{- $root := first . -}}
 {{ include "arustio.podFields" (list $root $root.Values.jobs) }}
 serviceAccountName: {{ include "arustio.fullname" $root }}-{{ last . }}
 automountServiceAccountToken: false
-restartPolicy: Never
 {{- end -}}
 
 {{/* The container of such a pod, without its name, command and volume mounts. Takes (list $ COMPONENT). */}}

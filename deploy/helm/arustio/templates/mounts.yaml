@@ -36,69 +36,79 @@
 {{- end }}
 {{- $entry := dict "uri" .uri "read_only" (.readOnly | default false) "options" $options "grants" $grants }}
 {{- if .credentialsSecret }}
-{{- $_ := set $entry "credentials_dir" (printf "/var/run/secrets/stores/%d" $index) }}
+{{- $_ := set $entry "credentials" (dict "name" .credentialsSecret "dir" (printf "/var/run/secrets/stores/%d" $index)) }}
 {{- end }}
 {{- $_ := set $declared .path $entry }}
 {{- end }}
-{{- toPrettyJson $declared }}
+{{- toJson $declared }}
 {{- end -}}
 
-{{- define "arustio.applyPod" -}}
+{{- /*
+Every change of the mounts, including a revert or the removal of the last one, changes this pod
+template. The new pod becomes ready once it has applied them (ADR 0125).
+*/}}
+apiVersion: apps/v1
+kind: Deployment
 metadata:
-  labels:
-    {{- include "arustio.podLabels" (list . "apply") | nindent 4 }}
+  {{- include "arustio.objectMeta" (list . "apply" "apply") | nindent 2 }}
 spec:
-  {{- include "arustio.jobPodFields" (list . "admin") | nindent 2 }}
-  containers:
-    - name: apply
-      {{- include "arustio.jobContainer" (list . "apply") | nindent 6 }}
-      command: [arustio-csi, chart, apply, /etc/arustio/mounts.json]
-      volumeMounts:
-        - {name: token, mountPath: /var/run/secrets/arustio, readOnly: true}
-        {{- include "arustio.identityMount" (list . "apply") | nindent 8 }}
-        - {name: mounts, mountPath: /etc/arustio, readOnly: true}
-        {{- range $index, $mount := .Values.mounts }}
-        {{- if .credentialsSecret }}
-        - {name: store-{{ $index }}, mountPath: /var/run/secrets/stores/{{ $index }}, readOnly: true}
-        {{- end }}
-        {{- end }}
-  volumes:
-    {{- include "arustio.tokenVolume" . | nindent 4 }}
-    {{- include "arustio.identityVolume" (list . "apply") | nindent 4 }}
-    - name: mounts
-      configMap: {name: {{ include "arustio.fullname" . }}-mounts}
-    {{- range $index, $mount := .Values.mounts }}
-    {{- with .credentialsSecret }}
-    - name: store-{{ $index }}
-      secret: {secretName: {{ quote . }}, defaultMode: 288} # 0440
-    {{- end }}
-    {{- end }}
-{{- end -}}
-
-{{- if .Values.mounts }}
-{{- $mounts := include "arustio.declaredMounts" . }}
-{{- $pod := include "arustio.applyPod" . }}
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  {{- include "arustio.objectMeta" (list . "apply" "mounts") | nindent 2 }}
-data:
-  mounts.json: |
-    {{- $mounts | nindent 4 }}
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  {{- /* A Job cannot be changed, so `kubectl apply` needs a new name for each new content. */}}
-  {{- include "arustio.objectMeta" (list . "apply" (print "apply-" (print $mounts $pod | sha256sum | trunc 8))) | nindent 2 }}
-  annotations:
-    helm.sh/hook: post-install,post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 3
-  # Helm does not delete a hook that has failed or never started, not even when it uninstalls.
-  activeDeadlineSeconds: 1800
-  ttlSecondsAfterFinished: 3600
+  replicas: 1
+  # A pod with earlier values must not run next to its successor.
+  strategy: {type: Recreate}
+  revisionHistoryLimit: 0
+  selector:
+    matchLabels:
+      {{- include "arustio.selectorLabels" (list . "apply") | nindent 6 }}
   template:
-    {{- $pod | nindent 4 }}
-{{- end }}
+    metadata:
+      labels:
+        {{- include "arustio.podLabels" (list . "apply") | nindent 8 }}
+      annotations:
+        # Kubelet could give a new pod the previous version of a ConfigMap.
+        arustio.io/mounts: {{ include "arustio.declaredMounts" . | quote }}
+        # Each `helm upgrade` reads the Secrets again.
+        arustio.io/revision: {{ quote .Release.Revision }}
+        kubectl.kubernetes.io/default-container: apply
+        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
+    spec:
+      {{- include "arustio.jobPodFields" (list . "admin") | nindent 6 }}
+      initContainers:
+        - name: apply
+          {{- include "arustio.jobContainer" (list . "apply") | nindent 10 }}
+          command:
+            - arustio-csi
+            - chart
+            - apply
+            - --marker={{ include "arustio.user" (list . "admin") }}
+            - /etc/arustio/mounts.json
+          volumeMounts:
+            - {name: token, mountPath: /var/run/secrets/arustio, readOnly: true}
+            {{- include "arustio.identityMount" (list . "apply") | nindent 12 }}
+            - {name: mounts, mountPath: /etc/arustio, readOnly: true}
+            {{- range $index, $mount := .Values.mounts }}
+            {{- if .credentialsSecret }}
+            - {name: store-{{ $index }}, mountPath: /var/run/secrets/stores/{{ $index }}, readOnly: true}
+            {{- end }}
+            {{- end }}
+      containers:
+        - name: idle
+          {{- include "arustio.container" . | nindent 10 }}
+          command: [arustio-csi, chart, idle]
+          resources:
+            requests: {cpu: 1m, memory: 16Mi}
+            limits: {memory: 128Mi}
+      volumes:
+        {{- include "arustio.tokenVolume" . | nindent 8 }}
+        {{- include "arustio.identityVolume" (list . "apply") | nindent 8 }}
+        - name: mounts
+          downwardAPI:
+            items:
+              - path: mounts.json
+                fieldRef: {apiVersion: v1, fieldPath: "metadata.annotations['arustio.io/mounts']"}
+        {{- range $index, $mount := .Values.mounts }}
+        {{- with .credentialsSecret }}
+        # A missing Secret must not delay the revocations.
+        - name: store-{{ $index }}
+          secret: {secretName: {{ quote . }}, optional: true, defaultMode: 288} # 0440
+        {{- end }}
+        {{- end }}

@@ -39,6 +39,7 @@ spec:
             {{- include "arustio.podLabels" (list $ "warmup") | nindent 12 }}
         spec:
           {{- include "arustio.jobPodFields" (list $ "warmup") | nindent 10 }}
+          restartPolicy: Never
           containers:
             - name: load
               {{- include "arustio.jobContainer" (list $ "warmup") | nindent 14 }}

@@ -11,6 +11,7 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   {{- include "arustio.jobPodFields" (list . "admin") | nindent 2 }}
+  restartPolicy: Never
   containers:
     - name: doctor
       {{- include "arustio.jobContainer" (list . "test") | nindent 6 }}
