@@ -44,7 +44,8 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
     # This node's block node now copies the blocks that the other one owns.
     apps.start_pod("writer", claim).sh("cat /data/file >/dev/null")
     # The host's mount has no memory limit, and the same cache size and sockets as the claim's.
-    settings = " ".join(f"{name}={value}" for name, value in release.client_settings().items())
+    client = release.client_settings()
+    settings = " ".join(f"{name}={client[name]}" for name in client if name.startswith("ARUSTIO_"))
     mount = f"""
         mkdir -p /mnt /run
         ln -sfn /proc/1/root/run/arustio-block/arustio.arustio /run/arustio-block
@@ -54,12 +55,12 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
     """
 
     def rates(pod, script):
-        """Returns the rate of each read in MiB/s, and checks where the data came from."""
+        """Returns the rate of each read in MiB/s, or None if any data came from the other node."""
         served, over_tcp = release.served_bytes(), release.served_bytes("tcp")
         times = [map(float, line.split()) for line in pod.sh(script).splitlines()]
         assert release.served_bytes() - served >= len(data)
-        assert release.served_bytes("tcp") == over_tcp
-        return [FILE_MIB / (end - start) for start, end in times]
+        is_local = release.served_bytes("tcp") == over_tcp
+        return [FILE_MIB / (end - start) for start, end in times] if is_local else None
 
     # Each round has new mounts, so that the first read comes from the block nodes.
     on_host, in_pod = [], []
@@ -74,6 +75,11 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
     assert_same_bytes(pod.read("/data/file"), data)
     release.cli("fs", "rm", f"/test/{apps.name}/file")
 
+    # A block node may drop a copy, and a reader bypasses a node that responds too slowly.
+    on_host, in_pod = (list(filter(None, side)) for side in (on_host, in_pod))
+    assert on_host, "every mount on the host has read over TCP"
+    assert in_pod, "every claim has read over TCP"
+    measured("mounts that read only from their node", f"{len(on_host + in_pod)} of {2 * ROUNDS}")
     for index, name in enumerate(["first read", "second read"]):
         host, claimed = (statistics.median(r[index] for r in side) for side in (on_host, in_pod))
         result = f"{claimed:.0f} MiB/s, {claimed / host:.0%} of the host's {host:.0f} MiB/s"
