@@ -56,7 +56,7 @@ fn requests(cluster: &TestCluster) -> [u64; 3] {
 }
 
 #[tokio::test]
-async fn p9_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
+async fn p9_p12_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         for (origin, count, dirs, expected) in [

@@ -124,7 +124,7 @@ async fn u12_a_copy_checks_its_source_without_a_listing() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
+async fn u12_u18_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
     for profile in PROFILES {
         let (cluster, fs) = two_mounts(profile).await;
         for size in [1 << 20, 3 * PART_BYTES] {

@@ -113,7 +113,7 @@ async fn u9_a_sync_detects_headers_that_changed_under_the_same_etag() {
 }
 
 #[tokio::test]
-async fn u9_tagging_permissions_are_needed_only_for_objects_with_tags() {
+async fn u9_u16_tagging_permissions_are_needed_only_for_objects_with_tags() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::GetObjectTagging));
     cluster.put("plain", "old");

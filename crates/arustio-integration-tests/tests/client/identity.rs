@@ -397,7 +397,7 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_recovery_publishes_a_file_with_its_id_and_mode() {
+async fn w3_w8_recovery_publishes_a_file_with_its_id_and_mode() {
     let (cluster, fs) = TestCluster::mounted().await;
     let killable = KillableClient::connect(&cluster).await;
     let options = CreateOptions::new().id(MINTED).attributes(mode(0o600));

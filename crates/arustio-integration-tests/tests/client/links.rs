@@ -30,7 +30,7 @@ async fn listed(fs: &Client) -> Vec<(String, Option<String>)> {
 }
 
 #[tokio::test]
-async fn u2_link_reports_its_target_and_its_object_is_marked_as_a_link() {
+async fn u2_u14_link_reports_its_target_and_its_object_is_marked_as_a_link() {
     let (cluster, fs) = TestCluster::mounted().await;
     let created = link(&fs, "../a/ü", "/data/l").await.unwrap();
     let found = fs.stat(&p("/data/l"), StatOptions::default()).await;

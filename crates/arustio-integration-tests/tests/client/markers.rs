@@ -95,7 +95,7 @@ async fn u10_a_marker_that_the_store_does_not_delete_is_an_error_and_stays_visib
 }
 
 #[tokio::test]
-async fn u10_pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
+async fn u10_u17_pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dir in ["plain", "marked", "used", "top"] {
         let file = format!("/data/{dir}/a/b/f");
@@ -119,7 +119,7 @@ async fn u10_pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
 }
 
 #[tokio::test]
-async fn u10_pruning_does_not_wait_for_a_write() {
+async fn u10_u17_pruning_does_not_wait_for_a_write() {
     let (cluster, fs) = TestCluster::mounted().await;
     let _store = mount_local(&fs).await;
     let other = cluster.client().await;

@@ -105,7 +105,7 @@ async fn upload_through_both(first: &Client, second: &Client, path: &str) {
 }
 
 #[tokio::test]
-async fn s7_parts_arrive_in_any_order_through_any_client() {
+async fn s7_s18_parts_arrive_in_any_order_through_any_client() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
     let dir = tempfile::tempdir().unwrap();
@@ -230,7 +230,7 @@ async fn s7_a_completion_can_be_retried_after_its_client_was_killed() {
 }
 
 #[tokio::test]
-async fn s7_a_retried_completion_returns_the_same_result_and_changes_nothing() {
+async fn s7_s19_a_retried_completion_returns_the_same_result_and_changes_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     let upload = TestUpload::start(&fs, "/data/f", "first").await;
     let loss = CommandLoss {
@@ -247,7 +247,7 @@ async fn s7_a_retried_completion_returns_the_same_result_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s7_conditional_completions_have_one_winner_and_the_losers_stay_usable() {
+async fn s7_s19_conditional_completions_have_one_winner_and_the_losers_stay_usable() {
     let (cluster, fs) = TestCluster::mounted().await;
     let mut racers = Vec::new();
     for text in ["a", "b", "c", "d"] {

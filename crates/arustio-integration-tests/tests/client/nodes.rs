@@ -419,7 +419,7 @@ impl ResponseOverrides for StallingNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r4_stalled_read_is_hedged_to_a_replica_and_fills_no_node() {
+async fn r4_r17_stalled_read_is_hedged_to_a_replica_and_fills_no_node() {
     let cluster = metadata_only().await;
     let content = bytes(4);
     cluster.put("f", content.clone());

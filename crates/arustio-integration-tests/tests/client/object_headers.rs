@@ -157,7 +157,7 @@ async fn s8_the_head_that_revalidates_a_listed_file_also_records_its_headers() {
 }
 
 #[tokio::test]
-async fn s8_any_head_sync_detects_a_change_of_only_the_headers() {
+async fn s8_s21_any_head_sync_detects_a_change_of_only_the_headers() {
     let (cluster, fs) = TestCluster::mounted().await;
     set_interval(&fs, SyncInterval::Never).await;
     let written = write(&fs, "/data/f", "same", with(all_headers())).await;
@@ -198,7 +198,7 @@ async fn s8_a_reader_that_switches_to_a_new_version_reports_its_headers() {
 }
 
 #[tokio::test]
-async fn s8_reserved_and_invalid_metadata_cannot_be_written() {
+async fn s8_s20_reserved_and_invalid_metadata_cannot_be_written() {
     let (cluster, fs) = TestCluster::mounted().await;
     let reserved = metadata(&[("mode", "41471"), ("arustio-write-id", "1"), ("a", "b")]);
     let written = write(&fs, "/data/f", "target", with(reserved)).await;

@@ -287,7 +287,7 @@ async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() 
 }
 
 #[tokio::test]
-async fn p4_another_client_can_complete_effects_that_their_live_executor_cannot() {
+async fn p4_p11_another_client_can_complete_effects_that_their_live_executor_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     // The lease outlasts the test.
     let fs = cluster

@@ -62,7 +62,7 @@ async fn mount(cluster: &TestCluster, fs: &Client, readonly: bool) -> Result<Str
 }
 
 #[tokio::test]
-async fn u7_mount_names_the_missing_permission_and_leaves_nothing_behind() {
+async fn u7_u15_mount_names_the_missing_permission_and_leaves_nothing_behind() {
     let expect_error = Err::<&[&str], _>;
     let table = [
         (

@@ -307,7 +307,7 @@ async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_late_commit_keeps_attributes_changed_after_the_data_became_visible() {
+async fn w3_w8_late_commit_keeps_attributes_changed_after_the_data_became_visible() {
     let change = |mode, owner: Option<&str>, millis: Option<i64>| AttributeChange {
         mode,
         owner: owner.map(str::to_owned),

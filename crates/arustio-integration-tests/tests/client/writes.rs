@@ -321,7 +321,7 @@ async fn w6_writing_an_existing_file_replaces_all_of_its_contents() {
 }
 
 #[tokio::test]
-async fn l3_absence_check_for_a_file_does_not_permit_creating_a_directory() {
+async fn l3_l5_absence_check_for_a_file_does_not_permit_creating_a_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("taken", "theirs");
     // The intent for a new file is recorded without checking its key, because the store's
@@ -412,7 +412,7 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
 }
 
 #[tokio::test]
-async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
+async fn p2_p10_busy_timeout_applies_only_to_writes_of_other_clients() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| config.busy_timeout = Some(Duration::from_millis(1)))

@@ -142,7 +142,7 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
+fn m16_m29_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 200_000);

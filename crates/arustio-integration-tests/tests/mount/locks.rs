@@ -285,7 +285,7 @@ fn m8_killed_holder_releases_its_lock_after_its_files_are_published() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() {
+fn m8_m27_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -557,7 +557,7 @@ fn m8_lock_is_kept_until_delayed_appends_are_published() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_locks_of_a_read_only_mount_are_local() {
+fn m8_m27_locks_of_a_read_only_mount_are_local() {
     isolated(|| {
         let cluster = Cluster::start();
         let writer = cluster.mount("writer");

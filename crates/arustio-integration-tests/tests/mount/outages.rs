@@ -250,7 +250,7 @@ fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn p4_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
+fn p4_p11_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
     isolated(|| {
         let cluster = Cluster::start();
         // The lease outlasts the test.

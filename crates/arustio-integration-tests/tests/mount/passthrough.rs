@@ -123,7 +123,7 @@ fn m8_read_only_store_uses_passthrough_on_a_writable_mount() {
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m8_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
+fn m8_m28_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 2 * MIB);

@@ -138,7 +138,7 @@ fn start_child(_: &Path) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_only_the_last_close_of_a_process_publishes() {
+fn m3_m26_only_the_last_close_of_a_process_publishes() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");

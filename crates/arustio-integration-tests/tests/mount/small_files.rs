@@ -71,7 +71,7 @@ fn m16_the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_a_link_that_the_sample_missed_is_followed() {
+fn m16_m29_a_link_that_the_sample_missed_is_followed() {
     isolated(|| {
         let cluster = Cluster::start();
         for dir in ["read", "append", "truncate", "stat", "mirror"] {

@@ -341,7 +341,7 @@ async fn s11_tags_cannot_be_changed_in_a_read_only_mount() {
 }
 
 #[tokio::test]
-async fn s11_only_a_writer_changes_tags_and_the_object_stays() {
+async fn s11_s22_only_a_writer_changes_tags_and_the_object_stays() {
     let s3 = plain().await;
     let writer = s3.user_key("writer", &[("/data", Access::Write)]).await;
     let reader = s3.user_key("reader", &[("/data", Access::Read)]).await;

@@ -175,7 +175,7 @@ async fn eventually_cached(s3: &Fixture, path: &str) {
 }
 
 #[tokio::test]
-async fn s15_a_missing_key_costs_one_request_until_it_is_requested_again() {
+async fn s15_s23_a_missing_key_costs_one_request_until_it_is_requested_again() {
     let s3 = with_unlisted([]).await;
     for n in shuffled() {
         s3.get(&format!("/bucket/{n}"))
@@ -327,7 +327,7 @@ async fn s15_the_listing_for_a_new_key_hides_no_later_object() {
 }
 
 #[tokio::test]
-async fn s15_a_lone_write_adds_at_most_one_head_and_one_list() {
+async fn s15_s24_a_lone_write_adds_at_most_one_head_and_one_list() {
     for key in ["new", "x/y/z/new", "a/b/c/new", "a/b/c/old"] {
         let s3 = with_unlisted(["a/b/c/old".to_owned()]).await;
         let path = format!("/bucket/{key}");

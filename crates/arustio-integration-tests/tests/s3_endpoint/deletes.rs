@@ -82,7 +82,7 @@ async fn s5_a_marker_is_a_key_that_is_independent_of_the_keys_under_it() {
 }
 
 #[tokio::test]
-async fn s5_a_prefix_disappears_with_its_last_key_but_a_bucket_does_not() {
+async fn s5_s17_a_prefix_disappears_with_its_last_key_but_a_bucket_does_not() {
     let fixture = Fixture::start().await;
     let keys = ["a/", "a/b/", "a/b/c/f", "a/b/g", "a/h", "x/y/1", "x/z/2"].map(str::to_owned);
     for key in &keys {

@@ -118,7 +118,7 @@ async fn u7_a_sorted_listing_costs_one_request_per_directory_and_survives_errors
 }
 
 #[tokio::test]
-async fn u7_a_key_that_belongs_on_an_earlier_page_is_an_error() {
+async fn u7_u15_a_key_that_belongs_on_an_earlier_page_is_an_error() {
     let server = start_with_keys(Profile::SeaweedFs, 2, &["a/1", "a/2", "a.b"]).await;
     let found = listed(&*open(&server, "s3://bucket"), UfsListOptions::all("")).await;
     assert!(found.unwrap_err().to_string().contains("byte order"));
