@@ -48,7 +48,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 16] = [
+const RULES: [Rule; 17] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -62,6 +62,7 @@ const RULES: [Rule; 16] = [
     modules::structure,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,
+    guarantees::word_limits,
     tuples::packed_tuples,
     wording::rejected_words,
     wording::bare_constants,

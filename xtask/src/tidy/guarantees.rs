@@ -1,59 +1,160 @@
-//! Checks that every guarantee has a test, and that comments cite only guarantees that exist.
+//! Checks that the contract and the protocol rules are tested, short and cited correctly.
 //!
-//! A guarantee is a line of `docs/semantics.md` that starts like `- N1.`. Its test has `n1` as a
-//! word in its name, as in `n1_a_stat_after_a_create_sees_it`. A citation is a pair of parentheses
-//! that contains only guarantee numbers, such as (N1).
+//! A protocol rule is a line of `docs/rules.md` that starts like `- N1.`, with its sub-items. Its
+//! test has `n1` as a word in its name, as in `n1_a_stat_after_a_create_sees_it`. A guarantee is
+//! such an item of the contract, `docs/semantics.md`, and is tested through the rules that it
+//! cites. A citation is a pair of parentheses that contains only such numbers, such as (N1).
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use super::Finding;
 use crate::source::{Line, Source};
 
-const SEMANTICS_DOC: &str = "docs/semantics.md";
+const CONTRACT_DOC: &str = "docs/semantics.md";
+const RULES_DOC: &str = "docs/rules.md";
 
-pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
-    let Some(semantics) = sources.iter().find(|source| source.path == SEMANTICS_DOC) else {
-        return Vec::new();
-    };
-    let guarantees: BTreeMap<String, usize> = semantics
-        .lines()
-        .filter_map(|line| Some((parse_guarantee(line.text)?, line.number)))
-        .collect();
-    let tests: Vec<_> = sources
-        .iter()
-        .filter(|source| source.is_rust())
-        .flat_map(test_names)
-        .chain(sources.iter().flat_map(python_test_names))
-        .collect();
+/// The length of a page that a user reads in about a quarter of an hour. Words are counted as by
+/// `wc -w`.
+const MAX_CONTRACT_WORDS: usize = 3000;
 
-    let untested = guarantees.iter().filter(|(number, _)| {
-        !tests
-            .iter()
-            .any(|test| test.split('_').any(|word| word == *number))
-    });
-    let mut findings: Vec<_> = untested
-        .map(|(number, line)| {
+/// The length of a guarantee or rule that a reader can still restate after one reading.
+const MAX_ITEM_WORDS: usize = 150;
+
+/// A guarantee of the contract, or a protocol rule.
+struct Item {
+    /// The number in lowercase, such as `n1`.
+    number: String,
+    line: usize,
+    /// The whole text, including sub-items.
+    text: String,
+}
+
+impl Item {
+    fn finding(&self, page: &Source, problem: &str) -> Finding {
+        let message = format!("{} {problem}", self.number.to_uppercase());
+        Finding::new(page, self.line, message)
+    }
+}
+
+/// Returns a finding if the contract is too long, and one for each such guarantee or rule.
+pub(super) fn word_limits(sources: &[Source]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(contract) = find_page(sources, CONTRACT_DOC) {
+        let words = contract.text.split_whitespace().count();
+        if words > MAX_CONTRACT_WORDS {
             let message = format!(
-                "guarantee {} has no test with its number in the name",
-                number.to_uppercase()
+                "the contract has {words} words, and the limit is {MAX_CONTRACT_WORDS}; \
+                 move details to {RULES_DOC} or a guide"
             );
-            Finding::new(semantics, *line, message)
-        })
-        .collect();
+            findings.push(Finding::new(contract, 1, message));
+        }
+    }
+    for page in pages(sources) {
+        for item in items(page) {
+            let words = item.text.split_whitespace().count();
+            if words > MAX_ITEM_WORDS {
+                let problem = format!(
+                    "has {words} words, and the limit is {MAX_ITEM_WORDS}; shorten or split it"
+                );
+                findings.push(item.finding(page, &problem));
+            }
+        }
+    }
+    findings
+}
 
-    for source in sources.iter().filter(|source| source.is_rust()) {
-        let comments = source
-            .lines()
-            .filter(|line| line.text.trim_start().starts_with("//"));
-        for line in comments {
-            let cited = citations(line.text).filter(|number| !guarantees.contains_key(number));
-            findings.extend(cited.map(|number| {
-                let message = format!("{SEMANTICS_DOC} has no guarantee {}", number.to_uppercase());
+/// Returns a finding for each rule without a test, guarantee without a rule, number that is used
+/// twice, and citation of an unknown number in a comment or in the contract.
+pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut numbers = BTreeSet::new();
+    for page in pages(sources) {
+        for item in items(page) {
+            if !numbers.insert(item.number.clone()) {
+                findings.push(item.finding(page, "is defined twice; use a new number"));
+            }
+        }
+    }
+    if numbers.is_empty() {
+        return findings;
+    }
+
+    let mut rules = Vec::new();
+    if let Some(page) = find_page(sources, RULES_DOC) {
+        rules = items(page);
+        let tested = words_of_test_names(sources);
+        for rule in rules.iter().filter(|rule| !tested.contains(&*rule.number)) {
+            findings.push(rule.finding(page, "has no test with its number in the name"));
+        }
+    }
+    if let Some(page) = find_page(sources, CONTRACT_DOC) {
+        let is_rule = |number: String| rules.iter().any(|rule| rule.number == number);
+        for guarantee in items(page) {
+            if !citations(&guarantee.text).any(is_rule) {
+                let problem = format!("has no test, because it cites no rule of {RULES_DOC}");
+                findings.push(guarantee.finding(page, &problem));
+            }
+        }
+    }
+
+    for source in sources {
+        let may_cite = |line: &Line<'_>| {
+            source.path == CONTRACT_DOC
+                || source.is_rust() && line.text.trim_start().starts_with("//")
+        };
+        for line in source.lines().filter(may_cite) {
+            let unknown = citations(line.text).filter(|number| !numbers.contains(number));
+            findings.extend(unknown.map(|number| {
+                let message = format!("{RULES_DOC} has no rule {}", number.to_uppercase());
                 Finding::new(source, line.number, message)
             }));
         }
     }
     findings
+}
+
+fn find_page<'a>(sources: &'a [Source], path: &str) -> Option<&'a Source> {
+    sources.iter().find(|source| source.path == path)
+}
+
+/// Returns the pages that have numbered items.
+fn pages(sources: &[Source]) -> impl Iterator<Item = &Source> {
+    [RULES_DOC, CONTRACT_DOC]
+        .into_iter()
+        .filter_map(|path| find_page(sources, path))
+}
+
+/// Returns the numbered items of `page`. Each includes the indented lines that follow it.
+fn items(page: &Source) -> Vec<Item> {
+    let mut items = Vec::new();
+    let mut in_item = false;
+    for line in page.lines().filter(|line| !line.text.is_empty()) {
+        if let Some(number) = parse_guarantee(line.text) {
+            items.push(Item {
+                number,
+                line: line.number,
+                text: String::new(),
+            });
+            in_item = true;
+        } else {
+            in_item &= line.text.starts_with(' ');
+        }
+        if let Some(item) = items.last_mut().filter(|_| in_item) {
+            item.text.push_str(line.text);
+        }
+    }
+    items
+}
+
+/// Returns the words in the names of all Rust and Python tests.
+fn words_of_test_names(sources: &[Source]) -> BTreeSet<&str> {
+    sources
+        .iter()
+        .filter(|source| source.is_rust())
+        .flat_map(test_names)
+        .chain(sources.iter().flat_map(python_test_names))
+        .flat_map(|name| name.split('_'))
+        .collect()
 }
 
 /// Returns the lowercase ID of the documented guarantee that a Markdown line defines, such as `n1`

@@ -162,29 +162,72 @@ fn a_manifest_must_inherit_the_workspace_settings() {
 
 #[test]
 fn untested_guarantees_and_unknown_citations_are_reported() {
-    let contract = "# Promises\n\n- N1. Kept.\n- R12. Kept.\n- W3. Forgotten.\n- No number.\n";
+    let rules = "# Promises\n\n- N1. Kept.\n- R12. Kept.\n- W3. Forgotten.\n- No number.\n";
     let tests = "#[test]\nfn n1_is_kept() {}\n\n#[tokio::test(flavor = \"current_thread\")]\n#[cfg(unix)]\nasync fn reads_r12_hold() {}\n\nfn w3_is_no_test() {}\n";
     let comments = "//! Keeps both (N1 and R12).\n/// Was promised once (F1).\nfn a() {}\n// Stores (S3, GCS) differ (S3 most).\n";
     let files = [
-        ("docs/semantics.md", contract),
+        ("docs/rules.md", rules),
         ("crates/arustio-meta/src/a.rs", tests),
         ("crates/arustio-meta/src/b.rs", comments),
     ];
-    let expected = [
-        ("docs/semantics.md", 5),
-        ("crates/arustio-meta/src/b.rs", 2),
-    ];
+    let expected = [("docs/rules.md", 5), ("crates/arustio-meta/src/b.rs", 2)];
     check(guarantees::tested_and_cited, &files, &expected);
+}
+
+#[test]
+fn a_guarantee_needs_an_existing_rule_and_a_number_of_its_own() {
+    let contract = [
+        "- G1. Tested. (N1)",
+        "- G2. Cites only a guarantee (G1).",
+        "- G3. Cites a removed rule. (N1, N2)",
+        "- G1. Has a used number. (N1)",
+        "A limit (N3).",
+    ];
+    let page = "docs/semantics.md";
+    let files = [
+        (page, &*contract.join("\n")),
+        ("docs/rules.md", "- N1. Kept.\n"),
+        ("a.rs", "#[test]\nfn n1_is_kept() {}\n"),
+    ];
+    let expected = [(page, 4), (page, 2), (page, 3), (page, 5)];
+    check(guarantees::tested_and_cited, &files, &expected);
+}
+
+#[test]
+fn a_guarantee_or_rule_has_at_most_150_words_with_its_sub_items() {
+    let words = |count| "word ".repeat(count);
+    let text = [
+        format!("- N1. {}", words(148)),
+        format!("- N2. {}", words(100)),
+        format!("  - {}", words(24)),
+        format!("\n  - {}", words(23)),
+        format!("- N3. {}", words(100)),
+        format!("\nA paragraph.\n  {}", words(100)),
+    ]
+    .join("\n");
+    for page in ["docs/semantics.md", "docs/rules.md"] {
+        check(guarantees::word_limits, &[(page, &text)], &[(page, 2)]);
+    }
+}
+
+#[test]
+fn only_the_contract_is_limited_to_3000_words() {
+    let page = "docs/semantics.md";
+    let long = "word\n".repeat(3001);
+    let fitting = "word\n".repeat(3000);
+    check(guarantees::word_limits, &[(page, &long)], &[(page, 1)]);
+    check(guarantees::word_limits, &[(page, &fitting)], &[]);
+    check(guarantees::word_limits, &[("docs/rules.md", &long)], &[]);
 }
 
 #[test]
 fn a_python_test_covers_a_guarantee() {
     let tests = "def test_y1_is_kept(client):\n\ndef y2_is_no_test():\n";
     let files = [
-        ("docs/semantics.md", "- Y1. Tested.\n- Y2. Untested.\n"),
+        ("docs/rules.md", "- Y1. Tested.\n- Y2. Untested.\n"),
         ("crates/arustio-python/tests/test_a.py", tests),
     ];
-    let expected = [("docs/semantics.md", 2)];
+    let expected = [("docs/rules.md", 2)];
     check(guarantees::tested_and_cited, &files, &expected);
 }
 
@@ -211,7 +254,7 @@ fn the_python_lock_file_must_agree_with_the_workspace() {
 }
 
 #[test]
-fn citations_are_not_checked_without_the_semantics_document() {
+fn citations_are_not_checked_without_the_numbered_pages() {
     let comment = "//! Not promised yet (N1).\n";
     check(
         guarantees::tested_and_cited,
