@@ -6,7 +6,7 @@
 //!
 //! A [`FileReader`] returns bytes of a single version of a file for its whole lifetime (R1). Data
 //! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
-//! to the guarantees in `docs/semantics.md`.
+//! to the guarantees in `docs/rules.md`.
 
 mod control;
 mod copy;

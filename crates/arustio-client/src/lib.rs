@@ -31,7 +31,7 @@
 //!   store become visible within the path's `sync.interval`.
 //!
 //! A label such as (R1) in the documentation of [`types`] is the number of a guarantee in
-//! `docs/semantics.md` of the source repository, which states all of them precisely.
+//! `docs/rules.md` of the source repository, which states all of them precisely.
 //!
 //! # Cancellation
 //!

@@ -269,7 +269,7 @@ pub struct ClusterIdentity {
     /// The cluster's ID, which never changes.
     pub cluster: ClusterId,
     /// The incarnation, which changes when the cluster is restored from a backup (see N9 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     pub incarnation: Incarnation,
 }
 

@@ -583,7 +583,7 @@ impl MountTable {
     }
 
     /// Fails with `Stale` if the mount of an open file has been unmounted (see N8 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     ///
     /// The result comes from the cache where possible. An expired entry is revalidated in the
     /// background, so that open files keep working while the metadata service is down.

@@ -59,7 +59,7 @@ pub(crate) enum SyncPolicy {
     /// Never sync, and accept any metadata server's state, however old.
     StaleOk,
     /// Sync if the metadata is older than the path's `sync.interval` (see R3 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     IfExpired,
     /// Sync like `IfExpired`, but never accept older metadata, because a change depends on it.
     Strict,

@@ -3,7 +3,7 @@
 /// Defines [`ModelRule`] with a list of its variants, whose doc comments are their descriptions.
 macro_rules! rules {
     ($($(#[doc = $line:literal])+ $name:ident,)+) => {
-        /// A rule of the protocol. The labels refer to the guarantees in `docs/semantics.md`.
+        /// A rule of the protocol. The labels refer to the guarantees in `docs/rules.md`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ModelRule {
             $($(#[doc = $line])+ $name,)+

@@ -36,7 +36,7 @@ bits_id!(
 bits_id!(
     /// A random ID for one write attempt, stored in the object's metadata. It lets a writer that
     /// retries distinguish its own object from another writer's (guarantee W2 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     WriteId
 );
 
@@ -223,7 +223,7 @@ pub struct Source {
     /// The object's key, relative to the mount's root in the store.
     pub key: UfsKey,
     /// The object version that holds the file's bytes. Reads send it as a precondition, so that
-    /// they never mix data of two versions (guarantee R1 in `docs/semantics.md`).
+    /// they never mix data of two versions (guarantee R1 in `docs/rules.md`).
     pub version: ObjectVersion,
 }
 

@@ -56,7 +56,7 @@ number_id!(
 );
 number_id!(
     /// The ID of a mount. Mounting a store again at the same path assigns a new ID (guarantee N8 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     MountId
 );
 number_id!(
@@ -65,7 +65,7 @@ number_id!(
 );
 number_id!(
     /// The ID of a client's session with the metadata service, or 0 for no session. Each command in
-    /// a session is applied exactly once (guarantee N2 in `docs/semantics.md`).
+    /// a session is applied exactly once (guarantee N2 in `docs/rules.md`).
     SessionId
 );
 number_id!(
@@ -75,7 +75,7 @@ number_id!(
 );
 number_id!(
     /// The ID of an intent, the durable record of a write in progress (see W3 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     IntentId
 );
 number_id!(
@@ -85,13 +85,13 @@ number_id!(
 );
 number_id!(
     /// A position in the replicated metadata log, which orders all changes (guarantee L2 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     LogIndex
 );
 number_id!(
     /// Distinguishes a cluster from its restored copies. A new value is generated when the cluster
     /// is bootstrapped and each time it is restored from a backup (guarantee N9 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     Incarnation
 );
 
@@ -173,7 +173,7 @@ bits_id!(
 );
 
 /// Identifies one mutation from one client, so that it is applied exactly once even if it is
-/// retried (guarantee N2 in `docs/semantics.md`).
+/// retried (guarantee N2 in `docs/rules.md`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct RequestId {
     /// The session in which the request was sent.

@@ -248,7 +248,7 @@ impl EffectRunner {
 
     /// Records that the store request `sent` got no response, and waits until the store can no
     /// longer execute it. Only then does a check of the store show the final outcome (see P5 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     ///
     /// If recording fails, this still waits before it returns the error, because no other client
     /// knows about the request. `target` is the object's name in the message to the user.
@@ -313,7 +313,7 @@ impl EffectRunner {
     /// Submits `command`, which marks an intent or effect as complete, and retries until the
     /// metadata service stops postponing it. The service postpones completion while the store could
     /// still execute an earlier request on the same keys that got no response (see P5 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     ///
     /// Returns `Outcome::Pending` if a `CopyCompleted` or an `ExpandRename` must wait for another
     /// effect, which the caller may have to execute.

@@ -739,7 +739,7 @@ impl EffectRunner {
 
     /// Claims and completes the abandoned intent or effect `work` in a background task. If a store
     /// request got no response, the task first waits for that request to expire (see P5 in
-    /// `docs/semantics.md`). The task retries during outages, and leaves the work to other clients
+    /// `docs/rules.md`). The task retries during outages, and leaves the work to other clients
     /// after a permanent error.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();

@@ -104,7 +104,7 @@ impl SentRequest {
     /// Returns this request with its deadline moved up to the current time. Call it after the call
     /// that sent the request has returned and closed its connection. From then on, the store can
     /// execute the request for at most the configured `late_request` duration (see P5 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     pub(crate) fn closed(self) -> Self {
         Self {
             deadline: self.deadline.min(self.at.elapsed()),

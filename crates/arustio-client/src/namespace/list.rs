@@ -124,7 +124,7 @@ struct Lister<'a> {
     sender: mpsc::Sender<EntryBatch>,
     /// `true` while the listing is blocked on its consumer. Another client may then take over the
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     paused: Arc<AtomicBool>,
     /// The maximum number of entries in the next page.
     page_entries: AtomicUsize,

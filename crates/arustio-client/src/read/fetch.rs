@@ -470,7 +470,7 @@ impl Fetcher {
 pub(super) struct StoreRangeReader {
     /// Whether the data may be cached. It is `false` if the object was modified so recently that a
     /// further change might not produce a different version identifier (see U8 in
-    /// `docs/semantics.md`).
+    /// `docs/rules.md`).
     pub(super) cacheable: bool,
     /// Whether the data is for a load, which does not count toward the hit ratio.
     pub(super) is_load: bool,

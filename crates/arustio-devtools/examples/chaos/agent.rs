@@ -1,7 +1,7 @@
 //! The process on a client host, which executes operations through the library, the CLI or a FUSE mount.
 //!
 //! It reads requests from stdin, runs them concurrently and writes the replies to stdout. The mapping of
-//! errors to replies encodes the guarantees of `docs/semantics.md`: an error is [`Reply::Failed`] only
+//! errors to replies encodes the guarantees of `docs/rules.md`: an error is [`Reply::Failed`] only
 //! where the operation is guaranteed to have no effect, and the checker then holds it to that. No fault
 //! changes a user or a grant, so an error that reports missing access is never retried.
 

@@ -116,7 +116,7 @@ impl History {
 
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
     ///
-    /// Guarantee M6 in `docs/semantics.md` allows the kernel to skip a `rename(2)` that races with
+    /// Guarantee M6 in `docs/rules.md` allows the kernel to skip a `rename(2)` that races with
     /// another client's rename. If the history is linearizable only with that exception, the check
     /// passes and prints a note.
     pub(crate) fn check(&self) -> Result<()> {

@@ -202,7 +202,7 @@ async fn u11_a_rename_without_delete_permission_fails_before_it_changes_anything
 }
 
 /// Checks that two endpoints are recognized as the same store even if no probe object can be
-/// written (guarantee N7 in `docs/semantics.md`). The two endpoints are different host names for
+/// written (guarantee N7 in `docs/rules.md`). The two endpoints are different host names for
 /// the same server.
 #[tokio::test]
 async fn n7_endpoint_alias_is_detected_by_listing_without_delete_permission() {

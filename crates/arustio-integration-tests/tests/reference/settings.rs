@@ -67,7 +67,7 @@ fn client_settings_page_is_up_to_date() {
          [`-o timeout`](mount-options.md#fuse-options).",
     );
     page.block(format!(
-        "{FORMATS} Labels such as (P5) refer to the [guarantees](../semantics.md)."
+        "{FORMATS} Labels such as (P5) refer to the [protocol rules](../rules.md)."
     ));
     let source = source::read(&["arustio-client/src/config.rs"]);
     describe::<ClientConfig>(&mut page, &source, "ClientConfig", &[], "");

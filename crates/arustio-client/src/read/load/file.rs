@@ -388,7 +388,7 @@ impl<'a> FileLoad<'a> {
     }
 
     /// Groups blocks into contiguous runs, each of which is fetched with one store request (see R6
-    /// in `docs/semantics.md`).
+    /// in `docs/rules.md`).
     fn group_into_runs<'v>(
         &self,
         missing_blocks: Vec<MissingBlock<'v>>,
