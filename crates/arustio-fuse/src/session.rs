@@ -42,8 +42,8 @@ use crate::staging::Change;
 use crate::staging::state::WriteMode;
 use crate::tasks::{Tasks, check_not_abandoned};
 use convert::{
-    BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, open_request, permissions,
-    reply_xattr, text,
+    BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, mode_to_store,
+    open_request, permissions, reply_xattr, text,
 };
 use locks::LockRequest;
 pub(crate) use waits::Waits;
@@ -194,7 +194,7 @@ impl Filesystem for Session {
         let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
         let thread = request.pid();
         let user = convert::user(request);
-        let set = SetAttributes {
+        let mut set = SetAttributes {
             mode: mode.map(|mode| mode & 0o7777),
             uid,
             gid,
@@ -208,8 +208,10 @@ impl Filesystem for Session {
             clears_privileges: kill_suid_gid && size.is_none() || uid.or(gid).is_some(),
         };
         let attributes = Arc::clone(&self.attributes);
+        let view = self.view;
         self.reply_attr(call, reply, async move {
             let inode = inode?;
+            set.mode = set.mode.map(|mode| mode_to_store(&inode, mode, view));
             if !inode.is_open() {
                 files.entries.verify_regular_file(&inode).await?;
             }

@@ -6,9 +6,11 @@
 //!
 //! A grant for the release's administrator, the *marker*, records that a mount was declared. It is
 //! added before the other grants and revoked after them, so a mount that is removed from the values
-//! loses its grants even if an earlier run was interrupted (K7, ADR 0125).
+//! loses its grants even if an earlier run was interrupted (K7, ADR 0125). A mount without the marker
+//! is not touched until its update has shown that it is the declared store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -92,31 +94,34 @@ impl Reconciler {
             let grants = current.entry(grant.path).or_default();
             grants.insert(grant.grantee, grant.access);
         }
-        let existing = self.client.mounts().await?.into_iter();
-        let existing: BTreeSet<FsPath> = existing.map(|it| it.spec.path).collect();
         let mut failures = Vec::new();
-        let mut report = |path: &FsPath, error: anyhow::Error| {
+        let mut report = |path: &dyn Display, error: anyhow::Error| {
             failures.push(format!("cannot apply the mount {path}: {error:#}"));
         };
 
         let mut reduced = Vec::new();
         for (path, mount) in mounts {
-            let path = FsPath::new(path)?;
-            let grants = current.remove(&path).unwrap_or_default();
-            match self.reduce(&path, &grants, &mount.grants).await {
-                Ok(missing) => reduced.push((path, mount, missing)),
-                Err(error) => report(&path, error),
+            let Ok(path) = FsPath::new(path).map_err(|error| report(path, error.into())) else {
+                continue;
+            };
+            let declared = mount.valid_grants(|error| report(&path, error));
+            let mut grants = current.remove(&path).unwrap_or_default();
+            if grants.contains_key(&self.marker)
+                && let Err(error) = self.reduce(&path, &mut grants, &declared).await
+            {
+                report(&path, error);
+                continue;
             }
+            reduced.push((path, mount, grants, declared));
         }
         current.retain(|_, grants| grants.contains_key(&self.marker));
-        for (path, grants) in &current {
-            if let Err(error) = self.release(path, grants).await {
-                report(path, error);
+        for (path, grants) in current {
+            if let Err(error) = self.release(&path, grants).await {
+                report(&path, error);
             }
         }
-        for (path, mount, missing) in reduced {
-            let exists = existing.contains(&path);
-            if let Err(error) = self.extend(&path, mount, exists, &missing).await {
+        for (path, mount, grants, declared) in reduced {
+            if let Err(error) = self.update(&path, mount, grants, &declared).await {
                 report(&path, error);
             }
         }
@@ -124,76 +129,84 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Removes the access in `current` that is not `declared`, and returns the grants to add.
-    async fn reduce(
-        &self,
-        path: &FsPath,
-        current: &Grants,
-        declared: &BTreeMap<String, DeclaredAccess>,
-    ) -> Result<Grants> {
-        let mut missing = Grants::new();
-        for (name, access) in declared {
-            let grantee = name.parse::<Grantee>();
-            let grantee = grantee.with_context(|| format!("invalid grant for {name:?}"))?;
-            let access = match access {
-                DeclaredAccess::Read => Access::Read,
-                DeclaredAccess::Write => Access::Write,
-            };
-            missing.insert(grantee, access);
-        }
-        for (grantee, granted) in current.iter().filter(|(it, _)| **it != self.marker) {
-            match missing.get(grantee).copied() {
+    /// Removes the access that is not `declared` from a mount, and from its `current` grants.
+    async fn reduce(&self, path: &FsPath, current: &mut Grants, declared: &Grants) -> Result<()> {
+        for (grantee, granted) in current.clone() {
+            match declared.get(&grantee) {
+                _ if grantee == self.marker => {}
                 None => {
-                    self.admin.revoke(grantee, path).await?;
+                    self.admin.revoke(&grantee, path).await?;
                     tracing::info!("revoked the grant of {grantee} on {path}");
+                    current.remove(&grantee);
                 }
-                Some(access) if access > *granted => continue,
-                Some(access) if access < *granted => {
-                    self.admin.grant(grantee, path, access).await?;
+                Some(&access) if access < granted => {
+                    self.admin.grant(&grantee, path, access).await?;
                     tracing::info!("reduced the grant of {grantee} on {path} to {access}");
+                    current.insert(grantee, access);
                 }
                 Some(_) => {}
             }
-            missing.remove(grantee);
         }
-        Ok(missing)
+        Ok(())
     }
 
     /// Revokes all grants of a mount that is no longer declared.
-    async fn release(&self, path: &FsPath, current: &Grants) -> Result<()> {
-        self.reduce(path, current, &BTreeMap::new()).await?;
+    async fn release(&self, path: &FsPath, mut current: Grants) -> Result<()> {
+        self.reduce(path, &mut current, &Grants::new()).await?;
         self.admin.revoke(&self.marker, path).await?;
         tracing::info!("{path} is no longer declared; `arustio fs unmount` removes it");
         Ok(())
     }
 
-    /// Creates or updates a mount, and then adds the `missing` grants.
-    async fn extend(
+    /// Creates or updates a mount, and then gives it the marker and the `declared` grants.
+    async fn update(
         &self,
         path: &FsPath,
         mount: &DeclaredMount,
-        exists: bool,
-        missing: &Grants,
+        mut current: Grants,
+        declared: &Grants,
     ) -> Result<()> {
-        let mark = || self.admin.grant(&self.marker, path, Access::Read);
-        if exists {
-            mark().await?;
-            self.client.update_mount(mount.request(path)?).await?;
+        let request = mount.request(path)?;
+        let mounts = self.client.mounts().await?;
+        if mounts.iter().any(|it| it.spec.path == *path) {
+            self.client.update_mount(request).await?;
             tracing::info!("updated the mount {path}");
         } else {
-            self.client.mount(mount.request(path)?).await?;
+            self.client.mount(request).await?;
             tracing::info!("mounted {path}");
-            mark().await?;
         }
-        for (grantee, access) in missing {
-            self.admin.grant(grantee, path, *access).await?;
-            tracing::info!("granted {grantee} {access} on {path}");
+        if !current.contains_key(&self.marker) {
+            self.admin.grant(&self.marker, path, Access::Read).await?;
+            self.reduce(path, &mut current, declared).await?;
+        }
+        for (grantee, access) in declared {
+            if current.get(grantee) != Some(access) {
+                self.admin.grant(grantee, path, *access).await?;
+                tracing::info!("granted {grantee} {access} on {path}");
+            }
         }
         Ok(())
     }
 }
 
 impl DeclaredMount {
+    /// Returns the grants with a valid grantee, and calls `report` for each of the others.
+    fn valid_grants(&self, mut report: impl FnMut(anyhow::Error)) -> Grants {
+        let mut grants = Grants::new();
+        for (name, access) in &self.grants {
+            let access = match access {
+                DeclaredAccess::Read => Access::Read,
+                DeclaredAccess::Write => Access::Write,
+            };
+            let grantee = name.parse::<Grantee>();
+            match grantee.with_context(|| format!("invalid grant for {name:?}")) {
+                Ok(grantee) => grants.extend([(grantee, access)]),
+                Err(error) => report(error),
+            }
+        }
+        grants
+    }
+
     fn request(&self, path: &FsPath) -> Result<MountRequest> {
         let mut request = MountRequest::new(path.clone(), &self.uri).readonly(self.read_only);
         request.options.clone_from(&self.options);

@@ -60,15 +60,30 @@ pub(super) fn user(request: &Request) -> User {
 /// Returns the attributes of `inode`, with the permissions that `view` shows.
 pub(super) fn file_attr(inode: &Inode, view: PermissionView) -> FileAttr {
     let mut attributes = inode.attributes();
-    attributes.permissions = match inode.number {
-        ROOT => view.show_root(attributes.permissions),
-        _ => view.show(attributes.permissions, inode.kind),
-    };
+    attributes.permissions = show(inode, attributes.permissions, view);
     let mut attr = convert(inode.number, &attributes);
     // Applications that lock a file check that it is still linked. For a directory, 1 means that the
     // number of subdirectories is unknown.
     attr.nlink = u32::from(!inode.is_unlinked() && !inode.io().is_deleted);
     attr
+}
+
+/// Returns the mode to store for a `chmod` of `inode` to `requested`. A symbolic `chmod` starts from
+/// the shown mode, so this omits the bits that only `view` has added.
+pub(super) fn mode_to_store(inode: &Inode, requested: u32, view: PermissionView) -> u32 {
+    let stored = inode.attributes().permissions;
+    let shown = show(inode, stored, view).mode;
+    let added = shown & !stored.mode;
+    // Access that is granted to all other users is meant for the group too.
+    let granted_to_all = (requested & !shown & 0o007) << 3;
+    requested & !(added & !granted_to_all)
+}
+
+fn show(inode: &Inode, stored: Permissions, view: PermissionView) -> Permissions {
+    match inode.number {
+        ROOT => view.show_root(stored),
+        _ => view.show(stored, inode.kind),
+    }
 }
 
 fn convert(number: u64, attributes: &Attributes) -> FileAttr {

@@ -129,3 +129,36 @@ async fn k7_a_removed_mount_loses_its_grants_once_and_stays_mounted() {
     apply(&env, &both).await.ok();
     assert_eq!(grants(&env).await, original);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k7_a_mistake_neither_delays_a_revocation_nor_takes_over_another_mount() {
+    let env = TestEnv::start().await;
+    env.mount("/data", "s3://test-bucket/data").await.ok();
+    let grant = ["admin", "grant", "group:m", "/data", "read"];
+    env.run(&grant).await.ok();
+    let mounts = |prefix: &str, grants: Value| {
+        json!({"/data": {
+            "uri": format!("s3://test-bucket/{prefix}"),
+            "read_only": false,
+            "options": {"endpoint": env.s3.endpoint()},
+            "grants": grants,
+        }})
+    };
+
+    let failed = apply(&env, &mounts("other", json!({"group:a": "read"}))).await;
+    assert!(failed.stderr.contains("unmount it first"), "{failed:?}");
+    apply(&env, &json!({})).await.ok();
+    assert_eq!(grants(&env).await, ["group:m /data read"]);
+
+    let adopted = mounts("data", json!({"group:a": "read"}));
+    apply(&env, &adopted).await.ok();
+    let marker = "oidc:chart /data read";
+    assert_eq!(grants(&env).await, ["group:a /data read", marker]);
+
+    let mut invalid = mounts("data", json!({"a b": "read", "group:b": "read"}));
+    invalid["/a/../b"] = invalid["/data"].clone();
+    let failed = apply(&env, &invalid).await;
+    assert_eq!(failed.code, 1, "{failed:?}");
+    assert!(failed.stderr.contains("invalid grant"), "{failed:?}");
+    assert_eq!(grants(&env).await, ["group:b /data read", marker]);
+}

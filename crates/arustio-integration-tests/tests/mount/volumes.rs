@@ -118,6 +118,24 @@ fn m24_members_of_the_shared_group_change_each_others_files_unless_those_are_pri
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn m24_chmod_does_not_store_the_bits_that_are_only_shown() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mount = mount_volume(&cluster, "mount", &format!("shared_group={GROUP}"));
+
+        mount.shell(
+            "mkdir d sub; touch key script; chmod -R u+w .; chmod u+x script
+             chmod g-rwx key; chmod o-rwx key; chmod 2777 sub",
+        );
+
+        let modes = "stat -c %a . d key script sub | xargs";
+        assert_eq!(mount.shell(modes), "2777 2775 600 774 2777\n");
+        assert_eq!(cluster.mount("plain").shell(modes), "755 755 600 744 777\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m24_append_follows_a_new_file_of_another_member_of_the_shared_group() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -169,8 +187,8 @@ fn m25_a_bind_mount_of_a_replaced_entry_keeps_its_attributes_and_can_be_created_
         create("newer");
 
         for (name, bound, old) in bound {
-            eventually(|| match fs::metadata(&bound.source) {
-                Ok(new) if new.ino() != old.ino() => Ok(()),
+            eventually(|| match fs::metadata(&bound.source).map(|new| new.ino()) {
+                Ok(number) if number != old.ino() => Ok(()),
                 other => Err(other),
             });
             let stale = eventually(|| contents(&bound, old.is_dir()).err().ok_or(name));
