@@ -86,6 +86,9 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Limits the workers of a mount with `--fd`. On Kubernetes, a hundred of those share one PID limit.
+const MAX_VOLUME_WORKERS: usize = 8;
+
 /// Returns the number of runtime worker threads: one per CPU, or half as many for a FUSE mount.
 ///
 /// A mount shares the CPUs with the applications that use it and with the threads that receive
@@ -93,6 +96,9 @@ pub fn main() -> ExitCode {
 fn workers(command: &CommandGroup) -> usize {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     match command {
+        CommandGroup::Fuse {
+            verb: FuseCommand::Mount(args),
+        } if args.fd.is_some() => cpus.div_ceil(2).min(MAX_VOLUME_WORKERS),
         CommandGroup::Fuse { .. } => cpus.div_ceil(2),
         _ => cpus,
     }

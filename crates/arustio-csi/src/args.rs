@@ -19,6 +19,9 @@ pub(crate) enum Command {
     Mounter(MounterArgs),
     /// Serve the volume in the working directory; the mounter starts this command
     Mount(MountArgs),
+    /// Kill all processes of a volume's user and delete its files; the mounter starts this command
+    #[command(hide = true)]
+    Clean(VolumeArgs),
     /// Set up a cluster; the pods of the Helm chart run these commands
     #[command(subcommand)]
     Chart(crate::chart::Command),
@@ -79,9 +82,15 @@ pub(crate) struct MounterArgs {
     /// The node driver's state directory
     #[arg(long, value_name = "DIR")]
     pub(crate) state_dir: PathBuf,
-    /// Directory for the tokens in use, on a tmpfs
-    #[arg(long, value_name = "DIR")]
-    pub(crate) token_dir: PathBuf,
+    /// First user ID for volumes; the mounter kills any other process that has one of these IDs
+    // The default excludes the user of the block nodes, which could reopen a shared cache file for
+    // writing, and fits in a user namespace with 65,536 IDs.
+    #[arg(long, value_name = "ID", default_value_t = 20_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(20_000..=4_000_000_000))]
+    pub(crate) first_user: u32,
+    /// Number of user IDs for volumes
+    #[arg(long, value_name = "N", default_value_t = 40_000)]
+    pub(crate) user_count: u16,
     /// Directory for staging files and read caches
     #[arg(long, value_name = "DIR")]
     pub(crate) cache_dir: PathBuf,
@@ -91,16 +100,19 @@ pub(crate) struct MounterArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MountArgs {
+pub(crate) struct VolumeArgs {
     /// ID of the user and of the group to run as
     #[arg(long, value_name = "ID")]
     pub(crate) user: u32,
-    /// Private directory for the token in use, on a tmpfs
-    #[arg(long, value_name = "DIR")]
-    pub(crate) token_dir: PathBuf,
     /// Directory for staging files and the read cache
     #[arg(long, value_name = "DIR")]
     pub(crate) cache_dir: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MountArgs {
+    #[command(flatten)]
+    pub(crate) volume: VolumeArgs,
     /// The `arustio` binary
     #[arg(long, value_name = "PATH", default_value = "arustio")]
     pub(crate) arustio: PathBuf,

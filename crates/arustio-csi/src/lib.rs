@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | The *controller* creates and deletes the directories of claims. | A `write` grant on their mounts | `controller` |
 //! | The *node driver* mounts `/dev/fuse` for each pod and volume, and passes the descriptor on. It never connects to Arustio. | Root on its node | `node`, `publisher`, `fuse`, `rollout` |
-//! | The *mounter* starts a supervisor for each volume of its node, in a pod that outlives the driver. | Root in its container | `mounter` |
+//! | The *mounter* starts a supervisor for each volume of its node, in a pod that outlives the driver. | Root in its container | `mounter`, `cleanup` |
 //! | A *supervisor* serves one descriptor with `arustio fuse mount`. | The grants of one pod | `supervisor` |
 //!
 //! The node driver and the mounter pod share only a directory for each volume (`volume_dir`) and
@@ -18,6 +18,7 @@
 mod args;
 mod attributes;
 mod chart;
+mod cleanup;
 mod controller;
 mod events;
 mod fuse;
@@ -39,7 +40,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-use crate::args::Command;
+use crate::args::{Command, MountArgs};
 
 /// The work is mostly waiting, and every volume runs this binary, so more threads would only
 /// cost memory.
@@ -62,8 +63,8 @@ pub fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
-    if let Command::Mount(args) = &command {
-        supervisor::switch_user(args.user)?;
+    if let Command::Mount(MountArgs { volume, .. }) | Command::Clean(volume) = &command {
+        supervisor::switch_user(volume.user)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
@@ -74,6 +75,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Node(args) => runtime.block_on(node::run(args)),
         Command::Chart(command) => runtime.block_on(chart::run(command)),
         Command::Mounter(args) => runtime.block_on(mounter::run(args)),
+        Command::Clean(volume) => cleanup::run(&volume.cache_dir),
         Command::Mount(args) => runtime.block_on(supervisor::run(args)),
     };
     // A system call on an unresponsive mount must not prevent the exit.

@@ -1,8 +1,8 @@
 //! The main process of a node's mounter pod: runs one `supervisor` for each volume (ADR 0124).
 //!
 //! It runs as root, but has no network connection and reads nothing that a volume's processes write.
-//! Each volume has its own user ID, which owns its directories for the token and the cache. The
-//! owner of the cache directory is the only record of that ID, and survives a restart.
+//! Each volume has its own user ID, which owns its cache directory. That is the only record of the
+//! ID, and survives a restart. An ID is reused only after its `cleanup` has succeeded (K8).
 //!
 //! The node driver requests every start and restart. SIGTERM takes effect only when no volume has a
 //! process, so deleting the pod never ends a mount (K9).
@@ -13,14 +13,12 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 use tonic::Status;
 
@@ -30,11 +28,8 @@ use crate::socket;
 use crate::status::{cannot, invalid};
 use crate::volume_dir::VolumeDir;
 
-/// The user IDs of volumes. They exclude that of the block nodes, which could reopen a shared cache
-/// file for writing, and fit in a user namespace with 65,536 IDs.
-const USER_IDS: Range<u32> = 20_000..60_000;
 /// How long a volume may keep uploading after it was unpublished. It is twice the time for which a
-/// FUSE mount retries an operation.
+/// FUSE mount retries an operation. One attempt to clean up gets the same time.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest delay of a restart. A process that has run for this long restarts without one.
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(60);
@@ -78,13 +73,15 @@ struct Mounter<'a> {
     volumes: HashMap<String, Volume>,
     /// IDs are assigned in rotation, so that a new volume does not get that of a recent one.
     last_user: u32,
-    removals: JoinSet<()>,
+    users: Range<u32>,
 }
 
 struct Volume {
     user: u32,
-    /// The supervisor, which leads the process group of the FUSE process.
+    /// The supervisor, which leads the process group of the FUSE process, or the cleanup.
     process: Option<Pid>,
+    /// Whether `process` is the cleanup.
+    is_cleaning: bool,
     started_at: Instant,
     /// The time from `started_at` until the next process may start.
     backoff: Duration,
@@ -96,27 +93,33 @@ impl Volume {
         Self {
             user,
             process: None,
+            is_cleaning: false,
             started_at: Instant::now(),
             backoff: Duration::ZERO,
             unpublished_at: None,
         }
+    }
+
+    fn record_start(&mut self, process: u32) {
+        self.process = Pid::from_raw(process.cast_signed());
+        self.backoff = next_backoff(self.backoff, self.started_at.elapsed());
+        self.started_at = Instant::now();
     }
 }
 
 impl<'a> Mounter<'a> {
     /// Loads the volumes that an earlier container of this pod has served.
     fn open(args: &'a MounterArgs) -> io::Result<Self> {
-        for dir in [&args.token_dir, &args.cache_dir] {
-            fs::create_dir_all(dir)?;
-            // Every user can write to an `emptyDir`.
-            fs::set_permissions(dir, Permissions::from_mode(0o711))?;
-        }
+        fs::create_dir_all(&args.cache_dir)?;
+        // Every user can write to an `emptyDir`.
+        fs::set_permissions(&args.cache_dir, Permissions::from_mode(0o711))?;
+        let users = args.first_user..args.first_user + u32::from(args.user_count);
         let mut volumes = HashMap::new();
         for entry in fs::read_dir(&args.cache_dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let user = entry.metadata()?.uid();
-            if VolumeDir::is_valid_name(&name) && USER_IDS.contains(&user) {
+            if VolumeDir::is_valid_name(&name) && users.contains(&user) {
                 volumes.insert(name, Volume::new(user));
             }
         }
@@ -124,13 +127,14 @@ impl<'a> Mounter<'a> {
         Ok(Self {
             args,
             volumes,
-            last_user: last_user.unwrap_or(USER_IDS.end - 1),
-            removals: JoinSet::new(),
+            last_user: last_user.unwrap_or(users.end - 1),
+            users,
         })
     }
 
     fn has_processes(&self) -> bool {
-        self.volumes.values().any(|volume| volume.process.is_some())
+        let mut volumes = self.volumes.values();
+        volumes.any(|volume| volume.process.is_some() && !volume.is_cleaning)
     }
 
     async fn respond(&mut self, mut driver: Handoff) {
@@ -151,16 +155,13 @@ impl<'a> Mounter<'a> {
         if volume.process.is_some() {
             return Ok(());
         }
-        let age = volume.started_at.elapsed();
-        if age < volume.backoff {
+        if volume.started_at.elapsed() < volume.backoff {
             return Err(Status::unavailable(
                 "it has exited repeatedly, and restarts within a minute",
             ));
         }
-        let process = spawn(self.args, name, user).map_err(cannot("start a process"))?;
-        volume.process = Pid::from_raw(process.cast_signed());
-        volume.started_at = Instant::now();
-        volume.backoff = next_backoff(volume.backoff, age);
+        let process = spawn_supervisor(self.args, name, user).map_err(cannot("start a process"))?;
+        volume.record_start(process);
         Ok(())
     }
 
@@ -169,7 +170,7 @@ impl<'a> Mounter<'a> {
         if let Some(volume) = self.volumes.get(name) {
             return Ok(volume.user);
         }
-        let mut candidates = (self.last_user + 1..USER_IDS.end).chain(USER_IDS);
+        let mut candidates = (self.last_user + 1..self.users.end).chain(self.users.clone());
         let unused = candidates.find(|id| self.volumes.values().all(|other| other.user != *id));
         self.last_user =
             unused.ok_or_else(|| Status::resource_exhausted("the node has too many volumes"))?;
@@ -179,37 +180,47 @@ impl<'a> Mounter<'a> {
     /// Collects the processes that have exited, including the orphans that a container's first
     /// process inherits.
     fn reap(&mut self) {
-        while let Ok(Some((pid, _))) = rustix::process::wait(WaitOptions::NOHANG) {
-            let mut volumes = self.volumes.values_mut();
-            if let Some(volume) = volumes.find(|volume| volume.process == Some(pid)) {
+        while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
+            self.volumes.retain(|name, volume| {
+                if volume.process != Some(pid) {
+                    return true;
+                }
                 // The FUSE process must not outlive a killed supervisor. Usually the group is empty.
                 let _ = kill_process_group(pid, Signal::KILL);
                 volume.process = None;
-            }
+                if !std::mem::take(&mut volume.is_cleaning) || status.exit_status() != Some(0) {
+                    return true;
+                }
+                let removed = fs::remove_dir(self.args.cache_dir.join(name));
+                removed.is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
+            });
         }
     }
 
-    /// Deletes the directories of unpublished volumes, and kills their processes if they are late.
+    /// Starts the cleanup of unpublished volumes, and kills their processes if they are late.
     fn remove_unpublished(&mut self) {
-        while self.removals.try_join_next().is_some() {}
-        let args = self.args;
-        self.volumes.retain(|name, volume| {
-            if !matches!(args.state_dir.join(name).try_exists(), Ok(false)) {
-                return true;
+        for (name, volume) in &mut self.volumes {
+            if !matches!(self.args.state_dir.join(name).try_exists(), Ok(false)) {
+                continue;
             }
-            let Some(process) = volume.process else {
-                let dirs = [args.token_dir.join(name), args.cache_dir.join(name)];
-                let remove = move || dirs.iter().for_each(|dir| remove_private_dir(dir));
-                self.removals.spawn_blocking(remove);
-                return false;
-            };
-            let unpublished_at = volume.unpublished_at.get_or_insert_with(Instant::now);
-            if unpublished_at.elapsed() >= STOP_TIMEOUT {
-                tracing::warn!(name, "killing a volume that has not finished its uploads");
-                let _ = kill_process_group(process, Signal::KILL);
+            let unpublished_at = *volume.unpublished_at.get_or_insert_with(Instant::now);
+            match volume.process {
+                Some(process) => {
+                    if unpublished_at.max(volume.started_at).elapsed() >= STOP_TIMEOUT {
+                        tracing::warn!(name, "killing a process of an unpublished volume");
+                        let _ = kill_process_group(process, Signal::KILL);
+                    }
+                }
+                None if volume.started_at.elapsed() < volume.backoff => {}
+                None => match spawn_cleanup(self.args, name, volume.user) {
+                    Ok(process) => {
+                        volume.record_start(process);
+                        volume.is_cleaning = true;
+                    }
+                    Err(error) => tracing::warn!(name, "cannot start a cleanup: {error}"),
+                },
             }
-            true
-        });
+        }
     }
 }
 
@@ -224,32 +235,28 @@ fn next_backoff(backoff: Duration, age: Duration) -> Duration {
 }
 
 /// Starts the supervisor of the volume `name` as `user`, and returns its process ID.
-fn spawn(args: &MounterArgs, name: &str, user: u32) -> io::Result<u32> {
-    let mut command = Command::new(std::env::current_exe()?);
-    command.args(["mount", "--user", &user.to_string()]);
-    for (flag, parent) in [
-        ("--cache-dir", &args.cache_dir),
-        ("--token-dir", &args.token_dir),
-    ] {
-        let dir = parent.join(name);
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
-        std::os::unix::fs::lchown(&dir, Some(user), Some(user))?;
-        command.arg(flag).arg(dir);
-    }
+fn spawn_supervisor(args: &MounterArgs, name: &str, user: u32) -> io::Result<u32> {
+    let dir = args.cache_dir.join(name);
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+    std::os::unix::fs::lchown(&dir, Some(user), Some(user))?;
+    let mut command = volume_command("mount", args, name, user)?;
     command.arg("--arustio").arg(&args.arustio);
     // Only root can search the state directory, so the supervisor can reach no other volume in it.
     command.current_dir(args.state_dir.join(name));
-    command.stdin(Stdio::null()).process_group(0);
     Ok(command.spawn()?.id())
 }
 
-fn remove_private_dir(dir: &Path) {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!("cannot delete {}: {error}", dir.display());
-        }
-        _ => {}
-    }
+/// Starts the cleanup of the volume `name` as `user`, and returns its process ID.
+fn spawn_cleanup(args: &MounterArgs, name: &str, user: u32) -> io::Result<u32> {
+    Ok(volume_command("clean", args, name, user)?.spawn()?.id())
+}
+
+fn volume_command(verb: &str, args: &MounterArgs, name: &str, user: u32) -> io::Result<Command> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args([verb, "--user", &user.to_string()]);
+    command.arg("--cache-dir").arg(args.cache_dir.join(name));
+    command.stdin(Stdio::null()).process_group(0);
+    Ok(command)
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 //! It exits with its child, and the driver has it restarted after a crash. The child has the only
 //! copy of the descriptor, so a crash makes requests fail instead of blocking them (K5).
 
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,7 +16,8 @@ use anyhow::{Context as _, bail};
 use arustio_client::{
     Builder, ByteSize, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
-use rustix::process::{Gid, Uid};
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
@@ -28,7 +29,7 @@ use crate::args::MountArgs;
 use crate::handoff::{Handoff, STILL_MOVING};
 use crate::socket;
 use crate::status::{failure, from_connect, if_exists, invalid};
-use crate::volume_dir::{VolumeDir, VolumeRecord, replace_file};
+use crate::volume_dir::{VolumeDir, VolumeRecord};
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// A process can exceed its memory limit by what it allocates in this time.
@@ -49,6 +50,41 @@ const STAT_BLOCK_BYTES: u64 = 512;
 struct Login {
     token: String,
     user: String,
+}
+
+/// The token of the FUSE process: a symbolic link to a memfd of this process. It therefore stays off
+/// the disk, and needs no tmpfs that another volume could fill.
+struct TokenFile {
+    link: PathBuf,
+    current: Option<File>,
+    /// It stays open for a reader that has just followed the old link.
+    previous: Option<File>,
+}
+
+impl TokenFile {
+    fn new(dir: &Path) -> io::Result<Self> {
+        // After a change of the user, only root could open this process's descriptors in `/proc`.
+        set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+        Ok(Self {
+            link: dir.join("token"),
+            current: None,
+            previous: None,
+        })
+    }
+
+    /// Replaces the token atomically.
+    fn store(&mut self, token: &str) -> io::Result<()> {
+        let mut file = File::from(memfd_create("token", MemfdFlags::CLOEXEC)?);
+        file.write_all(token.as_bytes())?;
+        let target = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+        let temporary = self.link.with_extension("new");
+        // It exists only after a crash.
+        let _ = std::fs::remove_file(&temporary);
+        std::os::unix::fs::symlink(target, &temporary)?;
+        std::fs::rename(temporary, &self.link)?;
+        self.previous = self.current.replace(file);
+        Ok(())
+    }
 }
 
 /// Drops all privileges, and continues as the user and the group `id`. It changes only the calling
@@ -82,11 +118,12 @@ async fn serve(args: &MountArgs, dir: &VolumeDir, pod: &str) -> anyhow::Result<(
         return Ok(());
     };
     let _served = dir.mark_served()?;
-    let token_file = args.token_dir.join("token");
-    replace_file(&token_file, login.token.as_bytes()).context("cannot store the token")?;
-    let discarded = discard_unsaved_files_if_full(&args.cache_dir, limits.cache_bytes)
+    let mut token_file = TokenFile::new(&args.volume.cache_dir)?;
+    let stored = token_file.store(&login.token);
+    stored.context("cannot store the token")?;
+    let discarded = discard_unsaved_files_if_full(&args.volume.cache_dir, limits.cache_bytes)
         .context("cannot delete the staging files of a crashed mount")?;
-    let mut child = spawn(args, &dir.record, &token_file, device)
+    let mut child = spawn(args, &dir.record, &token_file.link, device)
         .with_context(|| format!("cannot run {}", args.arustio.display()))?;
     let pid = child.id().context("no process ID")?;
     let stderr = child.stderr.take().context("no stderr")?;
@@ -115,11 +152,11 @@ async fn serve(args: &MountArgs, dir: &VolumeDir, pod: &str) -> anyhow::Result<(
             child.start_kill()?;
             child.wait().await?
         }
-        () = refresh_token(dir, &token_file, login) => unreachable!("it never returns"),
+        () = refresh_token(dir, &mut token_file, login) => unreachable!("it never returns"),
         () = forward_progress(dir, stdout) => unreachable!("it never returns"),
     };
     log.await?;
-    let unsaved = discarded + unsaved_files(&args.cache_dir).len();
+    let unsaved = discarded + unsaved_files(&args.volume.cache_dir).len();
     send_final_report(dir, status.success(), unsaved).await;
     anyhow::ensure!(status.success(), "the FUSE process failed ({status})");
     Ok(())
@@ -272,7 +309,7 @@ async fn authenticate(
 
 /// Copies each new token of the same user to `token_file`, and never returns. The token of another
 /// user is ignored, because the FUSE process holds the first user's data and sessions (K1).
-async fn refresh_token(dir: &VolumeDir, token_file: &Path, mut last: Login) {
+async fn refresh_token(dir: &VolumeDir, token_file: &mut TokenFile, mut last: Login) {
     loop {
         sleep(TOKEN_POLL_INTERVAL).await;
         let Some(token) = dir.read_token().ok().filter(|token| *token != last.token) else {
@@ -282,7 +319,7 @@ async fn refresh_token(dir: &VolumeDir, token_file: &Path, mut last: Login) {
             let (fs, CallerIdentity { user, .. }) = authenticate(&dir.record, &token).await?;
             let _ = fs.close().await;
             if user == last.user {
-                replace_file(token_file, token.as_bytes())?;
+                token_file.store(&token)?;
                 tracing::info!("refreshed the token");
             } else {
                 tracing::warn!(user, "ignoring the token of another user; recreate the pod");
@@ -313,8 +350,11 @@ fn spawn(
     command.arg("--token-file").arg(token_file);
     command.args(["fuse", "mount", "--foreground", "--fd", "0"]);
     command.args(options.fuse_arguments());
-    command.args(["-o", &format!("cache_dir={}", args.cache_dir.display())]);
-    let bytes = cache_size(&args.cache_dir, record.limits.cache_bytes);
+    command.args([
+        "-o",
+        &format!("cache_dir={}", args.volume.cache_dir.display()),
+    ]);
+    let bytes = cache_size(&args.volume.cache_dir, record.limits.cache_bytes);
     command.args(["-o", &format!("cache_size={bytes}")]);
     command.arg("--").arg(&record.target).arg(&options.path);
     command.stdin(device).kill_on_drop(true);

@@ -151,7 +151,7 @@ impl VolumeDir {
 }
 
 /// Replaces a file atomically. Every user who can reach its directory can read it.
-pub(crate) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary)?;
     file.set_permissions(Permissions::from_mode(0o644))?;

@@ -6,6 +6,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use arustio_client::internal::mount_table::system_mounts;
 use arustio_csi::proto::controller_client::ControllerClient;
@@ -49,8 +50,22 @@ async fn start(env: &TestEnv, role: &str, configure: impl Fn(&mut Command)) -> (
     (process, eventually(|| endpoint.connect()).await)
 }
 
-/// Starts a mounter, whose private directories are in `tokens` and `cache`.
-async fn start_mounter(env: &TestEnv) -> Child {
+/// The number of user IDs that each test has for its volumes.
+const USER_COUNT: u32 = 32;
+
+/// Returns the first of [`USER_COUNT`] IDs that no other test has, because a mounter kills every
+/// process with one of its IDs.
+fn reserve_users() -> u32 {
+    const TESTS_PER_PROCESS: u32 = 24;
+    static NEXT_TEST: AtomicU32 = AtomicU32::new(0);
+    let test = NEXT_TEST.fetch_add(1, Ordering::Relaxed);
+    assert!(test < TESTS_PER_PROCESS);
+    // Process IDs are below 2^22.
+    500_000_000 + (std::process::id() * TESTS_PER_PROCESS + test) * USER_COUNT
+}
+
+/// Starts a mounter, whose private directories are in `cache`.
+async fn start_mounter(env: &TestEnv, first_user: u32) -> Child {
     // The users of volumes may have no access to the build directory.
     fs::set_permissions(env.temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
     let arustio = env.path("arustio");
@@ -61,10 +76,11 @@ async fn start_mounter(env: &TestEnv) -> Child {
         assert!(copy.arg(&arustio).status().await.unwrap().success());
     }
     let mut command = command(env, "mounter");
+    command.arg(format!("--first-user={first_user}"));
+    command.arg(format!("--user-count={USER_COUNT}"));
     for (flag, name) in [
         ("--socket", "mounter.sock"),
         ("--state-dir", "state"),
-        ("--token-dir", "tokens"),
         ("--cache-dir", "cache"),
         ("--arustio", "arustio"),
     ] {
@@ -89,6 +105,7 @@ fn map(key: &str, value: &str) -> BTreeMap<String, String> {
 struct NodeDriver {
     process: Child,
     mounter: Child,
+    first_user: u32,
     client: NodeClient<Channel>,
     pods: PathBuf,
     state: PathBuf,
@@ -98,11 +115,13 @@ impl NodeDriver {
     async fn start(env: &TestEnv) -> Self {
         let pods = env.path("pods");
         fs::create_dir_all(&pods).unwrap();
-        let mounter = start_mounter(env).await;
+        let first_user = reserve_users();
+        let mounter = start_mounter(env, first_user).await;
         let (process, client) = Self::start_process(env, &[]).await;
         Self {
             process,
             mounter,
+            first_user,
             client,
             pods,
             state: env.path("state"),
@@ -445,7 +464,7 @@ async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
 
     let pid = pid_of(&victim);
     for script in [
-        format!("cat tokens/{name}/token"),
+        format!("cat cache/{name}/token"),
         format!("ls cache/{name}"),
         format!("cat /proc/{pid}/cwd/token"),
         format!("ls /proc/{pid}/fd"),
@@ -462,17 +481,37 @@ async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
         assert!(succeeds(0, &script).await, "{script}");
         assert!(!succeeds(user_of(&attacker), &script).await, "{script}");
     }
+}
 
-    for pod in ["victim", "attacker"] {
-        driver.unpublish(pod).await.unwrap();
-    }
-    for dir in ["tokens", "cache"] {
-        eventually(|| async {
-            let is_empty = fs::read_dir(env.path(dir)).unwrap().count() == 0;
-            is_empty.then_some(()).ok_or("a private directory remains")
-        })
-        .await;
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+async fn k8_the_processes_and_files_of_a_compromised_volume_are_removed() {
+    let env = TestEnv::mounted().await;
+    let ann = env.user_with_grant("ann", &["write"]).await;
+    let mut driver = NodeDriver::start(&env).await;
+    driver.publish("pod", "/data", &ann).await.unwrap();
+    let cache_dirs = || fs::read_dir(env.path("cache")).unwrap();
+    let cache = cache_dirs().next().unwrap().unwrap().path();
+    let user = cache.metadata().unwrap().uid();
+    let as_user = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).uid(user).gid(user);
+        shell.current_dir(&cache).kill_on_drop(true);
+        shell.spawn().unwrap()
+    };
+    let mut escaped = as_user("exec sleep 1d");
+    // This nests 30,000 directories, and removes all permissions from some.
+    let mut nest = as_user(
+        "deep=$(yes d | head -n 1000 | tr '\\n' /); mkdir tree; touch tree/file
+         for _ in $(seq 30); do mkdir -p new/$deep; mv tree new/$deep; mv new tree; done
+         chmod 0 tree/d tree; chmod 1500 .",
+    );
+    assert!(nest.wait().await.unwrap().success());
+
+    driver.unpublish("pod").await.unwrap();
+    eventually(|| async { (cache_dirs().count() == 0).then_some(()).ok_or("not empty") }).await;
+    assert!(!escaped.wait().await.unwrap().success());
+    assert!(driver.mounter.try_wait().unwrap().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -516,7 +555,10 @@ async fn k9_a_mounter_exits_after_sigterm_only_when_its_last_volume_is_unmounted
     assert!(!driver.log().contains("UnsavedWrites"), "{}", driver.log());
 
     // A volume waits for the next mounter.
-    let (next, _mounter) = tokio::join!(driver.publish("next", "/data", &ann), start_mounter(&env));
+    let (next, _mounter) = tokio::join!(
+        driver.publish("next", "/data", &ann),
+        start_mounter(&env, driver.first_user)
+    );
     assert_eq!(fs::read(next.unwrap().join("f")).unwrap(), b"data");
 }
 
@@ -544,7 +586,7 @@ async fn k4_k5_a_restarted_mounter_reports_the_unsaved_files_of_its_predecessor(
     // All processes of a container are killed with its first.
     driver.mounter.kill().await.unwrap();
     kill_process_group(supervisor, Signal::KILL).unwrap();
-    driver.mounter = start_mounter(&env).await;
+    driver.mounter = start_mounter(&env, driver.first_user).await;
     driver.wait_for_log("MountReplaced").await;
 
     writer.kill().await.unwrap();

@@ -45,13 +45,12 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             seccompProfile: {type: RuntimeDefault}
-            capabilities: {drop: [ALL], add: [CHOWN, DAC_OVERRIDE, KILL, SETGID, SETUID]}
+            capabilities: {drop: [ALL], add: [CHOWN, KILL, SETGID, SETUID]}
           command:
             - arustio-csi
             - mounter
             - --socket={{ $run }}/mounter.sock
             - --state-dir={{ $run }}/volumes
-            - --token-dir=/tokens
             - --cache-dir=/cache
           {{- with include "arustio.storeEnv" (list . "csi-mounter") | trim }}
           env:
@@ -62,7 +61,6 @@ spec:
             requests: {{ toJson $csi.mounter.requests }}
           volumeMounts:
             - {name: run, mountPath: {{ $run }}}
-            - {name: tokens, mountPath: /tokens}
             - {name: cache, mountPath: /cache}
             {{- if .Values.block.sameHostReads }}
             - {name: sockets, mountPath: /run/arustio-block, readOnly: true}
@@ -70,8 +68,6 @@ spec:
       volumes:
         - name: run
           hostPath: {path: {{ $run }}, type: DirectoryOrCreate}
-        - name: tokens
-          emptyDir: {medium: Memory, sizeLimit: 128Mi}
         - name: cache
           emptyDir: {}
         {{- if .Values.block.sameHostReads }}
