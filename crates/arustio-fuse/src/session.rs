@@ -42,7 +42,7 @@ use crate::staging::Change;
 use crate::staging::state::WriteMode;
 use crate::tasks::{Tasks, check_not_abandoned};
 use convert::{
-    BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, mode_to_store,
+    BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, mode_to_store, open_flags,
     open_request, permissions, reply_xattr, text,
 };
 use locks::LockRequest;
@@ -87,14 +87,6 @@ impl Session {
             name: text(name)?.into(),
         })
     }
-}
-
-fn open_flags(handle: &FileHandle) -> FopenFlags {
-    // The pages of an inode stay valid: other contents get another inode.
-    let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
-    flags.set(FopenFlags::FOPEN_DIRECT_IO, handle.direct);
-    flags.set(FopenFlags::FOPEN_NOFLUSH, handle.mode.is_none());
-    flags
 }
 
 impl Filesystem for Session {

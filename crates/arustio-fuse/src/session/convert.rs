@@ -6,14 +6,15 @@ use std::time::{Duration, SystemTime};
 
 use arustio_types::Timestamp;
 use fuser::{
-    FileAttr, FileType, Generation, INodeNo, Owner, ReplyDirectory, ReplyDirectoryPlus, ReplyXattr,
-    Request,
+    FileAttr, FileType, FopenFlags, Generation, INodeNo, Owner, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyXattr, Request,
 };
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::attributes::{Attributes, Kind, PermissionView, Permissions, User};
 use crate::errno::Result;
+use crate::handles::FileHandle;
 use crate::inode::{Inode, InodeTable, ROOT, Source};
 use crate::operations::directory::Sink;
 use crate::operations::files::OpenRequest;
@@ -47,6 +48,14 @@ pub(super) fn open_request(request: &Request, flags: i32) -> OpenRequest {
         thread: request.pid(),
         user: user(request),
     }
+}
+
+pub(super) fn open_flags(handle: &FileHandle) -> FopenFlags {
+    // The pages of an inode stay valid: other contents get another inode.
+    let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, handle.direct);
+    flags.set(FopenFlags::FOPEN_NOFLUSH, handle.mode.is_none());
+    flags
 }
 
 pub(super) fn user(request: &Request) -> User {
