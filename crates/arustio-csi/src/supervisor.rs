@@ -17,6 +17,7 @@ use arustio_client::{
     Builder, ByteSize, CallerIdentity, Client, ClientConfig, FileSystem as _, FsPath, StatOptions,
 };
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::{DupFlags, dup3};
 use rustix::process::{DumpableBehavior, Gid, Uid, set_dumpable_behavior};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
@@ -53,38 +54,39 @@ struct Login {
 }
 
 /// The token of the FUSE process: a symbolic link to a memfd of this process. It therefore stays off
-/// the disk, and needs no tmpfs that another volume could fill.
+/// the disk, and a refresh needs no space that another volume could have used up.
 struct TokenFile {
     link: PathBuf,
-    current: Option<File>,
-    /// It stays open for a reader that has just followed the old link.
-    previous: Option<File>,
+    descriptor: OwnedFd,
 }
 
 impl TokenFile {
-    fn new(dir: &Path) -> io::Result<Self> {
+    fn new(dir: &Path, token: &str) -> io::Result<Self> {
         // After a change of the user, only root could open this process's descriptors in `/proc`.
         set_dumpable_behavior(DumpableBehavior::Dumpable)?;
-        Ok(Self {
-            link: dir.join("token"),
-            current: None,
-            previous: None,
-        })
+        let descriptor = memfd_with(token)?;
+        let target = format!("/proc/{}/fd/{}", std::process::id(), descriptor.as_raw_fd());
+        let link = dir.join("token");
+        // It exists only after a crash.
+        let _ = std::fs::remove_file(&link);
+        std::os::unix::fs::symlink(target, &link)?;
+        Ok(Self { link, descriptor })
     }
 
     /// Replaces the token atomically.
     fn store(&mut self, token: &str) -> io::Result<()> {
-        let mut file = File::from(memfd_create("token", MemfdFlags::CLOEXEC)?);
-        file.write_all(token.as_bytes())?;
-        let target = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
-        let temporary = self.link.with_extension("new");
-        // It exists only after a crash.
-        let _ = std::fs::remove_file(&temporary);
-        std::os::unix::fs::symlink(target, &temporary)?;
-        std::fs::rename(temporary, &self.link)?;
-        self.previous = self.current.replace(file);
-        Ok(())
+        Ok(dup3(
+            memfd_with(token)?,
+            &mut self.descriptor,
+            DupFlags::CLOEXEC,
+        )?)
     }
+}
+
+fn memfd_with(text: &str) -> io::Result<OwnedFd> {
+    let mut file = File::from(memfd_create("token", MemfdFlags::CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    Ok(file.into())
 }
 
 /// Drops all privileges, and continues as the user and the group `id`. It changes only the calling
@@ -118,9 +120,8 @@ async fn serve(args: &MountArgs, dir: &VolumeDir, pod: &str) -> anyhow::Result<(
         return Ok(());
     };
     let _served = dir.mark_served()?;
-    let mut token_file = TokenFile::new(&args.volume.cache_dir)?;
-    let stored = token_file.store(&login.token);
-    stored.context("cannot store the token")?;
+    let mut token_file =
+        TokenFile::new(&args.volume.cache_dir, &login.token).context("cannot store the token")?;
     let discarded = discard_unsaved_files_if_full(&args.volume.cache_dir, limits.cache_bytes)
         .context("cannot delete the staging files of a crashed mount")?;
     let mut child = spawn(args, &dir.record, &token_file.link, device)
@@ -403,5 +404,15 @@ mod tests {
         assert!(mount.join("7").exists());
         assert_eq!(discard(used), 1);
         assert!(!mount.exists());
+    }
+
+    #[test]
+    fn refreshing_the_token_does_not_write_to_the_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut token = TokenFile::new(dir.path(), "first").unwrap();
+        let target = std::fs::read_link(&token.link).unwrap();
+        dir.close().unwrap();
+        token.store("second").unwrap();
+        assert_eq!(std::fs::read_to_string(target).unwrap(), "second");
     }
 }
