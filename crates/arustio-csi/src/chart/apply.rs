@@ -1,8 +1,10 @@
 //! Creates or updates the mounts that the chart's values declare, and makes their grants match.
 //!
 //! A grant that already matches is not touched, because a revocation ends its writers' sessions.
-//! Access is reduced before any store is contacted, so an outage cannot delay a revocation. It is
-//! extended only after the mount has been updated, so it never applies to another store.
+//! Access is reduced before any store is contacted, so an outage cannot delay a revocation. If
+//! the mount itself is unchanged, access is extended before that, so that a user whose access moves
+//! to a group never lacks it. Otherwise it is extended after the update, so that it never applies to
+//! another store or to outdated options.
 //!
 //! A grant for the release's administrator, the *marker*, records that a mount was declared. It is
 //! added before the other grants and revoked after them, so a mount that is removed from the values
@@ -18,6 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 use arustio_admin::Admin;
 use arustio_client::{Builder, Client, ClientConfig, FsPath, MountControl as _, MountRequest};
 use arustio_types::access::Access;
+use arustio_types::meta::mount::MountSpec;
 use arustio_types::meta::users::Grantee;
 use serde::Deserialize;
 
@@ -99,6 +102,7 @@ impl Reconciler {
             failures.push(format!("cannot apply the mount {path}: {error:#}"));
         };
 
+        let existing = self.client.mounts().await?;
         let mut reduced = Vec::new();
         for (path, mount) in mounts {
             let Ok(path) = FsPath::new(path).map_err(|error| report(path, error.into())) else {
@@ -106,11 +110,15 @@ impl Reconciler {
             };
             let declared = mount.valid_grants(|error| report(&path, error));
             let mut grants = current.remove(&path).unwrap_or_default();
-            if grants.contains_key(&self.marker)
-                && let Err(error) = self.reduce(&path, &mut grants, &declared).await
-            {
-                report(&path, error);
-                continue;
+            if grants.contains_key(&self.marker) {
+                if (existing.iter()).any(|it| it.spec.path == path && mount.matches(&it.spec)) {
+                    // `update` tries a failed grant again, and reports it.
+                    let _ = self.extend(&path, &mut grants, &declared).await;
+                }
+                if let Err(error) = self.reduce(&path, &mut grants, &declared).await {
+                    report(&path, error);
+                    continue;
+                }
             }
             reduced.push((path, mount, grants, declared));
         }
@@ -179,13 +187,29 @@ impl Reconciler {
             self.admin.grant(&self.marker, path, Access::Read).await?;
             self.reduce(path, &mut current, declared).await?;
         }
-        for (grantee, access) in declared {
-            if current.get(grantee) != Some(access) {
-                self.admin.grant(grantee, path, *access).await?;
-                tracing::info!("granted {grantee} {access} on {path}");
+        self.extend(path, &mut current, declared).await
+    }
+
+    /// Adds the `declared` access that a mount and its `current` grants lack. Tries every grant, and
+    /// returns the first error.
+    async fn extend(&self, path: &FsPath, current: &mut Grants, declared: &Grants) -> Result<()> {
+        let mut result = Ok(());
+        for (grantee, &access) in declared {
+            if current
+                .get(grantee)
+                .is_some_and(|granted| *granted >= access)
+            {
+                continue;
+            }
+            match self.admin.grant(grantee, path, access).await {
+                Ok(_) => {
+                    tracing::info!("granted {grantee} {access} on {path}");
+                    current.insert(grantee.clone(), access);
+                }
+                Err(error) => result = result.and(Err(error.into())),
             }
         }
-        Ok(())
+        result
     }
 }
 
@@ -205,6 +229,23 @@ impl DeclaredMount {
             }
         }
         grants
+    }
+
+    /// Returns whether `spec` already has the declared URI and options, ignoring trailing slashes.
+    fn matches(&self, spec: &MountSpec) -> bool {
+        let is_same =
+            |one: &str, other: &str| one.trim_end_matches('/') == other.trim_end_matches('/');
+        let is_stored = |(key, value): (&String, &String)| {
+            spec.options
+                .get(key)
+                .is_some_and(|stored| is_same(stored, value))
+        };
+        // Mounting discovers the region if none is specified.
+        let is_declared = |key: &String| key == "region" || self.options.contains_key(key);
+        is_same(&self.uri, &spec.uri)
+            && self.read_only == spec.readonly
+            && self.options.iter().all(is_stored)
+            && spec.options.keys().all(is_declared)
     }
 
     fn request(&self, path: &FsPath) -> Result<MountRequest> {

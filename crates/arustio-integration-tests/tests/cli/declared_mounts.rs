@@ -162,3 +162,29 @@ async fn k7_a_mistake_neither_delays_a_revocation_nor_takes_over_another_mount()
     assert!(failed.stderr.contains("invalid grant"), "{failed:?}");
     assert_eq!(grants(&env).await, ["group:b /data read", marker]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn k7_access_that_moves_to_another_grantee_is_granted_before_it_is_revoked() {
+    let env = TestEnv::start().await;
+    env.file("secret/access_key_id", ACCESS_KEY.as_bytes());
+    env.file("secret/secret_access_key", SECRET_KEY.as_bytes());
+    let mounts = |secret: &str, grants: Value| {
+        json!({"/data": {
+            "uri": "s3://test-bucket/data/",
+            "read_only": false,
+            "options": {"endpoint": env.s3.endpoint()},
+            "credentials": {"name": secret, "dir": env.path(secret)},
+            "grants": grants,
+        }})
+    };
+    let before = mounts("secret", json!({"group:a": "write"}));
+    apply(&env, &before).await.ok();
+
+    // Neither a missing Secret nor a missing user delays the new grant.
+    let after = mounts("missing", json!({"absent": "read", "group:b": "write"}));
+    let failed = apply(&env, &after).await;
+    let position = |text: &str| failed.stderr.find(text).unwrap();
+    assert!(position("granted group:b") < position("revoked the grant of group:a"));
+    let expected = ["group:b /data write", "oidc:chart /data read"];
+    assert_eq!(grants(&env).await, expected);
+}
