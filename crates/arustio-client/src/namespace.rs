@@ -17,6 +17,7 @@ mod stat;
 mod usage;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
@@ -120,7 +121,8 @@ impl NamespaceOps {
     }
 
     /// Implements [`stat_guarded`](Self::stat_guarded). If `headers` is set, the status of a file
-    /// includes its headers, provided that they are recorded or that the lookup sends a `HEAD`.
+    /// includes its headers, provided that they are recorded or that the lookup sends a `HEAD`. Its
+    /// age is zero if the lookup has revalidated it, so that the caller need not do so again.
     async fn lookup(
         &self,
         path: &FsPath,
@@ -153,6 +155,7 @@ impl NamespaceOps {
         } else {
             HeaderCheck::IfRecorded
         };
+        let started = Instant::now();
         let mut refreshed = false;
         // The missing path that another task or client has synced since the namespace was queried.
         let mut synced_by_peer = None;
@@ -170,7 +173,13 @@ impl NamespaceOps {
                 response => response?,
             };
             match response {
-                QueryResponse::Status(status) => {
+                QueryResponse::Status(mut status) => {
+                    if refreshed
+                        && UfsSync::synced_within(&status, started.elapsed())
+                        && let Some(freshness) = &mut status.freshness
+                    {
+                        freshness.age = Some(Duration::ZERO);
+                    }
                     // A lookup by key checks the file together with its missing ancestors.
                     let is_checked =
                         by_key_at.is_some_and(|at| UfsSync::synced_within(&status, at.elapsed()));

@@ -42,6 +42,9 @@ const MAX_RETAINED_BYTES: u64 = 64 << 20;
 const MAX_OFFSET: u64 = 1 << 62;
 /// How long a response holds its connection if the read that should follow never starts.
 const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of misses of one name after which a listing rules it out. The listing, at the price of
+/// 12.5 requests, then adds at most half to what they have cost.
+const MISSES_PER_LISTING: u32 = 25;
 /// The number of missing names, and of extensions, that are remembered. Losing one costs a request.
 const MAX_REMEMBERED_NAMES: NonZeroUsize = NonZeroUsize::new(4_096).unwrap();
 
@@ -59,8 +62,8 @@ type UnreadResponses = HashMap<(MountId, UfsKey), UnreadResponse>;
 #[debug("KeyLookups {{ .. }}")]
 pub(super) struct KeyLookups {
     unread: Arc<Mutex<UnreadResponses>>,
-    /// The first missing component of each path whose key the store did not have.
-    missed: Mutex<LruCache<FsPath, ()>>,
+    /// How often the store did not have a key, by the first missing component of its path.
+    missed: Mutex<LruCache<FsPath, u32>>,
     /// When an S3 endpoint last requested each path that the namespace lacked.
     requested: Mutex<LruCache<FsPath, Instant>>,
     /// The extensions whose last file was small enough to be read with one request.
@@ -94,8 +97,8 @@ impl UfsSync {
     /// Checks the store for the file `path`, whose first missing component `absent` describes, and
     /// adds it to the namespace. Returns `Unchanged` if the store has no such object.
     ///
-    /// A missing key proves nothing about the keys under it, so it is not cached. The second miss of
-    /// the same component therefore syncs that component.
+    /// A missing key proves nothing about the keys under it, so it is not cached. Many misses of
+    /// the same component therefore sync that component.
     pub(crate) fn sync_by_key<'a>(
         &'a self,
         path: &'a FsPath,
@@ -142,7 +145,8 @@ impl UfsSync {
                 }
                 Err(error) => return Err(error),
             };
-            if !max_age.is_zero() && self.key_lookups.missed.lock().contains(&missing) {
+            let misses = self.key_lookups.missed.lock().peek(&missing).copied();
+            if !max_age.is_zero() && misses.is_some_and(|it| it >= MISSES_PER_LISTING) {
                 lock.release().await;
                 let synced = self.sync_with_following_keys(&mounted, absent).await;
                 self.key_lookups.missed.lock().pop(&missing);
@@ -162,7 +166,10 @@ impl UfsSync {
                         .await?
                 }
                 Ok(None) => {
-                    self.key_lookups.missed.lock().put(missing, ());
+                    self.key_lookups
+                        .missed
+                        .lock()
+                        .put(missing, misses.unwrap_or(0).saturating_add(1));
                     lock.release().await;
                     return Ok(SyncOutcome::Unchanged);
                 }

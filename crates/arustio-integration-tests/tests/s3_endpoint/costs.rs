@@ -14,6 +14,7 @@ use futures::{StreamExt as _, stream};
 
 use crate::s3_endpoint::fixture::{Fixture, s3_address};
 use crate::s3_endpoint::http::Request;
+use crate::s3_endpoint::listing::set_sync_interval;
 use crate::s3_endpoint::objects::{pattern, without_buffers};
 use crate::s3_endpoint::uploads::Upload;
 
@@ -205,6 +206,25 @@ async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
 }
 
 #[tokio::test]
+async fn s9_s15_a_cached_footer_whose_metadata_has_expired_is_checked_once() {
+    let s3 = with_unlisted([]).await;
+    s3.cluster.put("bucket/table", pattern(4 * MIB));
+    let read_footer = async || {
+        let get = s3.request("GET", "/bucket/table");
+        get.header("range", "bytes=-8").send().await.success();
+        Requests::take(&s3)
+    };
+    read_footer().await;
+    set_sync_interval(&s3, SyncInterval::Every(Duration::ZERO)).await;
+    eventually(async || {
+        let requests = read_footer().await;
+        let is_one_head = requests.gets == 0 && requests.heads == 1;
+        is_one_head.then_some(()).ok_or(format!("{requests:?}"))
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn s9_a_read_does_not_get_the_response_that_an_earlier_request_has_left_unread() {
     let s3 = with_unlisted(["a", "b", "key"].map(str::to_owned)).await;
     let get_unless = async |name: &str, etag: &str| {
@@ -258,7 +278,7 @@ pub(crate) async fn eventually_cached(s3: &Fixture, path: &str) {
 }
 
 #[tokio::test]
-async fn s15_s23_a_missing_key_costs_one_request_until_it_is_requested_again() {
+async fn s15_s23_a_missing_key_costs_one_request_until_it_is_requested_often() {
     let s3 = with_unlisted([]).await;
     for n in shuffled() {
         s3.get(&format!("/bucket/{n}"))
@@ -272,12 +292,13 @@ async fn s15_s23_a_missing_key_costs_one_request_until_it_is_requested_again() {
             ..Requests::default()
         }
     );
-    for _ in 0..5 {
+    for _ in 0..30 {
         s3.get("/bucket/7").await.assert_error(404, "NoSuchKey");
     }
     assert_eq!(
         Requests::take(&s3),
         Requests {
+            heads: 24,
             lists: 1,
             ..Requests::default()
         }

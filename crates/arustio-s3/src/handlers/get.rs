@@ -129,6 +129,8 @@ pub(crate) async fn open<T>(
             .defer_to_read(true)
             .key_request(key_request(context));
         let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
+        let age = status.freshness.and_then(|freshness| freshness.age);
+        let was_just_checked = age.is_some_and(|age| age.is_zero());
         let mut selected = select(&status);
         if is_conditional(context) {
             let last_passed = &context.exchange.resources.last_condition_passed;
@@ -145,7 +147,8 @@ pub(crate) async fn open<T>(
         let data = if status.is_dir() {
             None
         } else {
-            match read_with_headers(context, &mut status, range).await {
+            let revalidate = is_first_read(context, &range) && !was_just_checked;
+            match read_with_headers(context, &mut status, range, revalidate).await {
                 Err(error) if error.kind() == ErrorKind::Stale && may_switch => continue,
                 // Clients retry a 5xx status, and would then get a range of the new version.
                 Err(error) if error.kind() == ErrorKind::Stale => {
@@ -180,8 +183,9 @@ async fn read_with_headers(
     context: &Context,
     status: &mut Arc<FileStatus>,
     range: Range<u64>,
+    revalidate: bool,
 ) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
-    let data = read(context, status, range).await?;
+    let data = start_read(context, status, range, revalidate).await?;
     if status.headers.is_none() {
         let options = OpenOptions::new().version(Arc::clone(status));
         let open = context
@@ -198,8 +202,18 @@ pub(crate) async fn read(
     status: &Arc<FileStatus>,
     range: Range<u64>,
 ) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
+    let revalidate = is_first_read(context, &range);
+    start_read(context, status, range, revalidate).await
+}
+
+async fn start_read(
+    context: &Context,
+    status: &Arc<FileStatus>,
+    range: Range<u64>,
+    revalidate: bool,
+) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
     let options = OpenOptions::new().version(Arc::clone(status));
-    let options = options.revalidate(is_first_read(context, &range));
+    let options = options.revalidate(revalidate);
     let reader = context.client().open_with(&status.path, options).await?;
     let budget = context.admitted().read_budget();
     let data = range_reader::start(&*reader, range, budget).await?;
