@@ -110,6 +110,16 @@ class Cluster(contextlib.ExitStack):
     def wait_until_deleted(self, kind, namespace, name):
         wait_for(f"the deletion of {kind} {name}", lambda: not self.get(kind, namespace, name))
 
+    def wait_for_job(self, namespace, name, timeout=WAIT_TIMEOUT):
+        """Returns a Job's final status. Other conditions appear before all pods are counted."""
+
+        def final_status():
+            status = self.get("Job", namespace, name)["status"]
+            types = {condition["type"] for condition in status.get("conditions", [])}
+            return types & {"Complete", "Failed"} and status
+
+        return wait_for(f"the Job {name}", final_status, timeout)
+
     def forward(self, namespace, target, port):
         """Forwards a local port to `target` until `close`, and returns the local address."""
         line = self._start("port-forward", "-n", namespace, target, f":{port}")

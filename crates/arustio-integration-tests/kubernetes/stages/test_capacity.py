@@ -79,9 +79,9 @@ def test_a_job_that_fills_a_cordoned_node_finishes_and_evicts_no_pod(apps, clust
             wait_for("the Job's pods", lambda: status().get("active") == JOB_PODS)
             start = time.monotonic()
             kubectl("uncordon", node)
-            wait_for("the Job", lambda: status().get("conditions"), JOB_TIMEOUT)
+            final = cluster.wait_for_job(APP_NAMESPACE, name, JOB_TIMEOUT)
             seconds = time.monotonic() - start
-            assert status().get("succeeded") == JOB_PODS, status()
+            assert final.get("succeeded") == JOB_PODS, final
         return seconds
 
     slots = int(cluster.get("Node", None, node)["status"]["allocatable"]["pods"])

@@ -162,11 +162,7 @@ def test_a_warm_up_needs_only_a_read_grant(environment, release, cluster):
 
     kubectl("create", "job", "-n", RELEASE_NAMESPACE, "warm", "--from=cronjob/arustio-warmup-test")
 
-    def final_status():
-        status = cluster.get("Job", RELEASE_NAMESPACE, "warm")["status"]
-        return status.get("conditions") and status
-
-    assert not wait_for("the Job", final_status).get("failed")
+    assert not cluster.wait_for_job(RELEASE_NAMESPACE, "warm").get("failed")
     assert release.query("fs", "du", "-s", "/test/warm")[0]["cached_bytes"] == 800_000
 
 

@@ -80,10 +80,6 @@ def test_a_job_reads_and_locks_on_both_nodes_and_survives_the_drain_of_one(
 
         wait_for("the workers to progress", has_progressed)
 
-    def final_status():
-        status = cluster.get("Job", APP_NAMESPACE, apps.name)["status"]
-        return status.get("conditions") and status
-
     cluster.create(job(apps, hashlib.sha256(model).hexdigest()))
     try:
         [kept], [evicted] = workers(kept_node, 1), workers(drained_node, 1)
@@ -101,7 +97,7 @@ def test_a_job_reads_and_locks_on_both_nodes_and_survives_the_drain_of_one(
         assert kept.uid in [pod.uid for pod in survivors]
         wait_for_rounds(survivors)
         apps.put("stop", b"")
-        assert wait_for("the Job", final_status).get("succeeded") == 2
+        assert cluster.wait_for_job(APP_NAMESPACE, apps.name).get("succeeded") == 2
         printed += [entry for pod in survivors for entry in entries(pod)]
     finally:
         kubectl("uncordon", drained_node)
