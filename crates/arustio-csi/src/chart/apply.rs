@@ -240,12 +240,14 @@ impl DeclaredMount {
                 .get(key)
                 .is_some_and(|stored| is_same(stored, value))
         };
-        // Mounting discovers the region if none is specified.
-        let is_declared = |key: &String| key == "region" || self.options.contains_key(key);
+        // A mount also records options that were discovered, such as its region. Of those that an
+        // update removes, only these would give a new writer more access until then.
+        let is_harmless =
+            |key: &String| self.options.contains_key(key) || !key.starts_with("share_");
         is_same(&self.uri, &spec.uri)
-            && self.read_only == spec.readonly
+            && (spec.readonly || !self.read_only)
             && self.options.iter().all(is_stored)
-            && spec.options.keys().all(is_declared)
+            && spec.options.keys().all(is_harmless)
     }
 
     fn request(&self, path: &FsPath) -> Result<MountRequest> {
