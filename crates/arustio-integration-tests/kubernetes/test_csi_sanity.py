@@ -1,9 +1,13 @@
-"""Runs csi-sanity against the driver and a real server. Volumes are served by child processes."""
+"""Runs csi-sanity against the driver, a mounter and a real server."""
 
 import json
 import re
+import shutil
 import subprocess
+import tempfile
 from pathlib import Path
+
+import pytest
 
 from cluster import Cluster
 from kubernetes_api import wait_for
@@ -17,7 +21,15 @@ REQUIRED_CASES = (
 )
 
 
-def test_csi_sanity_passes(bin_dir, tmp_path, measured):
+@pytest.fixture
+def public_dir():
+    """A directory that the users of volumes can search, unlike `tmp_path`."""
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        yield Path(directory)
+
+
+def test_csi_sanity_passes(bin_dir, tmp_path, public_dir, measured):
     controller, node = tmp_path / "controller.sock", tmp_path / "node.sock"
     with Cluster(bin_dir, tmp_path) as cluster:
         cluster.mount_store("/data")
@@ -25,9 +37,13 @@ def test_csi_sanity_passes(bin_dir, tmp_path, measured):
         cluster.run("arustio", "admin", "grant", "csi", "/data", "write")
         env = {"ARUSTIO_TOKEN": token}
         cluster.start("controller", "arustio-csi", "controller", "--endpoint", controller, env=env)
-        flags = "--endpoint", node, "--node-name=node", "--state-dir", tmp_path / "state"
-        cluster.start("node", "arustio-csi", "node", *flags)
-        wait_for("the driver's sockets", lambda: controller.exists() and node.exists())
+        mounter, state = tmp_path / "mounter.sock", f"--state-dir={tmp_path}/state"
+        arustio = shutil.copy(Path(bin_dir) / "arustio", public_dir)
+        flags = "--socket", mounter, "--cache-dir", public_dir / "cache", "--arustio", arustio
+        cluster.start("mounter", "arustio-csi", "mounter", state, *flags)
+        flags = "--endpoint", node, "--node-name=node", "--mounter", mounter
+        cluster.start("node", "arustio-csi", "node", state, *flags)
+        wait_for("the sockets", lambda: all(it.exists() for it in (controller, node, mounter)))
         (tmp_path / "parameters.yaml").write_text("path: /data/volumes")
         (tmp_path / "secrets.yaml").write_text(f"NodePublishVolumeSecret: {{token: {token}}}")
 
@@ -45,7 +61,8 @@ def test_csi_sanity_passes(bin_dir, tmp_path, measured):
         ]
         exit_code = subprocess.run(command).returncode
 
-    assert exit_code == 0, [(tmp_path / f"{n}.log").read_text() for n in ("controller", "node")]
+    logs = [(tmp_path / f"{name}.log").read_text() for name in ("controller", "node", "mounter")]
+    assert exit_code == 0, logs
     passed = [
         " ".join([*case["ContainerHierarchyTexts"], case["LeafNodeText"]])
         for case in json.loads((tmp_path / "report.json").read_text())[0]["SpecReports"]
