@@ -294,7 +294,9 @@ class _Session:
             "etag": lambda key: self._head(key).get("ETag", WRONG_ETAG),
             "modified": lambda key: self._head(key).get("LastModified", "2001-01-01T00:00:00Z"),
             "if_exists": lambda key, **arguments: arguments if self._head(key) else {},
-            "put_in_store": lambda key: store.put_object(Bucket=side.stored_bucket, Key=key),
+            "put_in_store": lambda key, body=b"": store.put_object(
+                Bucket=side.stored_bucket, Key=key, Body=body
+            ),
             "parts": _parts,
             "all_pages": self._all_pages,
         }
