@@ -68,7 +68,7 @@ enum Stage {
     Faults,
     /// Run a Job that reads and takes a lock on two nodes, and drain one of them
     Nodes,
-    /// Fill a node with pods, refuse its drain, and delete and crash its mounter
+    /// Fill a node with pods, block its drain, and delete and crash its mounter
     Capacity,
     /// Scale the block nodes and upgrade the release under load
     Upgrade,
