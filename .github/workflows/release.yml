@@ -19,8 +19,7 @@ jobs:
   dist:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    # The binaries need the C library of the build system or a newer one, so build on the oldest
-    # supported release. `--verify` needs privileges to boot a system and to mount with FUSE.
+    # `--verify` needs Debian, and privileges to boot a system and to mount with FUSE.
     container:
       image: rust:1-bookworm
       options: --privileged
@@ -33,11 +32,15 @@ jobs:
       - run: cargo xtask dist --verify
       # This reuses the binaries of the previous step.
       - run: cargo xtask wheel --rocksdb bundled
-      - name: Test the wheel and add its checksum
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask wheel --rocksdb bundled --python 3.10
+      - name: Test a wheel and add the checksums
         working-directory: target/dist
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"
-          "$RUNNER_TEMP/venv/bin/pip" install --no-index arustio-*.whl
+          "$RUNNER_TEMP/venv/bin/pip" install --no-index --find-links . arustio
           "$RUNNER_TEMP/venv/bin/python" -c 'import arustio; arustio.Server(mount_root=True).connect().write("/a", b"x")'
           sha256sum arustio-*.whl >>SHA256SUMS
       - uses: actions/upload-artifact@v4

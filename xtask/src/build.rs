@@ -13,6 +13,7 @@ use clap::{Args, ValueEnum};
 
 use crate::rocksdb::RocksDb;
 use crate::shell::{BuildEnv, Cmd, human_time};
+use crate::zig::Zig;
 use crate::{files, setup, workspace};
 
 /// The binaries that users run.
@@ -107,19 +108,22 @@ pub(crate) fn example(name: &str, profile: Profile) -> Result<PathBuf> {
 }
 
 /// Builds the release binaries that users run (ADR 0040), and returns a directory that contains
-/// them and `helpers`.
+/// them and `helpers`. With the bundled RocksDB, they also run on older distributions (ADR 0126).
 pub(crate) fn release(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
     let target = workspace::target_dir()?;
     let to = target.join("released");
     if !helpers.is_empty() {
         copy_binaries(helpers, &optimized(helpers)?, &to)?;
     }
-    let build = Cmd::cargo("build --release --bins -p arustio-cli -p arustio-server");
-    run(match rocksdb {
-        RocksDb::System => build,
-        RocksDb::Bundled => with_bundled_rocksdb(build)?,
-    })?;
-    copy_binaries(&PROGRAMS, &target.join("release"), &to)?;
+    let (build, output) = match rocksdb {
+        RocksDb::System => (Cmd::cargo("build"), target),
+        RocksDb::Bundled => (
+            with_bundled_rocksdb(Zig::install()?.cargo_build())?,
+            target.join(Zig::target()),
+        ),
+    };
+    run(build.words("--release --bins -p arustio-cli -p arustio-server"))?;
+    copy_binaries(&PROGRAMS, &output.join("release"), &to)?;
     Ok(to)
 }
 

@@ -20,7 +20,7 @@ use crate::build::{self, PROGRAMS};
 use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, human_size};
-use crate::{files, workspace};
+use crate::{files, glibc, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CHECKSUM_FILE: &str = "SHA256SUMS";
@@ -104,6 +104,7 @@ fn stage(bin_dir: &Path, tree: &Path, time: u64) -> Result<()> {
     let date = Cmd::new("date").args(["--utc", "--iso-8601", &format!("--date=@{time}")]);
     let date = date.read()?;
     for program in PROGRAMS {
+        glibc::OLDEST.check(&bin_dir.join(program))?;
         stage_binary(&bin_dir.join(program), &tree.join("bin").join(program))?;
         let page = man::render(&reference, program, VERSION, date.trim())?;
         files::write(&tree.join(format!("share/man/man1/{program}.1")), &page)?;

@@ -14,7 +14,9 @@ mod charts;
 mod ci;
 mod dist;
 mod emulators;
+mod environment;
 mod files;
+mod glibc;
 mod install;
 mod layers;
 mod outside;
@@ -27,6 +29,7 @@ mod source;
 mod suite;
 mod tidy;
 mod workspace;
+mod zig;
 
 use std::process::ExitCode;
 

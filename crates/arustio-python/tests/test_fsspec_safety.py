@@ -343,7 +343,8 @@ def test_a_close_that_discards_raises_the_original_exception(fs, root, kind, act
         except kind:
             file.close()
 
-    with warnings.catch_warnings(record=True, action=action) as caught:  # noqa: SIM117
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter(action)
         with pytest.raises(kind) as raised, job():
             raise kind
     assert "/file was discarded" in raised.value.__notes__[0]

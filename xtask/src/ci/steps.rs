@@ -149,6 +149,9 @@ pub(super) const FULL: Stage = Stage {
             Step::new("two-mounts", || {
                 xtask("test two-mounts --profile dev").exec()
             }),
+            Step::new("python-310", || {
+                xtask("test python --python 3.10 --profile dev").exec()
+            }),
             Step::new("busy", || xtask("test busy").exec()),
             Step::new("benches", benches),
             Step::new("chaos", || programs::chaos(Forwarded::default())),

@@ -5,10 +5,9 @@ use std::ffi::OsString;
 use anyhow::Result;
 use clap::Args;
 
-use super::Dirs;
-use super::environment::Environment;
 use super::s3_clients::{path_option, python};
 use crate::build::{Binaries, CLUSTER_PROGRAMS};
+use crate::environment::{Dirs, Environment};
 use crate::setup;
 
 /// The directory of the pytest suite, relative to the workspace root.

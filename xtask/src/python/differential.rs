@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 
-use super::environment::Environment;
+use super::Wheel;
 use super::s3_clients::{self, path_option, prepend_path};
-use super::{Dirs, Wheel};
 use crate::build::{CLUSTER, S3_SERVER};
+use crate::environment::{Dirs, Environment};
 use crate::files;
 use crate::setup::{self, Need};
 use crate::shell::Cmd;

@@ -12,10 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
-use super::Dirs;
-use super::environment::Environment;
 use super::s3_clients::{path_option, prepend_path, suite_dirs};
 use crate::build::{Binaries, CLUSTER_PROGRAMS, CSI_DRIVER, PROGRAMS};
+use crate::environment::{Dirs, Environment};
 use crate::shell::{Cmd, Exit, is_root};
 
 /// The directory of the pytest suite, relative to the workspace root.

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Args;
 
-use super::environment::Environment;
 use super::s3_clients::{path_option, suite_dirs};
 use crate::build::{Binaries, CLUSTER_PROGRAMS};
+use crate::environment::Environment;
 use crate::shell::{Exit, find_program};
 use crate::{apt, workspace};
 

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::Args;
 
-use super::Dirs;
-use super::environment::Environment;
 use crate::build::{Binaries, CLUSTER_PROGRAMS};
+use crate::environment::{Dirs, Environment};
 use crate::setup::{self, Need};
 use crate::shell::Cmd;
 use crate::workspace;

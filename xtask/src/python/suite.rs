@@ -10,9 +10,10 @@ use std::path::Path;
 use anyhow::Result;
 use clap::Args;
 
-use super::environment::Environment;
-use super::{Dirs, Wheel};
+use super::Wheel;
+use super::wheel::Python;
 use crate::build::{Profile, S3_SERVER};
+use crate::environment::{Dirs, Environment};
 use crate::shell::Cmd;
 use crate::workspace::{self, PYTHON_DIR, python_manifest};
 
@@ -25,13 +26,18 @@ const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
     "-m",
     "not torch and not ray",
 ];
+/// The pytest arguments that exclude the tests of libraries whose current versions need Python 3.11.
+const WITHOUT_NEW_LIBRARIES: [&str; 2] = [
+    "--ignore=tests/test_libraries.py",
+    "--ignore=tests/test_like_s3fs.py",
+];
 
 /// Lint the Python package, and test its wheel in a fresh virtual environment.
 #[derive(Debug, Args)]
 pub(crate) struct TestPython {
     /// Also run the tests with PyTorch and Ray (needs micromamba, FUSE, the Hugging Face Hub and
     /// 3 GiB of disk)
-    #[arg(long)]
+    #[arg(long, conflicts_with = "python")]
     all: bool,
     #[command(flatten)]
     wheel: Wheel,
@@ -43,8 +49,11 @@ pub(crate) struct TestPython {
 impl TestPython {
     pub(crate) fn run(&self) -> Result<()> {
         let dirs = Dirs::new()?;
+        let is_python_310 = self.wheel.python == Python::Only310;
         let dependencies = if self.all {
             Environment::with_pytorch(&dirs, "all")?
+        } else if is_python_310 {
+            Environment::with_python_310(&dirs)?
         } else {
             Environment::with_requirements(&dirs, "test")?
         };
@@ -65,6 +74,9 @@ impl TestPython {
         let mut pytest = python.words("-m pytest -p no:cacheprovider");
         if !self.all {
             pytest = pytest.args(WITHOUT_TORCH_AND_RAY);
+        }
+        if is_python_310 {
+            pytest = pytest.args(WITHOUT_NEW_LIBRARIES);
         }
         if self.wheel.profile == Profile::Dev {
             pytest = pytest.env("WHEEL_IS_UNOPTIMIZED", "1");

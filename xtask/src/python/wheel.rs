@@ -1,4 +1,4 @@
-//! `cargo xtask wheel`: builds one abi3 wheel with the module and both binaries.
+//! `cargo xtask wheel`: builds a wheel with the module and both binaries.
 //!
 //! maturin runs on a staged copy of the Python project, so that the binaries and the generated
 //! license notices are never written to the source tree.
@@ -7,30 +7,37 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
-use super::Dirs;
-use super::environment::Environment;
 use crate::build::{self, PROGRAMS, Profile};
 use crate::dist::{self, licenses};
+use crate::environment::{Dirs, Environment};
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, human_size};
-use crate::{files, setup, workspace};
+use crate::zig::Zig;
+use crate::{files, glibc, setup, workspace};
 
-/// The start of the name of each shared library that a manylinux wheel may depend on and that Rust
-/// or RocksDB uses.
-const SYSTEM_LIBRARIES: [&str; 10] = [
-    "ld-linux",
-    "libc.",
-    "libdl.",
-    "libgcc_s.",
-    "libm.",
-    "libmvec.",
-    "libpthread.",
-    "librt.",
-    "libstdc++.",
-    "libutil.",
-];
+/// The Python versions that a wheel supports. Python 3.10 needs its own wheel, because the buffer
+/// protocol is a part of the stable ABI only from 3.11 on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Python {
+    /// Only Python 3.10 (needs micromamba)
+    #[value(name = "3.10")]
+    Only310,
+    /// Python 3.11 and later
+    #[value(name = "3.11")]
+    From311,
+}
+
+impl Python {
+    /// Returns the interpreter and ABI tags in the wheel's file name.
+    fn tags(self) -> &'static str {
+        match self {
+            Self::Only310 => "-cp310-cp310-",
+            Self::From311 => "-cp311-abi3-",
+        }
+    }
+}
 
 /// Build the Python wheel in target/dist.
 #[derive(Debug, Args)]
@@ -42,9 +49,13 @@ pub(crate) struct Wheel {
     #[arg(long, value_enum, default_value_t = Profile::Release)]
     pub(super) profile: Profile,
     /// Which RocksDB to link. `system` reuses the build of the demo. `bundled` is the build of
-    /// `cargo xtask dist`, for releases and for a server with data that matters
+    /// `cargo xtask dist`, for releases, for older distributions and for a server with data that
+    /// matters
     #[arg(long, value_enum, default_value_t = RocksDb::System)]
     rocksdb: RocksDb,
+    /// The Python version to build for
+    #[arg(long, value_enum, default_value_t = Python::From311)]
+    pub(super) python: Python,
 }
 
 impl Wheel {
@@ -57,7 +68,8 @@ impl Wheel {
         let output = workspace::members()?.target_directory.join("dist");
         let output = output.as_std_path();
         files::create_dir(output)?;
-        for outdated in wheels_in(output)? {
+        let is_replaced = |other: &PathBuf| other.to_string_lossy().contains(self.python.tags());
+        for outdated in wheels_in(output)?.into_iter().filter(is_replaced) {
             fs::remove_file(&outdated)
                 .with_context(|| format!("cannot remove {}", outdated.display()))?;
         }
@@ -103,15 +115,23 @@ impl Wheel {
         self.stage(dirs, bin_dir, &staging)?;
 
         let output = staging.join("dist");
-        let build = Cmd::new(maturin.bin_dir().join("maturin"))
+        let tag = self.glibc().map(glibc::Version::manylinux_tag);
+        let mut build = Cmd::new(maturin.bin_dir().join("maturin"))
             .words("build --locked --strip --compression-level 9 --auditwheel skip --compatibility")
-            .arg(platform_tag())
+            .arg(tag.as_deref().unwrap_or("linux"))
             .args(self.cargo_flags()?)
-            .arg("--interpreter")
-            .arg(maturin.interpreter())
             .arg("--out")
             .arg(&output)
             .current_dir(&staging);
+        build = match self.python {
+            Python::From311 => build.arg("--interpreter").arg(maturin.interpreter()),
+            Python::Only310 => build
+                .words("--no-default-features --interpreter")
+                .arg(Environment::with_python_310(dirs)?.interpreter()),
+        };
+        if self.rocksdb == RocksDb::Bundled {
+            build = Zig::install()?.apply(build.args(["--zig", "--target", &Zig::target()]));
+        }
         build::with_progress(dirs.apply(build), &Vec::new())?;
         let wheel = wheels_in(&output)?.pop();
         wheel.with_context(|| format!("maturin wrote no wheel to {}", output.display()))
@@ -149,7 +169,9 @@ impl Wheel {
             for program in PROGRAMS {
                 let staged = scripts.join(program);
                 dist::stage_binary(&bin_dir.join(program), &staged)?;
-                check_shared_libraries(&staged)?;
+                if let Some(version) = self.glibc() {
+                    version.check(&staged)?;
+                }
             }
         }
 
@@ -172,43 +194,18 @@ impl Wheel {
         files::write(&staging.join("pyproject.toml"), &project)
     }
 
+    /// Returns the glibc that the wheel needs. maturin would derive an older one, because it
+    /// inspects the module but not the binaries.
+    fn glibc(&self) -> Option<glibc::Version> {
+        match self.rocksdb {
+            RocksDb::Bundled => Some(glibc::OLDEST),
+            RocksDb::System => glibc::Version::of_this_machine(),
+        }
+    }
+
     fn may_link_system_rocksdb(&self) -> bool {
         self.rocksdb == RocksDb::System && rocksdb::is_system_selected()
     }
-}
-
-/// Returns the platform tag for this machine's glibc, which is sufficient for everything that runs
-/// here. maturin would derive an older one, because it inspects the module but not the binaries.
-fn platform_tag() -> String {
-    let version = Cmd::new("getconf").arg("GNU_LIBC_VERSION").read();
-    manylinux_tag(&version.unwrap_or_default()).unwrap_or_else(|| "linux".to_owned())
-}
-
-fn manylinux_tag(glibc_version: &str) -> Option<String> {
-    let mut numbers = glibc_version.trim().strip_prefix("glibc ")?.split('.');
-    Some(format!("manylinux_{}_{}", numbers.next()?, numbers.next()?))
-}
-
-/// Fails if `binary` needs a shared library that the platform tag does not cover.
-fn check_shared_libraries(binary: &Path) -> Result<()> {
-    let headers = Cmd::new("objdump").arg("--private-headers").arg(binary);
-    if let Some(library) = foreign_library(&headers.read()?) {
-        bail!(
-            "{} needs the shared library {library}, which other machines may not have; link it \
-             statically, for example with `--rocksdb bundled`",
-            binary.display()
-        );
-    }
-    Ok(())
-}
-
-/// Returns the first library in the output of objdump that is not in [`SYSTEM_LIBRARIES`].
-fn foreign_library(headers: &str) -> Option<&str> {
-    let lines = headers.lines();
-    let needed = lines.filter_map(|line| line.trim().strip_prefix("NEEDED"));
-    needed
-        .map(str::trim)
-        .find(|library| !SYSTEM_LIBRARIES.iter().any(|ok| library.starts_with(ok)))
 }
 
 /// Returns the TOML document `text` with `lines` added at the start of `table`.
@@ -222,26 +219,4 @@ fn wheels_in(dir: &Path) -> Result<Vec<PathBuf>> {
     let files = files::list(dir)?.into_iter();
     let wheels = files.filter(|file| file.extension().is_some_and(|suffix| suffix == "whl"));
     Ok(wheels.map(|file| dir.join(file)).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_glibc_has_a_manylinux_tag() {
-        assert_eq!(manylinux_tag("glibc 2.36\n").unwrap(), "manylinux_2_36");
-        assert_eq!(manylinux_tag("glibc 2.41.9000").unwrap(), "manylinux_2_41");
-        assert_eq!(manylinux_tag(""), None);
-    }
-
-    #[test]
-    fn a_shared_rocksdb_is_detected() {
-        let portable = "Dynamic Section:\n  NEEDED     libm.so.6\n  NEEDED     libc.so.6\n";
-        assert_eq!(foreign_library(portable), None);
-        for library in ["librocksdb.so.7.8", "libcrypto.so.3"] {
-            let headers = format!("{portable}  NEEDED     {library}\n");
-            assert_eq!(foreign_library(&headers), Some(library));
-        }
-    }
 }

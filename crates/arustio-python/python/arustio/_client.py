@@ -13,12 +13,15 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal, Self, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 
 from arustio import _native
 from arustio._file import BinaryReader, BinaryWriter, RawReader, TextWriter
 from arustio._progress import ProgressBar, is_interactive
-from arustio._types import Buffer, ClientStats, FileInfo, LoadReport, byte_view
+from arustio._types import Buffer, ClientStats, FileInfo, LoadReport, add_note, byte_view
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 StrPath: TypeAlias = str | os.PathLike[str]
 
@@ -593,7 +596,7 @@ class Client:
                 if callable(progress):
                     progress(done, total)
         if first_error is not None:
-            first_error.add_note(f"{failures} of {counts[0]} files could not be loaded")
+            add_note(first_error, f"{failures} of {counts[0]} files could not be loaded")
             raise first_error
         return LoadReport._make(counts)
 

@@ -8,9 +8,12 @@ import functools
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any
 
 from fsspec.asyn import get_loop
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 # The number of calls that run concurrently. They wait without the GIL, and asyncio's own limit of
 # four threads more than there are cores would not hide the latency of a store.

@@ -14,9 +14,11 @@ import tempfile
 import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from typing_extensions import Self
+
     from arustio import Client
 
 # Runs the server until stdin is closed, then stops it and removes the temporary directory ($1).

@@ -1,4 +1,4 @@
-"""The results of client methods, and the conversion of buffer arguments."""
+"""The results of client methods, and helpers for their arguments and errors."""
 
 from __future__ import annotations
 
@@ -88,3 +88,8 @@ def byte_view(data: Buffer, *, writable: bool = False) -> memoryview:
     if view.c_contiguous and view.nbytes:
         return view.cast("B")
     return memoryview(bytearray(view.tobytes()))
+
+
+def add_note(error: BaseException, note: str) -> None:
+    """Does what `BaseException.add_note` does. Python 3.10 lacks it, and does not print notes."""
+    vars(error).setdefault("__notes__", []).append(note)

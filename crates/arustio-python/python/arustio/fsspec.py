@@ -27,7 +27,7 @@ import warnings
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from glob import has_magic
 from typing import Any
 
@@ -45,6 +45,7 @@ from arustio._client import _SERVER_PREFIX, _exit_hooks
 from arustio._coroutines import Coroutines
 from arustio._native import Cancellation
 from arustio._s3_options import IGNORED_OPTIONS, copy_options, request_options, to_native
+from arustio._types import add_note
 
 __all__ = ["ArustioFileSystem"]
 
@@ -232,7 +233,7 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         info = self.info(path, **kwargs)
         if info["type"] == "directory":
             raise _error(errno.EISDIR, path)
-        return datetime.fromtimestamp(info["mtime"], UTC)
+        return datetime.fromtimestamp(info["mtime"], timezone.utc)
 
     def ukey(self, path: str) -> str:
         """Returns a hash that changes whenever the file's contents do."""
@@ -1022,7 +1023,7 @@ class _Writer(io.BufferedIOBase):
         options: Any,
     ) -> None:
         self.fs, self.path, self.mode, self.autocommit = fs, path, mode, autocommit
-        self._exception_at_open = sys.exception()
+        self._exception_at_open = sys.exc_info()[1]
         self._key = client, absolute = fs._resolve(path)
         file = client._create(absolute, mode[0], options=options)
         self._stream = compr[codec](file, mode="w") if codec else file
@@ -1056,7 +1057,7 @@ class _Writer(io.BufferedIOBase):
         if (error := _exception_in_exit(self._exception_at_open)) is not None:
             self._fail(error)
             message = f"{self.path} was discarded, because it was closed during {error!r:.100}"
-            error.add_note(message)
+            add_note(error, message)
             with contextlib.suppress(RuntimeWarning):
                 warnings.warn(message, RuntimeWarning, stacklevel=2)
             raise error
@@ -1188,7 +1189,7 @@ def _exception_in_exit(unrelated: BaseException | None) -> BaseException | None:
     `__exit__`, so only the interpreter's state shows that the write has failed. An exception that
     is merely being handled does not count: `except KeyError: file.close()` is a success.
     """
-    error = sys.exception()
+    error = sys.exc_info()[1]
     if error is unrelated or not any(
         dis.opname[frame.f_code.co_code[frame.f_lasti]] == "WITH_EXCEPT_START"
         for frame, _ in traceback.walk_tb(error.__traceback__ if error else None)
@@ -1378,7 +1379,7 @@ def _details(name: str, entry: arustio.FileInfo) -> dict[str, Any]:
     if not entry.is_dir:
         details["ETag"] = f'"{entry.etag}"'
         details["LastModified"] = datetime.fromtimestamp(
-            min(max(entry.mtime, 0), _MAX_TIMESTAMP), UTC
+            min(max(entry.mtime, 0), _MAX_TIMESTAMP), timezone.utc
         )
     return details
 

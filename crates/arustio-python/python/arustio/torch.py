@@ -22,7 +22,7 @@ import weakref
 import zlib
 from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import IO, Any, NamedTuple, Self, cast
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 import torch.distributed
@@ -30,6 +30,9 @@ import torch.utils.data
 
 from arustio import Client, FileInfo, connect
 from arustio._client import split_url
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 __all__ = ["Dataset", "IterableDataset", "Sample", "TarDataset"]
 
@@ -281,7 +284,7 @@ class _ShardedDataset(torch.utils.data.IterableDataset[Any]):
     def _random(self, *inputs: int) -> int:
         """Returns 63 bits that depend only on the seed and `inputs`, so no state must be saved."""
         text = " ".join(str(int(number)) for number in (self._options["seed"], *inputs))
-        return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest()) >> 1
+        return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
     def _assigned_files(self, epoch: int, count: int) -> torch.Tensor:
         """Returns this worker's share of the indexes of the first `count` files of an epoch."""

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 
-use crate::python::Dirs;
-use crate::python::environment::Environment;
+use crate::environment::{Dirs, Environment};
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, find_program};
 use crate::{apt, files};

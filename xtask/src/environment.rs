@@ -1,4 +1,4 @@
-//! Creates the Python environments that hold maturin and the test dependencies.
+//! Creates the Python environments that hold build tools and the test dependencies.
 //!
 //! Every version is pinned, so an environment is reused until its specification changes.
 
@@ -7,22 +7,55 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-use super::Dirs;
 use crate::shell::{Cmd, conda_create};
+use crate::workspace::{self, PYTHON_DIR};
 use crate::{files, setup};
 
 /// PyTorch comes from conda-forge, because PyPI has only the CUDA build of several gigabytes.
 const CONDA_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 pip";
 
+/// The directories in which a Python project is built.
+pub(crate) struct Dirs {
+    pub(crate) package: PathBuf,
+    /// For the results of this checkout.
+    pub(crate) target: PathBuf,
+    /// For compiled dependencies and installed tools, which CI retains between clones.
+    pub(crate) build: PathBuf,
+}
+
+impl Dirs {
+    pub(crate) fn new() -> Result<Self> {
+        Self::of(PYTHON_DIR, "python")
+    }
+
+    /// Returns the directories of the Python project in `package`, whose output goes into
+    /// subdirectories called `name`.
+    pub(crate) fn of(package: &str, name: &str) -> Result<Self> {
+        Ok(Self {
+            package: workspace::root()?.join(package),
+            target: workspace::target_dir()?.join(name),
+            build: workspace::build_dir()?.join(name),
+        })
+    }
+
+    /// Makes `command`, which runs cargo on the crate, use these directories.
+    pub(crate) fn apply(&self, command: Cmd) -> Cmd {
+        command.quiet_env(&[
+            ("CARGO_TARGET_DIR".into(), self.target.clone().into()),
+            ("CARGO_BUILD_BUILD_DIR".into(), self.build.clone().into()),
+        ])
+    }
+}
+
 /// A virtual environment or a conda environment.
-pub(super) struct Environment {
+pub(crate) struct Environment {
     dir: PathBuf,
 }
 
 impl Environment {
     /// Replaces `dir` with a virtual environment that contains only `wheel`, and can also import the
     /// packages of this one.
-    pub(super) fn with_wheel(&self, wheel: &Path, dir: PathBuf) -> Result<Self> {
+    pub(crate) fn with_wheel(&self, wheel: &Path, dir: PathBuf) -> Result<Self> {
         let create = self.python().words("-I -m venv --clear").arg(&dir);
         create.print_and_run()?;
         let venv = Self { dir };
@@ -33,20 +66,26 @@ impl Environment {
     }
 
     /// Returns a virtual environment with the packages of `requirements/NAME.txt`.
-    pub(super) fn with_requirements(dirs: &Dirs, name: &str) -> Result<Self> {
+    pub(crate) fn with_requirements(dirs: &Dirs, name: &str) -> Result<Self> {
         let python = setup::ensure_python()?;
         let create = Cmd::new(python).words("-I -m venv");
         Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
     }
 
     /// Returns a conda environment with PyTorch and the packages of `requirements/NAME.txt`.
-    pub(super) fn with_pytorch(dirs: &Dirs, name: &str) -> Result<Self> {
+    pub(crate) fn with_pytorch(dirs: &Dirs, name: &str) -> Result<Self> {
         let create = conda_create(CONDA_PACKAGES)?;
         Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
     }
 
+    /// Returns a conda environment with Python 3.10 and the packages of `requirements/py310.txt`.
+    pub(crate) fn with_python_310(dirs: &Dirs) -> Result<Self> {
+        let create = conda_create("python=3.10 pip")?;
+        Self::cached(dirs, "py310", &create, Some(requirements(dirs, "py310")))
+    }
+
     /// Returns a conda environment with only `packages`, which are separated by spaces.
-    pub(super) fn with_programs(dirs: &Dirs, name: &str, packages: &str) -> Result<Self> {
+    pub(crate) fn with_programs(dirs: &Dirs, name: &str, packages: &str) -> Result<Self> {
         Self::cached(dirs, name, &conda_create(packages)?, None)
     }
 
@@ -87,20 +126,20 @@ impl Environment {
     }
 
     /// Returns a `pip install` command that installs only the packages that are added to it.
-    pub(super) fn pip_install(&self) -> Cmd {
+    pub(crate) fn pip_install(&self) -> Cmd {
         self.python()
             .words("-I -m pip install --quiet --disable-pip-version-check --no-deps")
             .words("--root-user-action=ignore")
     }
 
     /// Makes the packages of `other` importable here, after this environment's own.
-    pub(super) fn add_packages_of(&self, other: &Self) -> Result<()> {
+    pub(crate) fn add_packages_of(&self, other: &Self) -> Result<()> {
         let line = format!("{}\n", other.site_packages()?.display());
         files::write(&self.site_packages()?.join("dependencies.pth"), &line)
     }
 
     /// Checks the format and the lints of the Python files in `dir` with this environment's ruff.
-    pub(super) fn lint(&self, dir: &Path) -> Result<()> {
+    pub(crate) fn lint(&self, dir: &Path) -> Result<()> {
         for verb in ["format --check", "check"] {
             let ruff = Cmd::new(self.bin_dir().join("ruff")).words(verb);
             ruff.arg("--no-cache").current_dir(dir).print_and_run()?;
@@ -108,19 +147,19 @@ impl Environment {
         Ok(())
     }
 
-    pub(super) fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    pub(super) fn bin_dir(&self) -> PathBuf {
+    pub(crate) fn bin_dir(&self) -> PathBuf {
         self.dir.join("bin")
     }
 
-    pub(super) fn interpreter(&self) -> PathBuf {
+    pub(crate) fn interpreter(&self) -> PathBuf {
         self.bin_dir().join("python")
     }
 
-    pub(super) fn python(&self) -> Cmd {
+    pub(crate) fn python(&self) -> Cmd {
         Cmd::new(self.interpreter())
     }
 
