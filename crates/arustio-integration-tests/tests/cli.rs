@@ -27,5 +27,6 @@ mod store_credentials;
 mod traffic;
 mod trees;
 mod untrusted_peers;
+mod upgrades;
 mod users;
 mod web_stores;

@@ -119,6 +119,12 @@ pub struct KeyFile {
     pub may_generate: bool,
 }
 
+/// The only part of `node.json` that every format has.
+#[derive(Deserialize)]
+struct NodeFileHeader {
+    format: u32,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct NodeFile {
     format: u32,
@@ -510,18 +516,19 @@ fn load_node_file(dir: &Path) -> Result<NodeFile, ServerError> {
     let Some(text) = text else {
         return create_node_file(&path);
     };
-    let node: NodeFile = serde_json::from_str(&text).map_err(|error| {
+    let corrupt = |error: serde_json::Error| {
         let reason = format!("cannot parse the file ({error}); restore it from a backup");
         ServerError::data_file(&path, reason)
-    })?;
-    if node.format != FORMAT_VERSION {
+    };
+    let NodeFileHeader { format } = serde_json::from_str(&text).map_err(corrupt)?;
+    if format != FORMAT_VERSION {
         return Err(ServerError::UnsupportedFormat {
             path: dir.to_owned(),
-            found: node.format,
+            found: format,
             supported: FORMAT_VERSION,
         });
     }
-    Ok(node)
+    serde_json::from_str(&text).map_err(corrupt)
 }
 
 /// Creates `node.json` with a new instance ID, for a directory that is not part of a cluster yet.

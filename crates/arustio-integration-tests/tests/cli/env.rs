@@ -245,11 +245,17 @@ impl TestEnv {
 
     /// Kills the server and restarts it on the same data directory.
     pub(crate) async fn crash(&mut self) {
-        self.server.take().unwrap().kill().await.unwrap();
+        self.kill().await;
         self.start_again().await;
     }
 
-    async fn start_again(&mut self) {
+    /// Kills the server.
+    pub(crate) async fn kill(&mut self) {
+        self.server.take().unwrap().kill().await.unwrap();
+    }
+
+    /// Starts a server on the data directory, after [`kill`](Self::kill).
+    pub(crate) async fn start_again(&mut self) {
         let server = start_server(&self.path("data"), self.settings).await;
         self.server = Some(server.process);
         self.address = server.grpc;
