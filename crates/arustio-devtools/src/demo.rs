@@ -1,83 +1,61 @@
-//! The demo: Arustio's main use case, with real processes and real data.
+//! The demo: several readers of the same data, with and without Arustio's shared cache.
 //!
-//! [`run`] starts an S3 server and `arustio-server`, and mounts a bucket and a local directory. It
-//! then writes and lists files, reads them with a cold and a warm cache, and verifies their
-//! checksums. Each step is one row of a table. A second table compares the reads with reading the
-//! same data directly from the store.
+//! [`run`] starts an S3 server with the latency and bandwidth of a cloud store, and
+//! `arustio-server`. Concurrent readers then read a large file and a directory of small files three
+//! times: directly, with a cold cache and with a warm one. Every pass has new clients, so only the
+//! server's cache carries over. The result is one table.
 //!
-//! All steps use the CLI, except the reads of the large file. Those use the library and checksum
-//! the data as it arrives, because writing a local copy takes several times as long as a warm read.
-//!
-//! The first step that fails ends the run with an error. Times and request counts are only
-//! reported, never checked.
+//! The run fails if a byte is wrong, or if the store has sent more than it should. Times are only
+//! reported.
 
-mod comparison;
-pub(crate) mod data;
-mod direct;
+mod data;
+mod readers;
 mod table;
 
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::num::NonZeroU64;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use arustio_client::ClientConfig;
 use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
-    self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, RunningS3, S3Choice, SECRET_KEY,
-    StoreLink,
+    self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, SECRET_KEY, StoreLink,
 };
-use futures::TryStreamExt as _;
-use object_store::ObjectStoreExt;
-use object_store::path::Path as ObjectPath;
-use serde_json::{Value, json};
+use arustio_types::ByteSize;
+use tokio::task::JoinSet;
 
-use self::comparison::{Comparison, Download};
-use self::table::{Row, Table};
+use self::data::DataSet;
+use self::readers::CONCURRENT_FILES;
+use self::table::{Route, Row, Traffic};
 
 /// Options for the demo.
 #[derive(Debug, Clone)]
 pub struct DemoOptions {
     /// The directory that contains `arustio`, `arustio-server` and `fake-s3`.
     pub bin_dir: PathBuf,
-    /// Whether to use a 64 MiB file and 300 small files instead of 1 GiB and 3,000.
+    /// Whether to use an eighth of the data.
     pub small: bool,
-    /// The S3 server to use.
-    pub s3: S3Choice,
     /// Whether to leave the servers running after a successful run.
     pub keep: bool,
 }
 
 const BUCKET: &str = "demo-bucket";
-/// The latency that the built-in S3 server adds to every response, which is typical of a cloud
-/// object store.
+const MOUNT: &str = "/data";
+const READERS: u64 = 4;
+/// The latency of every response. AWS's "Best practices design patterns: optimizing Amazon S3
+/// performance" gives "tens of milliseconds" as the median for small requests.
 const STORE_LATENCY: Duration = Duration::from_millis(30);
-/// The number of small files that are downloaded concurrently, both directly and through Arustio.
-const CONCURRENT_FILES: usize = 16;
-
-/// The demo's running servers, CLI and temporary directory.
-struct Fixture {
-    dir: tempfile::TempDir,
-    cli: ArustioCommand,
-    store: RunningS3,
-    s3: Process,
-    server: Process,
-}
-
-/// The checksums of the generated data.
-struct Checksums {
-    /// CRC-32C, which is fast enough to compute during a timed read.
-    big: u32,
-    /// SHA-256.
-    tree: String,
-}
-
-/// How a download reaches the data.
-#[derive(Clone, Copy)]
-enum Route {
-    Direct,
-    /// Through Arustio. The string describes the state of the cache.
-    Arustio(&'static str),
-}
+/// The bandwidth of each connection to the store. The same paper advises one connection for every
+/// 85 to 90 MB/s.
+const CONNECTION_BYTES_PER_SECOND: u64 = 90_000_000;
+/// The cache holds all data on any machine, and a stall of a few seconds does not make the server
+/// send readers to the store.
+const SERVER_SETTINGS: &[(&str, &str)] = &[
+    ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "1GiB"),
+    ("ARUSTIO_BLOCK__FILL__LEASE", "60s"),
+    ("ARUSTIO_METADATA__NODES__EXPIRY", "60s"),
+];
 
 /// Runs the demo and prints its results.
 ///
@@ -85,15 +63,73 @@ enum Route {
 /// directory.
 pub async fn run(options: DemoOptions) -> Result<()> {
     let fixture = Fixture::start(&options).await?;
-    let mut table = Table::default();
-    let result = run_steps(&fixture, &options, &mut table).await;
-    println!("{table}");
-    let result = result.map(|comparison| println!("\n{comparison}"));
+    let result = compare(&fixture, if options.small { 8 } else { 1 }).await;
     if options.keep && result.is_ok() {
-        return fixture.leave_running();
+        fixture.leave_running();
+        return Ok(());
     }
-    fixture.stop().await?;
-    result
+    let stopped = fixture.stop().await;
+    result.and(stopped)
+}
+
+/// Measures each route with the data sets divided by `divisor`, prints the table and checks it.
+async fn compare(fixture: &Fixture, divisor: u64) -> Result<()> {
+    let large_file = DataSet {
+        dir: "large",
+        files: 1,
+        file_size: ByteSize::mib(512 / divisor),
+    };
+    let small_files = DataSet {
+        dir: "small",
+        files: 2_000 / divisor,
+        file_size: ByteSize(64 << 10),
+    };
+    let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
+    for data_set in [large_file, small_files] {
+        eprintln!("uploading {} to the store", data_set.label());
+        data_set.upload(&store).await?;
+    }
+    fixture.mount().await?;
+    let mut rows = Vec::new();
+    for data_set in [large_file, small_files] {
+        for route in [Route::Direct, Route::Cold, Route::Warm] {
+            let step = format!("reading {}: {}", data_set.label(), route.label());
+            eprintln!("{step}");
+            rows.push(fixture.measure(data_set, route).await.context(step)?);
+        }
+    }
+    print_report(&rows);
+    rows.iter().try_for_each(|row| row.check(READERS))
+}
+
+fn print_report(rows: &[Row]) {
+    let config = ClientConfig::default().read;
+    println!(
+        "
+{READERS} readers each read and verify all of the data, concurrently.
+The store is a simulated S3 with {latency} ms of latency and {rate} MB/s per connection,
+after AWS's guidance for Amazon S3. Its total bandwidth is not limited.
+
+{table}
+
+Each reader reads {parallel} ranges of {part} or {CONCURRENT_FILES} small files at a time.
+The store, the cache and the readers share this machine's CPUs. Warm reads come from
+its memory; from another host, they would be limited by the network.",
+        latency = STORE_LATENCY.as_millis(),
+        rate = CONNECTION_BYTES_PER_SECOND / 1_000_000,
+        table = table::render(rows),
+        parallel = config.parallel,
+        part = config.part.human(),
+    );
+}
+
+/// The demo's running servers, CLI and temporary directory.
+struct Fixture {
+    dir: tempfile::TempDir,
+    cli: ArustioCommand,
+    store: BuiltinS3Endpoints,
+    s3: Process,
+    server: Process,
 }
 
 impl Fixture {
@@ -102,52 +138,96 @@ impl Fixture {
             .prefix("arustio-demo-")
             .tempdir()
             .context("cannot create a temporary directory")?;
-        let s3_data = dir.path().join("s3");
-        let (s3, store) = start_store(options, &s3_data).await?;
-        let endpoint = &store.endpoint;
-        let server =
-            ServerProcess::start(&options.bin_dir, &dir.path().join("server"), &[]).await?;
-        let address = server.grpc;
+        let link = StoreLink {
+            delay: STORE_LATENCY,
+            bytes_per_second: NonZeroU64::new(CONNECTION_BYTES_PER_SECOND),
+        };
+        let (s3, store) = processes::start_builtin_s3(&options.bin_dir, BUCKET, link).await?;
+        let data = dir.path().join("server");
+        let server = ServerProcess::start(&options.bin_dir, &data, SERVER_SETTINGS).await?;
         eprintln!(
-            "started an S3 server at {endpoint} and an Arustio server (metadata and \
-                   cache) at {address}"
+            "started an S3 server at {} and an Arustio server at {}",
+            store.endpoint, server.grpc
         );
-        let cli = ArustioCommand::new(&options.bin_dir, &address, dir.path());
         Ok(Self {
+            cli: ArustioCommand::new(&options.bin_dir, &server.grpc, dir.path()),
             dir,
-            cli,
             store,
             s3,
             server: server.process,
         })
     }
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+    async fn mount(&self) -> Result<()> {
+        let endpoint = format!("endpoint={}", self.store.endpoint);
+        let uri = format!("s3://{BUCKET}");
+        let access = format!("access_key_id={ACCESS_KEY}");
+        let secret = format!("secret_access_key={SECRET_KEY}");
+        let options = ["-o", &access, "-o", &secret, "-o", &endpoint];
+        let command = [&["fs", "mount", MOUNT, &uri], &options[..]].concat();
+        self.cli.output(&command).await.map(drop)
     }
 
-    fn leave_running(self) -> Result<()> {
-        let Self {
-            dir,
-            cli,
-            store,
-            s3,
-            server,
-        } = self;
-        let endpoint = store.endpoint;
-        let pids = [s3.detach(), server.detach()];
-        println!("The servers are still running. To connect:");
-        println!("  export ARUSTIO_SERVER={}", cli.server());
-        println!("  {} fs list", cli.program().display());
+    /// Runs all readers on `data_set`. The time includes connecting and listing.
+    async fn measure(&self, data_set: DataSet, route: Route) -> Result<Row> {
+        let before = self.traffic().await?;
+        let started = Instant::now();
+        let mut tasks = JoinSet::new();
+        for _ in 0..READERS {
+            if route == Route::Direct {
+                let store = processes::bucket(&self.store.endpoint, BUCKET)?;
+                tasks.spawn(readers::read_directly(store, data_set));
+            } else {
+                let address = self.cli.server().to_owned();
+                tasks.spawn(readers::read_through_arustio(address, MOUNT, data_set));
+            }
+        }
+        while let Some(verified) = tasks.join_next().await {
+            let verified = verified??;
+            let size = data_set.bytes();
+            ensure!(verified == size, "a reader got {verified} of {size} bytes");
+        }
+        let elapsed = started.elapsed();
+        let after = self.traffic().await?;
+        Ok(Row {
+            data_set,
+            route,
+            elapsed,
+            traffic: Traffic {
+                requests: after.requests - before.requests,
+                object_bytes: after.object_bytes - before.object_bytes,
+            },
+        })
+    }
+
+    /// Returns what the store has served since it started.
+    async fn traffic(&self) -> Result<Traffic> {
+        let stats = processes::stats(&self.store.stats).await?;
+        let operations = stats["operations"].as_object();
+        let mut traffic = Traffic::default();
+        for (name, counters) in operations.context("the store reports no operations")? {
+            let counter = |key| counters[key].as_u64().context(key);
+            traffic.requests += counter("requests")?;
+            if name == "GetObject" {
+                traffic.object_bytes += counter("bytes_out")?;
+            }
+        }
+        Ok(traffic)
+    }
+
+    fn leave_running(self) {
+        let endpoint = self.store.endpoint;
+        println!("\nThe servers are still running. To connect:");
+        println!("  export ARUSTIO_SERVER={}", self.cli.server());
+        println!("  {} fs ls {MOUNT}", self.cli.program().display());
         println!("The S3 endpoint is {endpoint} (access key {ACCESS_KEY}, bucket {BUCKET}).");
         println!("To stop the servers and delete their data:");
         println!(
             "  kill {} {} && rm -r {}",
-            pids[0],
-            pids[1],
-            dir.keep().display()
+            self.s3.detach(),
+            self.server.detach(),
+            self.dir.keep().display()
         );
-        Ok(())
     }
 
     async fn stop(self) -> Result<()> {
@@ -160,281 +240,4 @@ impl Fixture {
             .close()
             .context("cannot remove the temporary directory")
     }
-}
-
-async fn start_store(options: &DemoOptions, data: &Path) -> Result<(Process, RunningS3)> {
-    match options.s3 {
-        S3Choice::Builtin => {
-            let link = StoreLink {
-                delay: STORE_LATENCY,
-                bytes_per_second: None,
-            };
-            let (s3, endpoints) =
-                processes::start_builtin_s3(&options.bin_dir, BUCKET, link).await?;
-            Ok((s3, endpoints.into()))
-        }
-        S3Choice::Minio => {
-            let host = ProcessHost::loopback();
-            processes::start_s3_in(&host, options.s3, &options.bin_dir, data, BUCKET).await
-        }
-    }
-}
-
-/// Generates the test data, runs the demo's steps in order, and returns the comparison of reads.
-async fn run_steps(
-    fixture: &Fixture,
-    options: &DemoOptions,
-    table: &mut Table,
-) -> Result<Comparison> {
-    let (big_bytes, files) = if options.small {
-        (64 << 20, 300)
-    } else {
-        (1 << 30, 3_000)
-    };
-    eprintln!(
-        "generating test data: one large file ({}) and {files} small files",
-        format_bytes(big_bytes)
-    );
-    let big = fixture.path("big.bin");
-    let tree = fixture.path("tree");
-    let checksums = Checksums {
-        big: data::write_big(&big, big_bytes, 42)?,
-        tree: data::write_tree(&tree, files, 43)?,
-    };
-
-    mount(fixture, table).await?;
-    write(fixture, table, &big, &tree).await?;
-    read_external_object(fixture, table).await?;
-    let direct = download(fixture, table, Route::Direct, &checksums).await?;
-    let cold = download(fixture, table, Route::Arustio("cold cache"), &checksums).await?;
-    let warm = download(fixture, table, Route::Arustio("warm cache"), &checksums).await?;
-    copy_to_local_mount(fixture, table, &checksums.tree).await?;
-    rename_and_remove(fixture, table).await?;
-
-    let store = match options.s3 {
-        S3Choice::Builtin => format!("a store with {} ms of latency", STORE_LATENCY.as_millis()),
-        S3Choice::Minio => "MinIO, with no added latency".to_owned(),
-    };
-    let title = format!(
-        "Downloading {files} small files ({CONCURRENT_FILES} at a time) and streaming one file of \
-         {} from {store}:",
-        format_bytes(big_bytes)
-    );
-    Ok(Comparison {
-        title,
-        direct,
-        cold,
-        warm,
-    })
-}
-
-async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
-    let endpoint = format!("endpoint={}", fixture.store.endpoint);
-    let uri = format!("s3a://{BUCKET}");
-    let access = format!("access_key_id={ACCESS_KEY}");
-    let secret = format!("secret_access_key={SECRET_KEY}");
-    let options = ["-o", &access, "-o", &secret, "-o", &endpoint];
-    let command = [&["fs", "mount"], &options[..], &["/data", &uri]].concat();
-    step(fixture, table, "mount S3 bucket at /data", &command).await?;
-    let local = fixture.path("local-ufs");
-    std::fs::create_dir_all(&local)?;
-    let uri = format!("file://{}", local.display());
-    let command = ["fs", "mount", "/local", &uri];
-    step(fixture, table, "mount local directory at /local", &command).await?;
-    // Write to the bucket without caching, so that the first read is a cache miss.
-    let command = ["fs", "set-conf", "/data", "write.type=THROUGH"];
-    fixture.cli.run(&command).await.map(drop)
-}
-
-async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
-    let big = path_str(big);
-    let tree = path_str(tree);
-    let command = ["fs", "copy-from-local", big, "/data/big.bin"];
-    step(fixture, table, "write large file to S3", &command).await?;
-    let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];
-    step(fixture, table, "write small files to S3", &command).await?;
-    let command = ["fs", "ls", "-R", "/data"];
-    step(fixture, table, "list all files", &command)
-        .await
-        .map(drop)
-}
-
-/// Writes an object directly to the bucket, and checks that Arustio can read it after a sync.
-async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()> {
-    let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
-    let key = ObjectPath::from("from-outside/hello.txt");
-    let content = b"written to the bucket by another client\n".to_vec();
-    store.put(&key, content.clone().into()).await?;
-    // A cached listing can be up to a minute old, so refresh it explicitly.
-    let command = ["fs", "sync", "/data"];
-    step(fixture, table, "refresh metadata from S3", &command).await?;
-    let started = Instant::now();
-    let output = fixture
-        .cli
-        .output(&["fs", "cat", "/data/from-outside/hello.txt"])
-        .await?;
-    ensure!(
-        output == content,
-        "the object that was written directly to S3 has different \
-                               contents when read through Arustio"
-    );
-    let row = Row::timed("read file added directly to S3", started.elapsed());
-    table.add(row.bytes(content.len() as u64));
-    Ok(())
-}
-
-/// Streams the large file, downloads the small files to the local disk, and verifies all of them.
-async fn download(
-    fixture: &Fixture,
-    table: &mut Table,
-    route: Route,
-    checksums: &Checksums,
-) -> Result<Download> {
-    let tree = fixture.path("tree-copy");
-    let name = match route {
-        Route::Direct => "direct",
-        Route::Arustio(cache) => cache,
-    };
-    let big_label = format!("read large file ({name})");
-    let tree_label = format!("read small files ({name})");
-    let before = fixture.store.requests().await?;
-    let started = Instant::now();
-    let read = checksum_large_file(fixture, route).await;
-    let large_file = started.elapsed();
-    let (checksum, summary) = read.with_context(|| format!("step {big_label:?} failed"))?;
-    table.add(Row::timed(&big_label, large_file).summary(&summary));
-    let small_files = match route {
-        Route::Direct => {
-            let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
-            let read_tree = direct::download_tree(&store, "tree", &tree, CONCURRENT_FILES);
-            direct_step(table, &tree_label, read_tree).await?
-        }
-        Route::Arustio(_) => {
-            let threads = format!("--threads={CONCURRENT_FILES}");
-            let read_tree = [
-                "fs",
-                "copy-to-local",
-                "-r",
-                &threads,
-                "/data/tree",
-                path_str(&tree),
-            ];
-            step(fixture, table, &tree_label, &read_tree).await?
-        }
-    };
-    let after = fixture.store.requests().await?;
-    verify_checksum(checksum, checksums.big, &big_label)?;
-    verify_checksum(&data::tree_checksum(&tree)?, &checksums.tree, &tree_label)?;
-    std::fs::remove_dir_all(&tree)?;
-    let requests = before
-        .zip(after)
-        .map(|(before, after)| after.since(&before).total());
-    Ok(Download {
-        small_files,
-        large_file,
-        requests,
-    })
-}
-
-/// Connects, reads every byte of the large file, and returns its CRC-32C and a summary in the
-/// CLI's format.
-async fn checksum_large_file(fixture: &Fixture, route: Route) -> Result<(u32, Value)> {
-    if let Route::Direct = route {
-        let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
-        return Ok((direct::checksum_file(&store, "big.bin").await?, Value::Null));
-    }
-    let client = arustio_client::connect(fixture.cli.server()).await?;
-    let reader = client.open("/data/big.bin").await?;
-    let mut chunks = reader.stream(0..u64::MAX);
-    let mut checksum = 0;
-    while let Some(chunk) = chunks.try_next().await? {
-        checksum = crc32c::crc32c_append(checksum, &chunk);
-    }
-    let stats = reader.stats();
-    let summary = json!({
-        "bytes": reader.status().size,
-        "ufs_requests": stats.ufs_requests,
-        "cache_bytes": stats.cache_bytes,
-    });
-    // This waits for the cache fills, so they count toward the time of a cold read.
-    client.close().await?;
-    Ok((checksum, summary))
-}
-
-async fn copy_to_local_mount(
-    fixture: &Fixture,
-    table: &mut Table,
-    tree_checksum: &str,
-) -> Result<()> {
-    let command = ["fs", "cp", "-r", "/data/tree", "/local/tree"];
-    step(fixture, table, "copy small files, S3 to /local", &command).await?;
-    let checksum = data::tree_checksum(&fixture.path("local-ufs").join("tree"))?;
-    verify_checksum(
-        checksum.as_str(),
-        tree_checksum,
-        "small files copied to /local",
-    )
-}
-
-async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
-    let command = ["fs", "mv", "/data/big.bin", "/data/moved.bin"];
-    step(fixture, table, "rename large file", &command).await?;
-    let command = ["fs", "rm", "-r", "/data/tree"];
-    step(fixture, table, "delete small files", &command).await?;
-    let listing = fixture.cli.output(&["fs", "ls", "-R", "/data"]).await?;
-    let listing = String::from_utf8_lossy(&listing).into_owned();
-    ensure!(
-        listing.contains("moved.bin") && !listing.contains("tree"),
-        "unexpected listing after the rename and delete:\n{listing}"
-    );
-    Ok(())
-}
-
-/// Runs one CLI command and adds a row with its duration to the table. Returns the duration.
-async fn step(
-    fixture: &Fixture,
-    table: &mut Table,
-    label: &str,
-    command: &[&str],
-) -> Result<Duration> {
-    let started = Instant::now();
-    let result = fixture.cli.run(command).await;
-    let elapsed = started.elapsed();
-    let summary = result.with_context(|| format!("step {label:?} failed"))?;
-    table.add(Row::timed(label, elapsed).summary(summary.as_ref().unwrap_or(&Value::Null)));
-    Ok(elapsed)
-}
-
-/// Runs a step that bypasses Arustio and adds a row with its duration to the table. Returns the
-/// duration.
-async fn direct_step(
-    table: &mut Table,
-    label: &str,
-    work: impl Future<Output = Result<()>>,
-) -> Result<Duration> {
-    let started = Instant::now();
-    work.await
-        .with_context(|| format!("step {label:?} failed"))?;
-    let elapsed = started.elapsed();
-    table.add(Row::timed(label, elapsed));
-    Ok(elapsed)
-}
-
-fn verify_checksum<T: PartialEq + Display + Copy>(
-    actual: T,
-    expected: T,
-    what: &str,
-) -> Result<()> {
-    if actual != expected {
-        bail!("{what}: checksum is {actual}, expected {expected}");
-    }
-    Ok(())
-}
-
-fn path_str(path: &Path) -> &str {
-    path.to_str().unwrap_or("<not UTF-8>")
-}
-
-fn format_bytes(bytes: u64) -> String {
-    arustio_types::ByteSize(bytes).human()
 }

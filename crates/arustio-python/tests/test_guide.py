@@ -1,4 +1,4 @@
-"""Runs the code in docs/python.md."""
+"""Runs the code in docs/python.md and the README."""
 
 import os
 import subprocess
@@ -25,3 +25,11 @@ def test_the_code_in_the_guide_runs(fake_s3, tmp_path):
     assert result.returncode == 0, result.stderr
     assert "was not closed" not in result.stderr
     assert s3.requests("PutObject") > 100
+
+
+def test_the_code_in_the_readme_runs(tmp_path):
+    code = "\n".join(guide_blocks("../README.md"))
+    result = subprocess.run(
+        [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert result.stdout == "b'hello'\n", result.stderr

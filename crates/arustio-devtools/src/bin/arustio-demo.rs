@@ -8,21 +8,18 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arustio_devtools::demo::{self, DemoOptions};
-use arustio_testkit::processes::{self, S3Choice};
+use arustio_testkit::processes;
 use clap::Parser;
 
-/// Mount a bucket, write files, read them with a cold and a warm cache, and verify every byte.
+/// Compare four readers of a store directly, with a cold cache and with a warm cache.
 #[derive(Debug, Parser)]
 struct Args {
     /// Directory that contains `arustio`, `arustio-server` and `fake-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Use less data: one 64 MiB file and 300 small files
+    /// Use less data: one 64 MiB file and 250 small files
     #[arg(long)]
     small: bool,
-    /// S3 server to use; only the built-in one adds 30 ms of latency
-    #[arg(long, value_enum, default_value = "builtin")]
-    s3: S3Choice,
     /// Leave the servers running afterward and print how to connect to them
     #[arg(long)]
     keep: bool,
@@ -34,7 +31,6 @@ async fn main() -> ExitCode {
     let options = DemoOptions {
         bin_dir: args.bin_dir,
         small: args.small,
-        s3: args.s3,
         keep: args.keep,
     };
     let result = tokio::select! {

@@ -1,101 +1,88 @@
-//! The table of results that the demo prints.
+//! The demo's measurements, the check of their counts, and the table that shows them.
 
-use std::fmt;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use arustio_types::ByteSize;
-use serde_json::Value;
+use comfy_table::{CellAlignment, Table};
 
-/// The measurements of one demo step.
+use super::data::DataSet;
+
+/// How readers reach the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    Direct,
+    Cold,
+    Warm,
+}
+
+impl Route {
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Direct => "direct from the store",
+            Self::Cold => "Arustio, cold cache",
+            Self::Warm => "Arustio, warm cache",
+        }
+    }
+}
+
+/// What the store has served, by its own counters.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Traffic {
+    /// Requests of any kind.
+    pub(super) requests: u64,
+    /// The contents of objects, without listings.
+    pub(super) object_bytes: u64,
+}
+
+/// The result of all readers reading one data set concurrently.
 #[derive(Debug)]
-pub(crate) struct Row {
-    label: String,
-    elapsed: Duration,
-    files: Option<u64>,
-    bytes: Option<u64>,
-    requests: Option<u64>,
-    cache_bytes: Option<u64>,
+pub(super) struct Row {
+    pub(super) data_set: DataSet,
+    pub(super) route: Route,
+    /// The time until the last reader had finished.
+    pub(super) elapsed: Duration,
+    pub(super) traffic: Traffic,
 }
 
 impl Row {
-    /// Creates a row for a step that took `elapsed`.
-    pub(crate) fn timed(label: &str, elapsed: Duration) -> Self {
-        Self {
-            label: label.to_owned(),
-            elapsed,
-            files: None,
-            bytes: None,
-            requests: None,
-            cache_bytes: None,
-        }
-    }
-
-    /// Sets the number of bytes that the step transferred.
-    pub(crate) fn bytes(mut self, bytes: u64) -> Self {
-        self.bytes = Some(bytes);
-        self
-    }
-
-    /// Fills in the file, byte and request counts from the command's `--json` summary.
-    pub(crate) fn summary(mut self, summary: &Value) -> Self {
-        let number = |key: &str| summary.get(key).and_then(Value::as_u64);
-        self.files = number("files");
-        self.bytes = number("bytes").or(self.bytes);
-        self.requests = number("ufs_requests");
-        self.cache_bytes = number("cache_bytes");
-        self
-    }
-
-    fn cells(&self) -> Vec<String> {
-        let seconds = self.elapsed.as_secs_f64();
-        let dash = || "-".to_owned();
-        let rate = match (self.bytes, self.files) {
-            (Some(bytes), Some(files)) if files > 1 => format!(
-                "{:.0} MB/s, {:.0} files/s",
-                bytes as f64 / 1e6 / seconds,
-                files as f64 / seconds
-            ),
-            (Some(bytes), _) if bytes > 0 => format!("{:.0} MB/s", bytes as f64 / 1e6 / seconds),
-            _ => dash(),
+    /// Checks that the store has sent each byte once per direct reader, about once in total for a
+    /// cold cache, and not at all for a warm one.
+    pub(super) fn check(&self, readers: u64) -> Result<()> {
+        let size = self.data_set.bytes();
+        let expected = match self.route {
+            Route::Direct => size * readers..=size * readers * 11 / 10,
+            Route::Cold => size..=size * 11 / 10,
+            Route::Warm => 0..=0,
         };
-        vec![
-            self.label.clone(),
-            self.bytes.map_or_else(dash, |b| ByteSize(b).human()),
-            format!("{seconds:.2} s"),
-            rate,
-            self.requests.map_or_else(dash, |n| n.to_string()),
-            self.cache_bytes.map_or_else(dash, |b| ByteSize(b).human()),
-        ]
+        ensure!(
+            expected.contains(&self.traffic.object_bytes),
+            "{}, {}: the store sent {} bytes, expected {expected:?}",
+            self.data_set.label(),
+            self.route.label(),
+            self.traffic.object_bytes
+        );
+        Ok(())
     }
 }
 
-/// The rows of all finished demo steps.
-#[derive(Debug, Default)]
-pub(crate) struct Table(Vec<Row>);
-
-impl Table {
-    /// Adds a row and immediately prints it to stderr as progress.
-    pub(crate) fn add(&mut self, row: Row) {
-        eprintln!("  {:<32} {:>8.2} s", row.label, row.elapsed.as_secs_f64());
-        self.0.push(row);
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut table = comfy_table::Table::new();
-        table.load_preset(comfy_table::presets::UTF8_FULL_CONDENSED);
-        table.set_header([
-            "operation",
-            "size",
-            "time",
-            "throughput",
-            "store requests",
-            "from cache",
+/// Formats `rows`, in which each data set starts with its direct read.
+pub(super) fn render(rows: &[Row]) -> Table {
+    let mut table = Table::new();
+    table.load_preset(comfy_table::presets::UTF8_FULL_CONDENSED);
+    table.set_header(["data", "read", "time", "store requests", "store bytes"]);
+    for row in rows {
+        let label = (row.route == Route::Direct).then(|| row.data_set.label());
+        table.add_row([
+            label.unwrap_or_default(),
+            row.route.label().to_owned(),
+            format!("{:.2} s", row.elapsed.as_secs_f64()),
+            row.traffic.requests.to_string(),
+            ByteSize(row.traffic.object_bytes).human(),
         ]);
-        for row in &self.0 {
-            table.add_row(row.cells());
-        }
-        write!(f, "{table}")
     }
+    for column in table.column_iter_mut().skip(2) {
+        column.set_cell_alignment(CellAlignment::Right);
+    }
+    table
 }

@@ -4,12 +4,13 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 use super::compare;
 use super::fixture::{BUCKET, Fixture, MOUNT, PREFIX, WRITER, close};
 use super::table::StepCounters;
 use super::tree::{FileDigest, Tree};
-use crate::demo::data;
 
 /// The name of the first step of the end-to-end test. The log check after that step also covers the
 /// cluster's startup.
@@ -71,7 +72,9 @@ async fn mount(fixture: &mut Fixture) -> Result<StepCounters> {
 
 async fn copy(fixture: &mut Fixture) -> Result<StepCounters> {
     let big = fixture.path(BIG_FILE);
-    data::write_big(&big, BIG_BYTES, 1)?;
+    let mut contents = vec![0; usize::try_from(BIG_BYTES)?];
+    SmallRng::seed_from_u64(1).fill_bytes(&mut contents);
+    std::fs::write(&big, contents)?;
     let target = format!("{MOUNT}/{TREE_DIR}");
     let mut args = vec!["fs", "copy-from-local", "-r", "--threads", COPY_THREADS];
     args.extend(fixture.sources.dirs.iter().filter_map(|dir| dir.to_str()));

@@ -1,0 +1,88 @@
+//! The demo's two kinds of reader. Each creates its own client, lists a data set, reads and
+//! verifies every file in order, and returns the number of bytes that it has verified.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use arustio_client::{Builder, ClientConfig, FileSystem as _, OpenOptions};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::aws::AmazonS3;
+use object_store::{GetOptions, ObjectStore as _};
+
+use super::data::DataSet;
+
+/// The number of files that one reader reads concurrently.
+pub(super) const CONCURRENT_FILES: usize = 16;
+/// How long a client waits for the cache. With the defaults, a stall of a few seconds on a busy
+/// machine sends it to the store, and would fail the demo's check of the counts.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Reads from the store with `object_store`, bypassing Arustio.
+///
+/// It splits a large file into as many concurrent ranges as an Arustio client does. It reuses its
+/// connections, sends no `HEAD`, and verifies each response as it arrives without reordering them.
+pub(super) async fn read_directly(store: AmazonS3, data_set: DataSet) -> Result<u64> {
+    let config = ClientConfig::default().read;
+    let part_bytes = config.part.0;
+    let concurrency = if data_set.file_size.0 > part_bytes {
+        config.parallel
+    } else {
+        CONCURRENT_FILES
+    };
+    let objects = store.list(Some(&data_set.dir.into()));
+    let parts = objects.map_ok(move |object| {
+        stream::iter(0..object.size.div_ceil(part_bytes)).map(move |part| {
+            let start = part * part_bytes;
+            let range = start..object.size.min(start + part_bytes);
+            anyhow::Ok((object.location.clone(), range))
+        })
+    });
+    let reads = parts.err_into::<anyhow::Error>().try_flatten().boxed();
+    let reads = reads.map_ok(move |(key, range)| {
+        let store = store.clone();
+        async move {
+            let offset = range.start;
+            let options = GetOptions::new().with_range(Some(range));
+            let chunks = store.get_opts(&key, options).await?.into_stream();
+            data_set.verify(key.as_ref(), offset, chunks).await
+        }
+    });
+    let lengths: Vec<u64> = reads
+        .try_buffer_unordered(concurrency)
+        .try_collect()
+        .await?;
+    Ok(lengths.iter().sum())
+}
+
+/// Reads through the Arustio server at `address`, on which the bucket is mounted at `mount`.
+///
+/// Like the direct reader, it uses what the listing has returned, and looks up no file again.
+pub(super) async fn read_through_arustio(
+    address: String,
+    mount: &'static str,
+    data_set: DataSet,
+) -> Result<u64> {
+    let mut config = ClientConfig::default();
+    config.read.node_timeout = CACHE_TIMEOUT;
+    config.read.fill_linger = CACHE_TIMEOUT;
+    let builder = Builder::new().config(config).addresses([address]);
+    let client = builder.connect().await?;
+    let files = client.read_dir(format!("{mount}/{}", data_set.dir)).await?;
+    let reader = client.clone();
+    let reads = files.err_into::<anyhow::Error>().map_ok(move |file| {
+        let reader = reader.clone();
+        async move {
+            let file = Arc::new(file);
+            let options = OpenOptions::new().version(Arc::clone(&file));
+            let opened = reader.open_with(&file.path, options).await?;
+            let chunks = opened.stream(0..u64::MAX);
+            data_set.verify(file.path.as_ref(), 0, chunks).await
+        }
+    });
+    let reads = reads.try_buffer_unordered(CONCURRENT_FILES);
+    let lengths: Vec<u64> = reads.try_collect().await?;
+    // This waits for the cache fills, so they count toward the time of a cold read.
+    client.close().await?;
+    Ok(lengths.iter().sum())
+}
