@@ -1,8 +1,7 @@
-//! Selects and runs benchmarks, and prints and saves their results.
+//! Selects and runs benchmarks, and prints their results.
 
 mod blocks;
 mod cache;
-mod epoch;
 mod failover;
 mod flood;
 mod meta;
@@ -12,7 +11,6 @@ mod namespace;
 mod read_many;
 mod reader;
 mod stalled_node;
-mod startup;
 mod stores;
 mod tls;
 mod training;
@@ -21,7 +19,7 @@ mod trees;
 mod workloads;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use arustio_testkit::processes::S3Choice;
@@ -34,6 +32,13 @@ use crate::idle;
 use crate::mounter::Mounter;
 use crate::report::ReportLine;
 
+/// Server settings with which all files of the read-many and reader benchmarks fit in the memory
+/// tier. A node shares at most half of its memory with clients.
+const LARGE_CACHE_SETTINGS: [(&str, &str); 2] = [
+    ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "3GiB"),
+    ("ARUSTIO_BLOCK__DISK__CAPACITY", "4GiB"),
+];
+
 /// Options for the duration and size of the benchmarks.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RunOptions {
@@ -45,15 +50,15 @@ pub(crate) struct RunOptions {
     /// A flood lasts 30 times as long
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
-    /// The number of files in the epoch and read-many (default 10,000), trees (3,000), mount
-    /// (5,000), reader (5,000), workloads (2,000), metadata-size (1,000,000) and training
-    /// (1,280,000) benchmarks
+    /// The number of files in the read-many (default 10,000), trees (3,000), mount (5,000), reader
+    /// (5,000), workloads (2,000), metadata-size (1,000,000), training (1,280,000) and accelerators
+    /// benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
-    /// cold-read, concurrent-cold-read, epoch, reader, trees, mount, workloads, metadata-size and
-    /// training benchmarks. By default, trees runs with both 0 and 30 ms, and reader, workloads and
-    /// training with 30 ms
+    /// cold-read, concurrent-cold-read, reader, trees, mount, workloads, metadata-size, training and
+    /// accelerators benchmarks. By default, trees runs with both 0 and 30 ms, and reader, workloads,
+    /// training and accelerators with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
@@ -62,8 +67,8 @@ pub(crate) struct RunOptions {
     pub(crate) s3: S3Choice,
     /// The data size in MiB. For the mount benchmark, this is the large file to read (default
     /// 1,024), and the file to write is half as large. For the workloads benchmark, this is the
-    /// model (default 512), and the other files scale with it. For the stores benchmark, this is the
-    /// file (default 256)
+    /// model (default 512), and the other files scale with it. For the stores and trees benchmarks,
+    /// this is the large file (default 256 and 1,024)
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
     /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
@@ -91,8 +96,9 @@ impl RunOptions {
 pub(crate) struct Selection {
     /// Run only these parts of a benchmark. The mount benchmark has large, small, list, write and
     /// create. The workloads benchmark has model, query, epoch, records and checkpoint. The training
-    /// benchmark has walk, cold, warm, and the controls direct and never. The flood benchmark has
-    /// a part for each load, such as queries, block-reads, s3-gets and clients
+    /// benchmark has walk, cold, warm, and the controls direct and never. The accelerators
+    /// benchmark has unet3d, resnet50 and cosmoflow. The flood benchmark has a part for each load,
+    /// such as queries, block-reads, s3-gets and clients
     #[arg(
         long,
         value_name = "PART,...",
@@ -107,8 +113,7 @@ pub(crate) struct Selection {
     /// them in later runs
     #[arg(long, value_name = "DIR")]
     input_dir: Option<PathBuf>,
-    /// In the mount and workloads benchmarks, pause briefly between runs instead of waiting for an
-    /// idle machine
+    /// Pause briefly between runs instead of waiting for an idle machine
     #[arg(long)]
     no_idle_wait: bool,
     /// The layouts of the data set in the training (default: all) and metadata-size (classes and
@@ -175,13 +180,14 @@ impl Selection {
     }
 }
 
-/// Runs `benchmarks` and prints the results. Fails if any of them misses a threshold or cannot run.
+/// Runs `benchmarks` and prints the results. Fails if any of them cannot run, or misses a threshold
+/// while there is no `output` file.
 pub(crate) async fn run(
     bin_dir: Option<PathBuf>,
     benchmarks: &[Benchmark],
     options: RunOptions,
     selection: &Selection,
-    json: bool,
+    output: Option<&Path>,
 ) -> Result<()> {
     let bin_dir = bin_dir.context("--bin-dir is required")?;
     if options.rounds == 0
@@ -202,19 +208,16 @@ pub(crate) async fn run(
                 Vec::new()
             });
         for line in measured {
-            if line.failed() {
+            if line.failed() && output.is_none() {
                 failed.push(benchmark.to_string());
             }
-            if json {
-                println!("{}", serde_json::to_string(&line)?);
-            } else {
-                println!("{}", line.to_text());
-            }
-            lines.push(serde_json::to_string(&line)? + "\n");
+            println!("{}", line.to_text());
+            lines.push(line);
         }
     }
-    if !lines.is_empty() {
-        save_results(&lines.concat())?;
+    if let Some(file) = output {
+        std::fs::write(file, serde_json::to_vec(&lines)?)
+            .with_context(|| format!("cannot write {}", file.display()))?;
     }
     failed.dedup();
     if !failed.is_empty() {
@@ -224,15 +227,6 @@ pub(crate) async fn run(
         );
     }
     Ok(())
-}
-
-/// Saves this run's results in a new file in `benches/results`, as input for `docs/results.toml`.
-fn save_results(lines: &str) -> Result<()> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("results");
-    let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?;
-    let file = dir.join(format!("{}.jsonl", timestamp.as_secs()));
-    std::fs::create_dir_all(&dir)?;
-    std::fs::write(&file, lines).with_context(|| format!("cannot write {}", file.display()))
 }
 
 async fn measure(
@@ -248,11 +242,14 @@ async fn measure(
         Benchmark::LocalRead => measure_same_host_reads(bin_dir, options).await,
         Benchmark::SlowConnections => transfer::slow_connections(bin_dir, options.rounds).await,
         Benchmark::Flood => flood::measure(bin_dir, options, selection).await,
-        Benchmark::Trees => trees::measure(bin_dir, options).await,
+        Benchmark::Trees => trees::measure(bin_dir, options, selection).await,
         Benchmark::Mount => mount::measure(bin_dir, options, selection).await,
         Benchmark::Workloads => workloads::measure(bin_dir, options, selection).await,
         Benchmark::MetadataSize => metadata_size::measure(bin_dir, options, selection).await,
         Benchmark::Training => training::measure(bin_dir, options, selection).await,
+        Benchmark::Accelerators => {
+            training::accelerators::measure(bin_dir, options, selection).await
+        }
         _ => measure_with_fixture(bin_dir, benchmark, options).await,
     }
 }
@@ -264,13 +261,11 @@ async fn measure_with_fixture(
     options: RunOptions,
 ) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
-        Benchmark::Epoch | Benchmark::ReadMany | Benchmark::Reader => &epoch::CACHE_SETTINGS,
+        Benchmark::ReadMany | Benchmark::Reader => &LARGE_CACHE_SETTINGS,
         _ => &[],
     };
     let store_delay = match benchmark {
-        Benchmark::ColdRead | Benchmark::ConcurrentColdRead | Benchmark::Epoch => {
-            options.store_delay.unwrap_or(0)
-        }
+        Benchmark::ColdRead | Benchmark::ConcurrentColdRead => options.store_delay.unwrap_or(0),
         Benchmark::Reader => options.store_delay.unwrap_or(reader::STORE_DELAY_MILLIS),
         _ => 0,
     };
@@ -286,12 +281,10 @@ async fn measure_with_fixture(
         Benchmark::Create => meta::create(&fixture, options).await,
         Benchmark::Rename => namespace::rename(&fixture, options).await,
         Benchmark::List => namespace::list(&mut fixture, options).await,
-        Benchmark::Epoch => epoch::measure(&fixture, options).await,
         Benchmark::ReadMany => read_many::measure(&fixture, options).await,
         Benchmark::Tls => tls::measure(&fixture, options).await,
         Benchmark::Reader => reader::measure(&fixture, options).await,
         Benchmark::Stores => stores::measure(&fixture, options).await,
-        Benchmark::Startup => startup::measure(&fixture, options.rounds).await,
         Benchmark::Memory => transfer::memory(&fixture).await,
         _ => Err(anyhow!("this benchmark starts its own servers")),
     };

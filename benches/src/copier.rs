@@ -1,4 +1,4 @@
-//! Runs tools that copy and manage directory trees in a store: the Arustio CLI, s5cmd and rclone.
+//! Runs tools that copy and manage directory trees in a store: the Arustio CLI and s5cmd.
 //!
 //! Each tool is invoked as its manual recommends, with default settings and without the user's
 //! configuration. Measured times include the tool's startup but not that of wrapper scripts.
@@ -26,8 +26,6 @@ pub(crate) enum Copier {
     Arustio,
     /// s5cmd, with the path of its binary.
     S5cmd(PathBuf),
-    /// rclone, with the path of its binary.
-    Rclone(PathBuf),
 }
 
 /// An operation for a [`Copier`]. Each `key` is the prefix of a tree in the fixture's bucket.
@@ -50,23 +48,11 @@ pub(crate) enum Job<'a> {
 }
 
 impl Copier {
-    /// Returns the third-party tools that are installed, and prints a notice for each missing one.
-    /// Fails if none is installed.
-    pub(crate) async fn installed_peers() -> Result<Vec<Self>> {
-        let mut peers = Vec::new();
-        match processes::find_program("s5cmd") {
-            Some(found) => peers.push(Self::S5cmd(resolve_wrapper(&found, "s5cmd").await?)),
-            None => eprintln!("skipping s5cmd: it is not installed (PyPI: s5cmd)"),
-        }
-        match processes::find_program("rclone") {
-            Some(found) => peers.push(Self::Rclone(found)),
-            None => eprintln!("skipping rclone: it is not installed (Debian: rclone)"),
-        }
-        ensure!(
-            !peers.is_empty(),
-            "nothing to compare with; install s5cmd or rclone"
-        );
-        Ok(peers)
+    /// Returns s5cmd. Fails if it is not installed.
+    pub(crate) async fn find_s5cmd() -> Result<Self> {
+        let found = processes::find_program("s5cmd");
+        let found = found.context("s5cmd is not installed; run `pip install s5cmd`")?;
+        Ok(Self::S5cmd(resolve_wrapper(&found, "s5cmd").await?))
     }
 
     /// Returns the tool's name.
@@ -74,7 +60,6 @@ impl Copier {
         match self {
             Self::Arustio => "arustio",
             Self::S5cmd(_) => "s5cmd",
-            Self::Rclone(_) => "rclone",
         }
     }
 
@@ -83,7 +68,6 @@ impl Copier {
         let mut command = match self {
             Self::Arustio => arustio(fixture, job),
             Self::S5cmd(program) => s5cmd(program, fixture, job),
-            Self::Rclone(program) => rclone(program, fixture, job),
         };
         let result = command.output().await?;
         let name = self.name();
@@ -136,30 +120,6 @@ fn s5cmd(program: &Path, fixture: &Fixture, job: Job<'_>) -> Command {
         Job::Remove { key } => command.args(["rm", &wildcard(key)]),
         Job::Count { key } => command.args(["--json", "du", &wildcard(key)]),
     };
-    command
-}
-
-fn rclone(program: &Path, fixture: &Fixture, job: Job<'_>) -> Command {
-    let location = |key| format!("store:{BUCKET}/{key}");
-    let mut command = rclone_command(program, fixture);
-    match job {
-        Job::Upload { from, key } => command.args(["copy", from, &location(key)]),
-        Job::Download { key, to, .. } => command.args(["copy", &location(key), to]),
-        Job::Rename { key, to } => command.args(["moveto", &location(key), &location(to)]),
-        Job::Remove { key } => command.args(["purge", &location(key)]),
-        Job::Count { key } => command.args(["size", "--json", &location(key)]),
-    };
-    command
-}
-
-/// Returns an rclone command in which the remote `store` is the fixture's S3 server.
-pub(crate) fn rclone_command(program: &Path, fixture: &Fixture) -> Command {
-    let mut command = isolated_command(program, fixture);
-    command.env("RCLONE_CONFIG_STORE_TYPE", "s3");
-    command.env("RCLONE_CONFIG_STORE_PROVIDER", "Minio");
-    command.env("RCLONE_CONFIG_STORE_ENDPOINT", fixture.endpoint());
-    command.env("RCLONE_CONFIG_STORE_ACCESS_KEY_ID", ACCESS_KEY);
-    command.env("RCLONE_CONFIG_STORE_SECRET_ACCESS_KEY", SECRET_KEY);
     command
 }
 

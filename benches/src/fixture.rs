@@ -105,7 +105,7 @@ impl Fixture {
         s3: S3Choice,
         delay: Duration,
     ) -> Result<Self> {
-        if !delay.is_zero() {
+        if s3 == S3Choice::Builtin || !delay.is_zero() {
             return Self::start(bin_dir, &[], delay).await;
         }
         let temp_dir = create_temp_dir()?;
@@ -284,6 +284,23 @@ impl Fixture {
         })
     }
 
+    /// Returns the store's traffic since it started, or `None` if the store does not count it.
+    pub(crate) async fn traffic_if_counted(&self) -> Result<Option<StoreTraffic>> {
+        if self.stats.is_none() {
+            return Ok(None);
+        }
+        self.store_traffic().await.map(Some)
+    }
+
+    /// Returns the store's traffic after `before`, a result of [`Self::traffic_if_counted`].
+    pub(crate) async fn traffic_since(
+        &self,
+        before: Option<StoreTraffic>,
+    ) -> Result<Option<StoreTraffic>> {
+        let now = self.traffic_if_counted().await?;
+        Ok(now.zip(before).map(|(now, before)| now.since(before)))
+    }
+
     /// Runs a CLI command and measures its timing, output lines and peak memory.
     pub(crate) async fn watch(&self, arguments: &[&str]) -> Result<CommandStats> {
         let started = Instant::now();
@@ -323,20 +340,6 @@ impl Fixture {
             lines,
             peak_rss: memory.await?,
         })
-    }
-
-    /// Starts a server with an empty data directory. Returns the time until it reports that it is
-    /// ready, and the time until its first response.
-    pub(crate) async fn cold_start(&self, round: usize) -> Result<(Duration, Duration)> {
-        let data = self.path(&format!("start-{round}"));
-        let started = Instant::now();
-        let server = ServerProcess::start(&self.bin_dir, &data, &[]).await?;
-        let ready = started.elapsed();
-        let cli = ArustioCommand::new(&self.bin_dir, &server.grpc, &data);
-        cli.output(&["fs", "ls", "/"]).await?;
-        let served = started.elapsed();
-        server.process.stop().await?;
-        Ok((ready, served))
     }
 
     /// Stops the servers and deletes the temporary directory.

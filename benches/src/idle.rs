@@ -4,7 +4,7 @@
 //! After a job returns, the kernel may still flush dirty pages, the store may purge deleted
 //! objects, and Arustio's cache may write blocks to disk.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
@@ -22,9 +22,8 @@ const MAX_DIRTIED_PAGES: u64 = 1_024;
 /// other work never becomes idle.
 const MAX_IDLE_CHECKS: usize = 10;
 
-/// Waits until the machine is idle, but stops waiting after [`MAX_IDLE_CHECKS`] checks. Returns the
-/// start time for the next measurement.
-pub(crate) async fn wait_for_idle() -> Result<Instant> {
+/// Waits until the machine is idle, but stops waiting after [`MAX_IDLE_CHECKS`] checks.
+pub(crate) async fn wait_for_idle() -> Result<()> {
     for _ in 0..MAX_IDLE_CHECKS {
         rustix::fs::sync();
         let ticks = busy_ticks()?;
@@ -35,7 +34,7 @@ pub(crate) async fn wait_for_idle() -> Result<Instant> {
             break;
         }
     }
-    Ok(Instant::now())
+    Ok(())
 }
 
 /// Flushes dirty pages and pauses once, without checking that the machine is idle.

@@ -17,7 +17,6 @@ mod etcd;
 mod file_jobs;
 mod fixture;
 mod idle;
-mod labels;
 mod load_generator;
 mod loopback;
 mod metadata_group;
@@ -35,6 +34,7 @@ mod workload;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use arustio_testkit::processes;
 use clap::{Parser, Subcommand};
 
 /// Run the benchmarks of docs/performance.md.
@@ -49,9 +49,9 @@ struct Args {
     /// List the benchmarks instead of running them
     #[arg(long)]
     list: bool,
-    /// Print only JSON, one object per line
-    #[arg(long)]
-    json: bool,
+    /// Write the results to this file as JSON. A missed threshold then does not fail the run
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
     /// The duration and size of the benchmarks
     #[command(flatten)]
     options: benchmarks::RunOptions,
@@ -88,10 +88,6 @@ enum Helper {
     /// Run a file workload in a local or mounted directory
     #[command(subcommand)]
     Through(file_jobs::FileJob),
-    /// Measure reads of small files in a local directory
-    Tree(tree::Tree),
-    /// Measure reads of small files in an Arustio directory
-    EpochReader(tree::epoch_reader::EpochReader),
     /// Measure appends that are each followed by fdatasync
     Append(append::Append),
     /// Scan or compact the state engine of a stopped server
@@ -111,8 +107,6 @@ async fn main() -> ExitCode {
         Some(Helper::Redis(load)) => redis::run(load).await,
         Some(Helper::Pread(pread)) => pread::run(&pread),
         Some(Helper::Through(job)) => file_jobs::run(&job),
-        Some(Helper::Tree(tree)) => tree::run(&tree),
-        Some(Helper::EpochReader(reader)) => tree::epoch_reader::run(&reader).await,
         Some(Helper::Append(append)) => append::run(&append),
         Some(Helper::Engine(engine)) => engine::run(&engine),
         None if args.list => {
@@ -120,14 +114,18 @@ async fn main() -> ExitCode {
             Ok(())
         }
         None => {
-            benchmarks::run(
+            let selected = args.names.selected();
+            let run = benchmarks::run(
                 args.bin_dir,
-                &args.names.selected(),
+                &selected,
                 args.options,
                 &args.selection,
-                args.json,
-            )
-            .await
+                args.output.as_deref(),
+            );
+            tokio::select! {
+                result = run => result,
+                interrupted = processes::fail_on_shutdown_signal() => interrupted,
+            }
         }
     };
     match result {
@@ -152,21 +150,16 @@ mod tests {
             assert_eq!(args.names.selected(), [benchmark]);
             assert!(args.helper.is_none());
         }
-        assert_eq!(parse("bench --row 7").names.selected(), [Benchmark::Write]);
         assert!(parse("bench echo serve").helper.is_some());
     }
 
     #[test]
-    fn benchmarks_are_selected_by_name_or_by_former_identifier() {
+    fn benchmarks_are_selected_by_name() {
         let parse = |line: &str| Args::try_parse_from(line.split(' '));
         let selected = |line| parse(line).unwrap().names.selected();
         let both = [Benchmark::Stat, Benchmark::Failover];
         assert_eq!(selected("bench stat failover"), both);
-        assert_eq!(selected("bench --row 4"), [Benchmark::ColdRead]);
-        assert_eq!(selected("bench --row stop"), [Benchmark::StalledNode]);
-        for line in ["bench mount --only list", "bench --row mount --only list"] {
-            assert_eq!(selected(line), [Benchmark::Mount]);
-        }
+        assert_eq!(selected("bench mount --only list"), [Benchmark::Mount]);
         assert!(parse("bench --only list").is_err());
         let unknown = parse("bench nothing").unwrap_err().to_string();
         assert!(unknown.contains("cached-read, local-read"), "{unknown}");

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
 use rustix::mount::UnmountFlags;
+use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::copier;
@@ -104,7 +105,7 @@ impl Mounter {
                 command
             }
             Self::Rclone(program) => {
-                let mut command = copier::rclone_command(program, fixture);
+                let mut command = rclone_command(program, fixture);
                 command.arg("mount").arg(format!("store:{BUCKET}"));
                 command.arg(&dir).arg("--cache-dir").arg(&cache_dir);
                 command.args(["--vfs-cache-mode", "full"]);
@@ -141,6 +142,17 @@ impl Mounter {
         ready.with_context(|| format!("timed out waiting for {name} to mount"))??;
         Ok(mounted)
     }
+}
+
+/// Returns an rclone command in which the remote `store` is the fixture's S3 server.
+fn rclone_command(program: &Path, fixture: &Fixture) -> Command {
+    let mut command = copier::isolated_command(program, fixture);
+    command.env("RCLONE_CONFIG_STORE_TYPE", "s3");
+    command.env("RCLONE_CONFIG_STORE_PROVIDER", "Minio");
+    command.env("RCLONE_CONFIG_STORE_ENDPOINT", fixture.endpoint());
+    command.env("RCLONE_CONFIG_STORE_ACCESS_KEY_ID", ACCESS_KEY);
+    command.env("RCLONE_CONFIG_STORE_SECRET_ACCESS_KEY", SECRET_KEY);
+    command
 }
 
 /// Returns whether `dir` is on a different file system than its parent.

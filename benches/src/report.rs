@@ -3,20 +3,16 @@
 use std::fmt;
 
 use anyhow::{Context, Result};
-use clap::ValueEnum as _;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::catalog::Benchmark;
-use crate::labels::label;
 
 /// One result of a benchmark, printed as a line of text or JSON.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct ReportLine {
     /// The benchmark's name.
     benchmark: String,
-    /// The benchmark's former identifier, for existing consumers of the JSON output.
-    row: String,
     /// The name of the measured workload.
     pub(crate) workload: &'static str,
     /// The parameters of the workload.
@@ -26,29 +22,36 @@ pub(crate) struct ReportLine {
     /// The unit of `rate`, such as `B/s`.
     pub(crate) unit: &'static str,
     /// The median latency in microseconds, for workloads where latency matters.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) p50_us: Option<f64>,
     /// The p99 latency in microseconds, if it was measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) p99_us: Option<f64>,
     /// The baseline's name and result, or null if there is no baseline.
-    pub(crate) limit: Value,
+    pub(crate) baseline: Value,
     /// The results of other systems that were measured in the same run.
     pub(crate) peers: Vec<Value>,
     /// Arustio's result relative to the baseline. Higher is better, and 1 equals the baseline.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ratio: Option<f64>,
     /// Half the interquartile range of the per-round ratios, divided by their median.
     pub(crate) spread: f64,
     /// The CPU seconds per GiB of the client and servers combined, if measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cpu_s_per_gib: Option<f64>,
     /// The CPU microseconds per operation of the client and servers combined, if measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cpu_us_per_op: Option<f64>,
     /// The minimum ratio of Arustio's result to the baseline, below which the benchmark fails.
     /// `None` if the result is only reported.
-    pub(crate) floor: Option<f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) threshold: Option<f64>,
     /// The target for the ratio of Arustio's result to the baseline. Missing it is not a failure.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) goal: Option<f64>,
     /// Whether the variation between rounds (`spread`) is above [`MAX_SPREAD`]. This is reported,
     /// but does not fail the benchmark.
-    pub(crate) unmeasurable: bool,
+    pub(crate) noisy: bool,
     /// The store traffic of one run, if it was measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) store: Option<StoreTraffic>,
@@ -103,22 +106,21 @@ impl ReportLine {
     ) -> Self {
         Self {
             benchmark: benchmark.to_string(),
-            row: former_identifier(benchmark),
             workload,
             params,
             rate,
             unit,
             p50_us: None,
             p99_us: None,
-            limit: Value::Null,
+            baseline: Value::Null,
             peers: Vec::new(),
             ratio: None,
             spread: 0.0,
             cpu_s_per_gib: None,
             cpu_us_per_op: None,
-            floor: None,
+            threshold: None,
             goal: None,
-            unmeasurable: false,
+            noisy: false,
             store: None,
         }
     }
@@ -132,33 +134,33 @@ impl ReportLine {
         ratios: &[f64],
     ) -> Result<Self> {
         let baseline = median(baselines)?;
-        self.limit = json!({"name": name, "rate": baseline});
+        self.baseline = json!({"name": name, "rate": baseline});
         self.ratio = Some(median(ratios)?);
         self.spread = spread(ratios)?;
-        self.unmeasurable = self.spread > MAX_SPREAD;
+        self.noisy = self.spread > MAX_SPREAD;
         Ok(self)
     }
 
     /// Sets the limits for this result's ratio to the baseline: the benchmark fails below
     /// `threshold`, whereas `goal` is only reported.
     pub(crate) fn with_threshold(mut self, threshold: f64, goal: f64) -> Self {
-        self.floor = Some(threshold);
+        self.threshold = Some(threshold);
         self.goal = Some(goal);
         self
     }
 
     /// Makes the benchmark fail if this result exceeds `budget`. The ratio is at most 1,000, so that
     /// it is finite for a result of zero.
-    pub(crate) fn with_budget(self, name: &str, budget: f64) -> Result<Self> {
+    pub(crate) fn with_budget(self, budget: f64) -> Result<Self> {
         let ratio = budget / self.rate.max(budget / 1e3);
-        let line = self.with_baseline(name, &[budget], &[ratio])?;
+        let line = self.with_baseline("budget", &[budget], &[ratio])?;
         Ok(line.with_threshold(1.0, 1.0))
     }
 
     /// Returns whether the ratio to the baseline is below its threshold by more than the
     /// measurement noise (`spread`).
     pub(crate) fn failed(&self) -> bool {
-        match (self.ratio, self.floor) {
+        match (self.ratio, self.threshold) {
             (Some(ratio), Some(threshold)) => ratio < threshold * (1.0 - self.spread),
             _ => false,
         }
@@ -169,17 +171,16 @@ impl ReportLine {
         let rate = format_value(self.rate, self.unit);
         let ratio = self.ratio.map_or_else(String::new, |ratio| {
             let threshold = self
-                .floor
+                .threshold
                 .map_or_else(|| "no threshold".to_owned(), |f| format!("threshold {f}"));
             format!("  ratio {ratio:.3} +- {:.3} ({threshold})", self.spread)
         });
-        let baseline = match (self.limit["name"].as_str(), self.limit["rate"].as_f64()) {
+        let baseline = match (
+            self.baseline["name"].as_str(),
+            self.baseline["rate"].as_f64(),
+        ) {
             (Some(name), Some(baseline)) => {
-                format!(
-                    "  baseline: {} {}",
-                    label(name),
-                    format_value(baseline, self.unit)
-                )
+                format!("  baseline: {name} {}", format_value(baseline, self.unit))
             }
             _ => String::new(),
         };
@@ -189,11 +190,11 @@ impl ReportLine {
             (None, None) => String::new(),
         };
         let verdict = if self.failed() { "  FAILED" } else { "" };
-        let noise = if self.unmeasurable { "  NOISY" } else { "" };
+        let noise = if self.noisy { "  NOISY" } else { "" };
         let mut text = format!(
             "{}: {}  {rate}{baseline}{ratio}{cpu}{noise}{verdict}{}",
             self.benchmark,
-            label(self.workload),
+            self.workload,
             format_params(&self.params)
         );
         if let Some(store) = self.store {
@@ -213,20 +214,12 @@ impl ReportLine {
     }
 }
 
-/// Returns the identifier that `benchmark` had before it was renamed (now its command-line alias),
-/// or its current name if it has no alias.
-fn former_identifier(benchmark: Benchmark) -> String {
-    let value = benchmark.to_possible_value().unwrap_or_default();
-    let names = value.get_name_and_aliases();
-    names.last().unwrap_or_default().to_owned()
-}
-
 /// Formats each parameter as `  key=value`.
 fn format_params(params: &Value) -> String {
     let params = params.as_object().into_iter().flatten();
     let params = params.map(|(key, value)| match value {
-        Value::String(text) => format!("  {}={}", label(key), label(text)),
-        other => format!("  {}={other}", label(key)),
+        Value::String(text) => format!("  {key}={text}"),
+        other => format!("  {key}={other}"),
     });
     params.collect()
 }
@@ -280,33 +273,6 @@ mod tests {
         assert_eq!(median(&values).unwrap(), 3.0);
         assert!((spread(&values).unwrap() - 1.0 / 3.0).abs() < 1e-9);
         assert!(median(&[]).is_err());
-    }
-
-    #[test]
-    fn json_keeps_its_values_and_text_uses_names_and_labels() {
-        let params = json!({"asked": 10});
-        let line = ReportLine::new(Benchmark::ColdRandomRead, "cold random", params, 0.0, "B")
-            .with_baseline("bytes that were asked for", &[0.0], &[0.5])
-            .unwrap();
-        let json = serde_json::to_value(&line).unwrap();
-        assert_eq!(json["benchmark"], "cold-random-read");
-        assert_eq!(json["row"], "6");
-        assert_eq!(json["workload"], "cold random");
-        assert_eq!(json["limit"]["name"], "bytes that were asked for");
-        assert_eq!(
-            line.to_text(),
-            "cold-random-read: bytes fetched  0.0 MiB  baseline: bytes requested 0.0 MiB  \
-             ratio 0.500 +- 0.000 (no threshold)  requested_bytes=10"
-        );
-    }
-
-    #[test]
-    fn every_benchmark_keeps_its_former_identifier() {
-        let all = Benchmark::value_variants().iter().copied();
-        assert_eq!(
-            all.map(former_identifier).collect::<Vec<_>>().join(" "),
-            "1 2 3 4 5 6 7 8 9 10 11 12 13 14 read-many tls reader stores slow-connections 15 16 stop flood memory trees mount workloads training"
-        );
     }
 
     #[test]

@@ -1,32 +1,13 @@
-//! The baseline for the epoch benchmark: reads a local directory with a warm page cache. As in
-//! [`epoch_reader`], several readers read each file once, in full and in random order.
-
-pub(crate) mod epoch_reader;
+//! Generates directories of files, and reads them in random order.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Instant;
 
-use anyhow::{Context, Result, anyhow};
-use clap::Args;
+use anyhow::{Result, anyhow};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, RngCore, SeedableRng};
-use serde_json::json;
-
-use crate::load_generator;
-
-/// Arguments of the baseline that simulates a training epoch on the local disk. It reads all files
-/// of a directory twice, and times only the second pass.
-#[derive(Debug, Args)]
-pub(crate) struct Tree {
-    /// The directory that contains the files
-    dir: PathBuf,
-    /// The number of concurrent readers
-    #[arg(long)]
-    readers: usize,
-}
 
 /// Returns the name of the generated file with index `number`.
 pub(crate) fn file_name(number: u64) -> String {
@@ -47,36 +28,6 @@ pub(crate) fn generate(
         rng.fill_bytes(&mut content);
         std::fs::write(dir.join(file_name(number)), &content)?;
     }
-    Ok(())
-}
-
-/// Measures, in a child process, how fast `readers` concurrent readers read all files of the local
-/// directory `dir`. Returns bytes per second.
-pub(crate) async fn rate(dir: &Path, readers: usize) -> Result<f64> {
-    let dir = dir
-        .to_str()
-        .context("the directory path is not UTF-8")?
-        .to_owned();
-    let output =
-        load_generator::run_helper(&["tree".into(), dir, format!("--readers={readers}")]).await?;
-    output["rate"]
-        .as_f64()
-        .context("the helper's output has no `rate`")
-}
-
-/// Measures, in this process, how fast all files of a local directory are read, and prints bytes
-/// per second as JSON.
-pub(crate) fn run(tree: &Tree) -> Result<()> {
-    let entries = std::fs::read_dir(&tree.dir)?;
-    let mut files = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<Result<Vec<PathBuf>>>()?;
-    files.sort();
-    epoch(&mut files, tree.readers, 1)?;
-    let started = Instant::now();
-    let bytes = epoch(&mut files, tree.readers, 2)?;
-    let rate = bytes as f64 / started.elapsed().as_secs_f64();
-    println!("{}", json!({ "rate": rate }));
     Ok(())
 }
 

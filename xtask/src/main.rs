@@ -10,7 +10,6 @@
 
 mod apt;
 mod build;
-mod charts;
 mod ci;
 mod dist;
 mod emulators;
@@ -20,8 +19,11 @@ mod glibc;
 mod install;
 mod layers;
 mod outside;
+mod pages;
 mod programs;
+mod publish;
 mod python;
+mod results;
 mod rocksdb;
 mod setup;
 mod shell;
@@ -51,7 +53,7 @@ struct Cli {
 enum Command {
     /// Install or list the missing tools that building and testing need
     Setup(setup::Setup),
-    /// Build the servers and the CLI, and run a demo on real data
+    /// Compare reads from a store directly, with a cold cache and with a warm one
     Demo(Forwarded),
     /// Run the Rust tests, or another suite
     Test(suite::Test),
@@ -71,11 +73,11 @@ enum Command {
     Containers(Forwarded),
     /// Test the Helm chart and the CSI driver on a real Kubernetes cluster (needs root)
     Kube(python::Kube),
-    /// Run the benchmarks of docs/performance.md, or with `cluster`, the one of docs/scale.md
+    /// Run benchmarks, or with `publish`, record the results that the documents show
     Bench(Forwarded),
     /// Manage a local cluster of real servers and inject faults: up, down, kill, start, status
     Cluster(Forwarded),
-    /// Regenerate docs/reference from the code, and the benchmark results from docs/results.toml
+    /// Regenerate docs/reference from the code, and the benchmark results from docs/results.json
     Docs,
     /// Install `arustio` and `arustio-server`
     Install(install::Install),
@@ -114,7 +116,10 @@ fn run(command: Command) -> Result<()> {
         Command::Kube(kube) => kube.run(),
         Command::Bench(args) => programs::bench(args),
         Command::Cluster(args) => programs::cluster(args),
-        Command::Docs => charts::run().and_then(|()| suite::regenerate_reference()),
+        Command::Docs => {
+            pages::write(&workspace::root()?)?;
+            suite::regenerate_reference()
+        }
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Dist(dist) => dist.run(),

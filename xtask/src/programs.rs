@@ -6,9 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
-use clap::{Args, ValueEnum as _};
+use clap::{Args, Parser as _, ValueEnum as _};
 
-use crate::build::{self, CLUSTER, CSI_DRIVER, PROGRAMS, Profile, S3_SERVER};
+use crate::build::{self, BENCH, CHAOS, CLUSTER, CSI_DRIVER, PROGRAMS, Profile, S3_SERVER};
+use crate::publish::Publish;
 use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, is_root};
@@ -18,7 +19,6 @@ pub(crate) const DEMO: &str = "arustio-demo";
 pub(crate) const E2E: &str = "arustio-e2e";
 const CONTAINERS: &str = "arustio-containers";
 const MOUNT_SUITE: &str = "arustio-mount-suite";
-const BENCH: &str = "arustio-bench-rows";
 /// The benchmark that is a Python script instead of a part of [`BENCH`].
 const S3_BENCHMARK: &str = "s3-endpoint";
 /// The benchmark that is a part of the chaos harness instead of [`BENCH`].
@@ -117,6 +117,9 @@ pub(crate) fn containers(mut args: Forwarded) -> Result<()> {
 }
 
 pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
+    if args.args.first().is_some_and(|name| name == "publish") {
+        return Publish::parse_from(args.args).run();
+    }
     let chosen = args
         .take("--bin-dir")?
         .map(std::path::absolute)
@@ -155,7 +158,7 @@ fn bench_cluster(mut args: Forwarded, bin_dir: Option<PathBuf>) -> Result<()> {
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let bin_dir = bin_dir.map_or_else(|| profile.build(&names), Ok)?;
     // The harness only starts processes and compares their output, so it needs no optimization.
-    let harness = Cmd::new(build::example("chaos", Profile::Dev)?);
+    let harness = Cmd::new(build::example(CHAOS, Profile::Dev)?);
     let bench = harness.arg("--bin-dir").arg(bin_dir).arg("bench");
     bench.args(args.args.split_off(1)).exec()
 }
@@ -175,7 +178,7 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
     setup::install_missing(Need::Chaos)?;
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let dir = args.take_profile(Profile::Dev)?.build(&names)?;
-    let program = build::example("chaos", Profile::Dev)?;
+    let program = build::example(CHAOS, Profile::Dev)?;
     args.command(&program, &dir)?.exec()
 }
 

@@ -66,7 +66,7 @@ pub(crate) async fn socket_read(fixture: &Fixture, options: RunOptions) -> Resul
             baselines.push(baseline);
         }
         let params = json!({"size": WARM_FILE_BYTES, "streams": streams, "transport": "framed"});
-        let line = ours.line(Benchmark::CachedRead, "warm read", params)?;
+        let line = ours.line(Benchmark::CachedRead, "cached read", params)?;
         let line = line.with_baseline("raw loopback TCP", &baselines, &ratios)?;
         lines.push(line.with_threshold(0.6, 0.9));
     }
@@ -210,12 +210,12 @@ pub(crate) async fn concurrent_cold_read(
     });
     let line = ReportLine::new(
         Benchmark::ConcurrentColdRead,
-        "cold herd",
+        "bytes fetched",
         params,
         median(&store_bytes)?,
         "B",
     );
-    let line = line.with_baseline("the file's size", &[size as f64], &ratios)?;
+    let line = line.with_baseline("file size", &[size as f64], &ratios)?;
     Ok(vec![line.with_threshold(0.99, 1.0)])
 }
 
@@ -252,18 +252,14 @@ pub(crate) async fn cold_random_read(
         ratios.push(bytes_read / bytes);
         fixture.cli().run(&["fs", "rm", &path]).await?;
     }
-    let params = json!({"size": size, "request": 64 << 10, "asked": requested_bytes});
+    let params = json!({"size": size, "request": 64 << 10, "requested_bytes": requested_bytes});
     let line = ReportLine::new(
         Benchmark::ColdRandomRead,
-        "cold random",
+        "bytes fetched",
         params,
         median(&store_bytes)?,
         "B",
     );
-    let line = line.with_baseline(
-        "bytes that were asked for",
-        &[requested_bytes as f64],
-        &ratios,
-    )?;
+    let line = line.with_baseline("bytes requested", &[requested_bytes as f64], &ratios)?;
     Ok(vec![line.with_threshold(0.24, 0.25)])
 }

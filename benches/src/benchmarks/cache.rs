@@ -83,7 +83,7 @@ fn measure_trace(
     hit_ratio.peers = peers;
     let rate = ReportLine::new(
         Benchmark::Eviction,
-        "engine rate",
+        "lookup rate",
         params,
         median(&rates)?,
         "op/s",

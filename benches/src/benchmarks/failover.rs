@@ -149,8 +149,14 @@ fn line(failover_times: &[f64], acknowledged: usize) -> Result<Vec<ReportLine>> 
     });
     let (allowed, goal) = FAILOVER_SECONDS;
     Ok(vec![
-        ReportLine::new(Benchmark::Failover, "fail-over", params, slowest, "s")
-            .with_baseline("allowed 3 s", &[allowed], &[allowed / slowest])?
-            .with_threshold(1.0, allowed / goal),
+        ReportLine::new(
+            Benchmark::Failover,
+            "slowest failover",
+            params,
+            slowest,
+            "s",
+        )
+        .with_baseline("budget", &[allowed], &[allowed / slowest])?
+        .with_threshold(1.0, allowed / goal),
     ])
 }

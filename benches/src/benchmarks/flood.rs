@@ -126,9 +126,8 @@ async fn measure_part(
         ReportLine::new(Benchmark::Flood, workload, params.clone(), value, unit)
     };
     Ok([
-        line("p99 stat", quantile(&latencies, 0.99)?, "ms")
-            .with_budget("allowed", MAX_P99_MILLIS)?,
-        line("peak memory", memory as f64, "MiB").with_budget("allowed", MAX_MEMORY_MIB)?,
+        line("p99 stat", quantile(&latencies, 0.99)?, "ms").with_budget(MAX_P99_MILLIS)?,
+        line("peak memory", memory as f64, "MiB").with_budget(MAX_MEMORY_MIB)?,
     ])
 }
 

@@ -63,7 +63,7 @@ const STAT: BenchmarkSpec = BenchmarkSpec {
     benchmark: Benchmark::Stat,
     op: "stat",
     verb: EtcdOperation::Range,
-    baseline: "tonic unary echo",
+    baseline: "gRPC echo",
     peer: "etcd range",
     baseline_thresholds: (0.6, 0.9),
 };
@@ -72,7 +72,7 @@ const CREATE: BenchmarkSpec = BenchmarkSpec {
     benchmark: Benchmark::Create,
     op: "create",
     verb: EtcdOperation::Put,
-    baseline: "min(clients x synced append, tonic unary echo)",
+    baseline: "slower of gRPC echo and fdatasync",
     peer: "etcd put",
     baseline_thresholds: (0.4, 0.7),
 };
@@ -264,7 +264,7 @@ impl Rounds {
             "connections": self.connections,
             "servers": self.servers,
             "request_bytes": sizes.request,
-            "answer_bytes": sizes.response,
+            "response_bytes": sizes.response,
         });
         if !self.syncs.is_empty() {
             params["syncs_per_s"] = median(&self.syncs)?.round().into();

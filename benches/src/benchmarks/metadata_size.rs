@@ -92,9 +92,9 @@ async fn measure_sync(servers: &mut SyntheticFixture) -> Result<Vec<ReportLine>>
     mkdir.params["max_ms"] = json!((quantile(&latencies, 1.0)? * 1e3).round());
     Ok(vec![
         rate,
-        mkdir.with_budget("allowed 1 s", 1.0)?,
-        line("peak server memory", memory, "B").with_budget("allowed 1 GiB", f64::from(1 << 30))?,
-        line("disk", disk, "B/file").with_budget("allowed 160 B", 160.0)?,
+        mkdir.with_budget(1.0)?,
+        line("peak server memory", memory, "B").with_budget(f64::from(1 << 30))?,
+        line("disk", disk, "B/file").with_budget(160.0)?,
     ])
 }
 

@@ -23,7 +23,7 @@ use crate::fixture::{BUCKET, Fixture};
 use crate::idle::drop_page_cache;
 use crate::load_generator;
 use crate::mounter::{Host, Mounter};
-use crate::report::{ReportLine, median};
+use crate::report::{ReportLine, StoreTraffic, median};
 use crate::tree;
 
 const DEFAULT_FILES: u64 = 5_000;
@@ -102,12 +102,48 @@ const fn case(
 }
 
 const CASES: [Case; 9] = [
-    case("large, cold", Job::Read, true, [Some(1.3), Some(1.3)], 3.0),
-    case("large, again", Job::Read, true, [Some(1.3), None], 4.3),
-    case("large, pages", Job::Read, false, [Some(2.0), None], 6.8),
-    case("small, cold", Job::Epoch, true, [Some(2.0), Some(7.0)], 4.0),
-    case("small, again", Job::Epoch, true, [Some(2.7), None], 3.2),
-    case("small, pages", Job::Epoch, false, [Some(4.0), None], 5.3),
+    case(
+        "large file, cold",
+        Job::Read,
+        true,
+        [Some(1.3), Some(1.3)],
+        3.0,
+    ),
+    case(
+        "large file, cached",
+        Job::Read,
+        true,
+        [Some(1.3), None],
+        4.3,
+    ),
+    case(
+        "large file, in page cache",
+        Job::Read,
+        false,
+        [Some(2.0), None],
+        6.8,
+    ),
+    case(
+        "small files, cold",
+        Job::Epoch,
+        true,
+        [Some(2.0), Some(7.0)],
+        4.0,
+    ),
+    case(
+        "small files, cached",
+        Job::Epoch,
+        true,
+        [Some(2.7), None],
+        3.2,
+    ),
+    case(
+        "small files, in page cache",
+        Job::Epoch,
+        false,
+        [Some(4.0), None],
+        5.3,
+    ),
     case("list and stat", Job::List, true, [Some(2.8), None], 3.3),
     case("write", Job::Write, true, [Some(1.5), None], 2.0),
     case("create", Job::Create, false, [Some(3.0), None], 5.0),
@@ -160,15 +196,21 @@ async fn compare_mounts(
     fixture.cli().run(&copy).await?;
 
     let mut rates: Vec<BTreeMap<&str, Vec<f64>>> = vec![BTreeMap::new(); selected.len()];
+    // The store traffic of the last round, by case and mount.
+    let mut traffic = BTreeMap::new();
     let mut memory = Vec::new();
     for round in 0..options.rounds {
         for mounter in peers.iter().chain([&Mounter::Arustio]) {
             fixture.cli().run(&["fs", "free", "/data"]).await?;
+            fixture.remount().await?;
             let mounted = mounter.mount(fixture, Host::BlockNode).await?;
             let root = mounted.dir.join("all");
             for (case, rates) in selected.iter().zip(&mut rates) {
                 selection.wait_until_idle().await?;
+                let before = fixture.traffic_if_counted().await?;
                 let rate = run_case(&root, case, sizes, round).await;
+                let store = fixture.traffic_since(before).await?;
+                traffic.extend(store.map(|store| ((case.name, mounter.name()), store)));
                 let rate = rate.with_context(|| format!("{}: {}", mounter.name(), case.name))?;
                 if mounter.uploads_at_close() || !matches!(case.job, Job::Write | Job::Create) {
                     rates.entry(mounter.name()).or_default().push(rate);
@@ -192,12 +234,12 @@ async fn compare_mounts(
     }
     let delay = options.store_delay.unwrap_or(0);
     let lines = selected.iter().zip(&rates);
-    let lines = lines.map(|(case, rates)| line(case, rates, sizes, delay));
+    let lines = lines.map(|(case, rates)| line(case, rates, &traffic, sizes, delay));
     let mut lines = lines.collect::<Result<Vec<_>>>()?;
     let peak = median(&memory)?;
     let ratios: Vec<_> = memory.iter().map(|peak| MAX_MEMORY_BYTES / peak).collect();
     let line = ReportLine::new(Benchmark::Mount, "memory", json!({}), peak, "B");
-    let line = line.with_baseline("allowed", &[MAX_MEMORY_BYTES], &ratios)?;
+    let line = line.with_baseline("budget", &[MAX_MEMORY_BYTES], &ratios)?;
     lines.push(line.with_threshold(1.0, 1.0));
     Ok(lines)
 }
@@ -311,6 +353,7 @@ fn remove_written_files(root: &Path) -> Result<()> {
 fn line(
     case: &Case,
     rates: &BTreeMap<&str, Vec<f64>>,
+    traffic: &BTreeMap<(&str, &str), StoreTraffic>,
     sizes: Sizes,
     delay: u64,
 ) -> Result<ReportLine> {
@@ -342,7 +385,7 @@ fn line(
     if case.job == Job::Create && delay == required_delay {
         let ratios: Vec<_> = ours.iter().map(|rate| rate / threshold).collect();
         line = line
-            .with_baseline("wanted", &[threshold], &ratios)?
+            .with_baseline("target", &[threshold], &ratios)?
             .with_threshold(1.0, goal / threshold);
     } else if let Some((name, _)) = fastest {
         let baselines = &rates[name];
@@ -352,9 +395,11 @@ fn line(
             line = line.with_threshold(threshold, case.goal.max(threshold));
         }
     }
+    let store = |name| traffic.get(&(case.name, name)).copied();
+    line.store = store(Mounter::Arustio.name());
     line.peers = peers
         .iter()
-        .map(|(name, rate)| json!({"name": name, "rate": rate}))
+        .map(|(name, rate)| json!({"name": name, "rate": rate, "store": store(name)}))
         .collect();
     Ok(line)
 }

@@ -34,7 +34,8 @@ pub(crate) async fn rename(fixture: &Fixture, options: RunOptions) -> Result<Vec
         large.push(large_micros);
         ratios.push(small_micros / large_micros);
     }
-    let params = json!({"entries": large_entries, "moves": RENAMES, "under": "no mount"});
+    let params =
+        json!({"entries": large_entries, "renames": RENAMES, "location": "outside any mount"});
     let mut line = ReportLine::new(Benchmark::Rename, "rename", params, median(&large)?, "us");
     line.p50_us = Some(median(&large)?);
     Ok(vec![
@@ -113,14 +114,10 @@ pub(crate) async fn list(fixture: &mut Fixture, options: RunOptions) -> Result<V
             .with_baseline("RocksDB scan of the same keys", &scans, &ratios)?
             .with_threshold(0.25, 0.5),
         report_line("list, first page", median(&first)?, "s")
-            .with_baseline("allowed 100 ms", &[page], &ratios_to_budget(page, &first))?
+            .with_baseline("budget", &[page], &ratios_to_budget(page, &first))?
             .with_threshold(1.0, 1.0),
         report_line("list, client memory", median(&peak)?, "B")
-            .with_baseline(
-                "allowed 64 MiB",
-                &[memory],
-                &ratios_to_budget(memory, &peak),
-            )?
+            .with_baseline("budget", &[memory], &ratios_to_budget(memory, &peak))?
             .with_threshold(1.0, 1.0),
     ])
 }

@@ -106,7 +106,7 @@ pub(crate) async fn measure(bin_dir: &Path, options: RunOptions) -> Result<Vec<R
     let worst = worst.context("no round was measured")?;
     let line = ReportLine::new(
         Benchmark::StalledNode,
-        "a stopped node",
+        "p99 read latency",
         params,
         after[worst],
         "us",

@@ -81,7 +81,13 @@ async fn cached_read(
         ratios.push(rate / baseline);
     }
     let params = json!({"size": WARM_FILE_BYTES, "streams": streams});
-    let mut line = ReportLine::new(Benchmark::Tls, "warm read", params, median(&rates)?, "B/s");
+    let mut line = ReportLine::new(
+        Benchmark::Tls,
+        "cached read",
+        params,
+        median(&rates)?,
+        "B/s",
+    );
     line.cpu_s_per_gib = Some(median(&costs)?);
     let line = line.with_baseline("rustls stream", &baselines, &ratios)?;
     Ok(line.with_threshold(0.6, 0.9))

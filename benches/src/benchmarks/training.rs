@@ -1,10 +1,11 @@
 //! The training benchmark: worker processes read a large data set in random order, for long enough
 //! that its metadata expires several times.
 //!
-//! Every run through Arustio has its own server, so that none profits from the metadata that
-//! another has fetched. The exception is the control with `sync.interval=never`, which follows its
-//! warm run.
+//! Each cold run has its own server and store, so that none profits from the metadata that another
+//! has fetched. They mostly wait for the store, so they run concurrently. The warm runs of a layout
+//! share one server, and run one after the other.
 
+pub(super) mod accelerators;
 mod job;
 
 use std::num::{NonZeroU32, NonZeroU64};
@@ -13,19 +14,18 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use arustio_client::{CacheControl as _, FsPath, LoadEvent, LoadOptions};
-use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::{DataSetLayout, SyntheticDataSet};
 use clap::{Args, ValueEnum};
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::job::JobResult;
+use self::job::{JobResult, store_source};
 use super::{RunOptions, Selection};
 use crate::catalog::Benchmark;
-use crate::fixture::BUCKET;
 use crate::fixture::synthetic::{DATA_SET_DIR, SyntheticFixture};
 use crate::mounter::{Host, Mounter};
 use crate::report::ReportLine;
@@ -40,6 +40,8 @@ const STORE_DELAY_MILLIS: u64 = 30;
 const MAX_WALKED_FILES: u32 = 20_000;
 /// The maximum number of files that a cold run reads, which bounds the memory of their keys.
 const MAX_COLD_FILES: u32 = 2_000_000;
+const SET_NEVER: [&str; 4] = ["fs", "set-conf", "/data", "sync.interval=never"];
+const UNSET_NEVER: [&str; 5] = ["fs", "set-conf", "--unset", "sync.interval", "/data"];
 
 /// How the workers read from Arustio.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
@@ -57,7 +59,7 @@ pub(crate) struct TrainingOptions {
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     interfaces: Vec<Interface>,
     /// The duration of each run of the training benchmark. Rates are reported for each minute, or
-    /// for each fifth of a shorter run
+    /// for each half of a shorter run
     #[arg(long, value_name = "SECONDS", default_value = "300")]
     duration: NonZeroU64,
     /// The number of worker processes in the training benchmark
@@ -75,7 +77,7 @@ pub(crate) struct TrainingOptions {
 impl TrainingOptions {
     /// Returns the length of the intervals for which rates are reported, in seconds.
     fn interval_seconds(&self) -> u64 {
-        (self.duration.get() / 5).clamp(1, 60)
+        (self.duration.get() / 2).clamp(1, 60)
     }
 
     /// Returns the interfaces to measure. Fails if one was requested that is not installed.
@@ -119,7 +121,7 @@ pub(crate) async fn measure(
     selection.check(&["walk", "direct", "cold", "warm", "never"])?;
     let interfaces = selection.training.available_interfaces().await?;
     let mut lines = Vec::new();
-    // The whole benchmark takes hours, so each result is also shown as progress.
+    // The whole benchmark takes about two hours, so each result is also shown as progress.
     let mut record = |measured: Vec<ReportLine>| {
         for line in measured {
             eprintln!("finished {}", line.to_text());
@@ -146,13 +148,16 @@ pub(crate) async fn measure(
             direct_rate = Some(direct.rate);
             record(vec![direct]);
         }
-        for &interface in &interfaces {
-            if selection.includes("cold") {
-                record(training.cold(interface, direct_rate).await?);
+        if selection.includes("cold") {
+            let runs = interfaces.iter().map(|it| training.cold(*it, direct_rate));
+            record(try_join_all(runs).await?.concat());
+        }
+        if selection.includes("warm") || selection.includes("never") {
+            let servers = training.start_warm().await?;
+            for &interface in &interfaces {
+                record(training.warm(&servers, interface).await?);
             }
-            if selection.includes("warm") || selection.includes("never") {
-                record(training.warm(interface).await?);
-            }
+            servers.stop().await?;
         }
     }
     Ok(lines)
@@ -182,18 +187,13 @@ impl Training<'_> {
         );
         let mut line = self.line("first walk", Some(Interface::Fuse), walk.seconds, "s");
         line.params["files"] = objects.into();
-        walk.describe(line).with_budget("allowed 5 s", 5.0)
+        walk.describe(line).with_budget(5.0)
     }
 
     /// Measures reads from the store itself. Their rate is constant, so one interval is enough.
     async fn direct(&self) -> Result<ReportLine> {
         let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
-        let source = json!({
-            "endpoint": servers.store.endpoint(),
-            "access_key_id": ACCESS_KEY,
-            "secret_access_key": SECRET_KEY,
-            "root": format!("/{BUCKET}"),
-        });
+        let source = store_source(&servers.store);
         let seconds = self.selection.training.interval_seconds();
         let direct = self
             .run_workers(&servers, source, Reads::WorkingSet, seconds)
@@ -215,30 +215,27 @@ impl Training<'_> {
         let cost = self.line("cold, cost", Some(interface), cold.cost(), "GETs/file");
         Ok(vec![
             compare(cold.describe(rate), "direct", direct_rate)?,
-            cost.with_budget("allowed 1.5", 1.5)?,
+            cost.with_budget(1.5)?,
         ])
     }
 
     /// Measures reads of cached files, with default settings and with `sync.interval=never`.
-    async fn warm(&self, interface: Interface) -> Result<Vec<ReportLine>> {
-        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+    async fn warm(
+        &self,
+        servers: &SyntheticFixture,
+        interface: Interface,
+    ) -> Result<Vec<ReportLine>> {
         let cli = servers.fixture.cli();
-        let set_never = ["fs", "set-conf", "/data", "sync.interval=never"];
-        // The setting also shortens the preparation.
-        cli.run(&set_never).await?;
-        self.load_working_set(&servers).await?;
         let mut warm = None;
         if self.selection.includes("warm") {
-            cli.run(&["fs", "set-conf", "--unset", "sync.interval", "/data"])
-                .await?;
-            warm = Some(self.read(&servers, interface, Reads::WorkingSet).await?);
+            warm = Some(self.read(servers, interface, Reads::WorkingSet).await?);
         }
         let mut never = None;
         if self.selection.includes("never") {
-            cli.run(&set_never).await?;
-            never = Some(self.read(&servers, interface, Reads::WorkingSet).await?);
+            cli.run(&SET_NEVER).await?;
+            never = Some(self.read(servers, interface, Reads::WorkingSet).await?);
+            cli.run(&UNSET_NEVER).await?;
         }
-        servers.stop().await?;
 
         let rate_line = |workload, result: &JobResult| {
             result.describe(self.line(workload, Some(interface), result.final_rate(), "files/s"))
@@ -258,20 +255,20 @@ impl Training<'_> {
                 cost,
                 "GETs/file",
             );
-            lines.push(cost.with_budget("allowed 0.1", 0.1)?);
+            lines.push(cost.with_budget(0.1)?);
         }
         lines.extend(never.map(|never| rate_line("sync.interval=never", &never)));
         Ok(lines)
     }
 
-    /// Syncs the whole data set, and loads the working set into the cache.
-    async fn load_working_set(&self, servers: &SyntheticFixture) -> Result<()> {
-        servers
-            .fixture
-            .cli()
-            .run(&["fs", "sync", "-r", DATA_SET_DIR])
-            .await?;
-        let keys = self.shuffled_keys(Reads::WorkingSet);
+    /// Starts servers that have synced the whole data set, and cached the working set.
+    async fn start_warm(&self) -> Result<SyntheticFixture> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let cli = servers.fixture.cli();
+        // The setting shortens the preparation.
+        cli.run(&SET_NEVER).await?;
+        cli.run(&["fs", "sync", "-r", DATA_SET_DIR]).await?;
+        let keys = self.keys(Reads::WorkingSet);
         let paths = keys.iter().map(|key| FsPath::new(&format!("/data/{key}")));
         let client = servers.connect().await?;
         let mut events = client.load(paths.collect::<Result<_, _>>()?, LoadOptions::new());
@@ -282,7 +279,9 @@ impl Training<'_> {
                 return Err(error.into());
             }
         }
-        Ok(client.close().await?)
+        client.close().await?;
+        cli.run(&UNSET_NEVER).await?;
+        Ok(servers)
     }
 
     /// Runs the workers on `interface`.
@@ -322,7 +321,7 @@ impl Training<'_> {
     ) -> Result<JobResult> {
         let options = &self.selection.training;
         let keys = servers.fixture.path("keys");
-        std::fs::write(&keys, self.shuffled_keys(reads).join("\n"))?;
+        std::fs::write(&keys, self.keys(reads).join("\n"))?;
         let job = json!({
             "source": source,
             "keys": keys,
@@ -337,19 +336,13 @@ impl Training<'_> {
         JobResult::measure(&servers.store, &job, Duration::from_secs(seconds)).await
     }
 
-    /// Returns the keys of `reads`, in the same random order at every call.
-    fn shuffled_keys(&self, reads: Reads) -> Vec<String> {
+    /// Returns the keys of `reads`.
+    fn keys(&self, reads: Reads) -> Vec<String> {
         let count = match reads {
             Reads::FirstEpoch => MAX_COLD_FILES,
             Reads::WorkingSet => self.selection.training.working_set.get(),
         };
-        let objects = self.data_set.objects as usize;
-        let mut rng = SmallRng::seed_from_u64(1);
-        let indexes = rand::seq::index::sample(&mut rng, objects, objects.min(count as usize));
-        indexes
-            .iter()
-            .map(|index| self.data_set.key(index as u32))
-            .collect()
+        shuffled_keys(self.data_set, count)
     }
 
     fn line(
@@ -365,6 +358,7 @@ impl Training<'_> {
             "files": self.data_set.objects,
             "store_delay_ms": self.store_delay_millis,
             "workers": options.workers,
+            "working_set": options.working_set,
             "interval_seconds": options.interval_seconds(),
         });
         if let Some(interface) = interface {
@@ -375,6 +369,17 @@ impl Training<'_> {
         }
         ReportLine::new(Benchmark::Training, workload, params, value, unit)
     }
+}
+
+/// Returns at most `count` keys of `data_set`, in the same random order at every call.
+fn shuffled_keys(data_set: SyntheticDataSet, count: u32) -> Vec<String> {
+    let objects = data_set.objects as usize;
+    let mut rng = SmallRng::seed_from_u64(1);
+    let indexes = rand::seq::index::sample(&mut rng, objects, objects.min(count as usize));
+    indexes
+        .iter()
+        .map(|index| data_set.key(index as u32))
+        .collect()
 }
 
 /// Compares the rate in `line` with that of the control `name`, if it was measured.

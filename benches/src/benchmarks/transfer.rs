@@ -46,7 +46,7 @@ pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<Report
     Ok(vec![
         through
             .line(Benchmark::Write, "write", params("THROUGH"))?
-            .with_baseline("plain multipart upload", &baselines, &ratios)?
+            .with_baseline("direct multipart upload", &baselines, &ratios)?
             .with_threshold(0.9, 1.0),
         cached.line(Benchmark::Write, "write", params("CACHE_THROUGH"))?,
     ])
@@ -142,16 +142,16 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
         fixture.cli().run(&["fs", "rm", &path]).await?;
     }
     let cold = |fill: bool| json!({"size": GIB, "fill": fill, "readers": 1});
-    let warm_params = json!({"size": GIB, "wire": "as the client chooses", "readers": 1});
+    let warm_params = json!({"size": GIB, "transport": "automatic", "readers": 1});
     Ok(vec![
         no_fill
             .line(Benchmark::ColdRead, "cold read", cold(false))?
-            .with_baseline("plain GET", &baselines, &no_fill_ratios)?
+            .with_baseline("direct GET", &baselines, &no_fill_ratios)?
             .with_threshold(0.9, 1.0),
         fill.line(Benchmark::ColdRead, "cold read", cold(true))?
-            .with_baseline("plain GET", &baselines, &fill_ratios)?
+            .with_baseline("direct GET", &baselines, &fill_ratios)?
             .with_threshold(0.7, 0.9),
-        warm.line(Benchmark::ColdRead, "warm read", warm_params)?
+        warm.line(Benchmark::ColdRead, "cached read", warm_params)?
             .with_baseline("raw loopback TCP", &loopback_rates, &warm_ratios)?,
     ])
 }
@@ -215,13 +215,15 @@ pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
     fixture.plain("fill", &["many", "100000", "100"]).await?;
     let listed = fixture.watch(&["fs", "ls", "-R", "/data/many"]).await?;
     let mut lines = Vec::new();
-    for (workload, watched, mib) in [("copy up", &up, 384), ("copy down", &down, 256)] {
+    for (workload, watched, mib) in [
+        ("upload, peak memory", &up, 384),
+        ("download, peak memory", &down, 256),
+    ] {
         let params = json!({"size": 4u64 << 30, "seconds": watched.total.as_secs_f64()});
         let allowed = f64::from(mib << 20);
         let peak = watched.peak_rss as f64;
         let line = ReportLine::new(Benchmark::Memory, workload, params, peak, "B");
-        let line =
-            line.with_baseline(&format!("allowed {mib} MiB"), &[allowed], &[allowed / peak])?;
+        let line = line.with_baseline("budget", &[allowed], &[allowed / peak])?;
         lines.push(line.with_threshold(1.0, 2.0));
     }
     let params = json!({
@@ -232,7 +234,7 @@ pub(crate) async fn memory(fixture: &Fixture) -> Result<Vec<ReportLine>> {
     let first = listed.first_line.as_secs_f64();
     lines.push(
         ReportLine::new(Benchmark::Memory, "ls -R, first line", params, first, "s")
-            .with_baseline("allowed 1 s", &[1.0], &[1.0 / first])?
+            .with_baseline("budget", &[1.0], &[1.0 / first])?
             .with_threshold(1.0, 5.0),
     );
     Ok(lines)

@@ -1,12 +1,10 @@
 //! The `trees` benchmark: copying, renaming, deleting and counting directory trees in a bucket,
-//! compared with s5cmd and rclone.
+//! compared with s5cmd.
 //!
-//! Each tool has its own copy of the same files, and the tools run each job one after another. The
-//! baseline for a job is the fastest third-party tool. Downloads are compared with the uploaded
-//! files, and renames, deletes and counts are checked against the store. A wrong result fails the
-//! benchmark regardless of its speed.
+//! Each tool has its own copy of the same files, and the tools run each job one after another.
+//! Downloads are compared with the uploaded files, and renames, deletes and counts are checked
+//! against the store. A wrong result fails the benchmark regardless of its speed.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,12 +20,11 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use super::RunOptions;
+use super::{RunOptions, Selection};
 use crate::catalog::Benchmark;
 use crate::copier::{Copier, Job};
 use crate::fixture::{BUCKET, Fixture};
-use crate::idle::wait_for_idle;
-use crate::report::{ReportLine, median};
+use crate::report::{ReportLine, StoreTraffic, median};
 use crate::tree;
 
 /// The default number of files to copy. The job that counts files uses a larger tree, with about 15
@@ -36,7 +33,7 @@ const DEFAULT_FILES: u64 = 3000;
 const FILE_SIZES: RangeInclusive<usize> = 1 << 10..=100 << 10;
 /// The number of files per local directory.
 const FILES_PER_DIR: u64 = 100;
-const GIB: usize = 1 << 30;
+const DEFAULT_LARGE_MIB: u64 = 1024;
 /// The default store delays in milliseconds: a nearby store and a high-latency one.
 const STORE_DELAYS_MS: [u64; 2] = [0, 30];
 /// How long background work may continue after a command returns.
@@ -46,8 +43,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RENAMED_SUFFIX: &str = "-moved";
 
 /// Runs all jobs with the configured store delay, or with each of [`STORE_DELAYS_MS`] by default.
-pub(crate) async fn measure(bin_dir: &Path, run_options: RunOptions) -> Result<Vec<ReportLine>> {
-    let peers = Copier::installed_peers().await?;
+pub(crate) async fn measure(
+    bin_dir: &Path,
+    run_options: RunOptions,
+    selection: &Selection,
+) -> Result<Vec<ReportLine>> {
+    let s5cmd = Copier::find_s5cmd().await?;
     let mut lines = Vec::new();
     for delay in run_options
         .store_delay
@@ -55,7 +56,7 @@ pub(crate) async fn measure(bin_dir: &Path, run_options: RunOptions) -> Result<V
     {
         let fixture =
             Fixture::for_comparison(bin_dir, run_options.s3, Duration::from_millis(delay)).await?;
-        let measured = compare_tools(&fixture, &peers, run_options, delay).await;
+        let measured = compare_tools(&fixture, &s5cmd, run_options, selection, delay).await;
         let stopped = fixture.stop().await;
         lines.extend(measured?);
         stopped?;
@@ -65,11 +66,13 @@ pub(crate) async fn measure(bin_dir: &Path, run_options: RunOptions) -> Result<V
 
 async fn compare_tools(
     fixture: &Fixture,
-    peers: &[Copier],
+    s5cmd: &Copier,
     run_options: RunOptions,
+    selection: &Selection,
     delay: u64,
 ) -> Result<Vec<ReportLine>> {
     let files = run_options.files.unwrap_or(DEFAULT_FILES);
+    let large_bytes = usize::try_from(run_options.size.unwrap_or(DEFAULT_LARGE_MIB) << 20)?;
     let counted = files * 46 / 3;
     let directories = files * 2;
     let tree = fixture.path("tree");
@@ -79,7 +82,7 @@ async fn compare_tools(
         let dir = tree.join(format!("from-{first:06}"));
         tree::generate(&dir, FILES_PER_DIR.min(files - first), FILE_SIZES, &mut rng)?;
     }
-    tree::generate(&file, 1, GIB..=GIB, &mut rng)?;
+    tree::generate(&file, 1, large_bytes..=large_bytes, &mut rng)?;
     let objects = counted.to_string();
     let dir_count = directories.to_string();
     fixture
@@ -88,7 +91,8 @@ async fn compare_tools(
 
     let mut comparison = Comparison {
         fixture,
-        order: peers.iter().chain([&Copier::Arustio]).collect(),
+        selection,
+        order: [s5cmd, &Copier::Arustio],
         store: processes::bucket(fixture.endpoint(), BUCKET)?,
     };
     let [mut up, mut cold, mut warm, mut count]: [Times; 4] = Default::default();
@@ -118,23 +122,27 @@ async fn compare_tools(
         comparison.order.rotate_right(1);
     }
     let small = json!({"files": files, "store_delay_ms": delay});
-    let large = json!({"files": 1, "size": GIB, "store_delay_ms": delay});
+    let large = json!({"files": 1, "size": large_bytes, "store_delay_ms": delay});
     let many = json!({"files": counted, "directories": directories, "store_delay_ms": delay});
     let with_threshold = |line: ReportLine| line.with_threshold(1.0, 1.0);
     Ok(vec![
-        with_threshold(up.line("up", &small)?),
-        with_threshold(cold.line("down, cold", &small)?),
-        with_threshold(warm.line("down, cached", &small)?),
+        with_threshold(up.line("upload", &small)?),
+        with_threshold(cold.line("download, cold", &small)?),
+        with_threshold(warm.line("download, cached", &small)?),
         with_threshold(renamed.returned.line("rename", &small)?),
-        renamed.finished.line("rename, objects", &small)?,
+        renamed
+            .finished
+            .line("rename, until all objects moved", &small)?,
         with_threshold(removed.returned.line("remove", &small)?),
-        removed.finished.line("remove, objects", &small)?,
-        with_threshold(count.line("first count", &many)?),
-        with_threshold(file_up.line("up", &large)?),
+        removed
+            .finished
+            .line("remove, until all objects deleted", &small)?,
+        with_threshold(count.line("count, cold", &many)?),
+        with_threshold(file_up.line("upload", &large)?),
         // This run also fills the cache (ADR 0039), so the threshold applies to `--no-cache` instead.
-        file_down.line("down, cold", &large)?,
-        with_threshold(file_warm.line("down, cached", &large)?),
-        with_threshold(file_uncached.line("down, --no-cache", &large)?),
+        file_down.line("download, cold", &large)?,
+        with_threshold(file_warm.line("download, cached", &large)?),
+        with_threshold(file_uncached.line("download, --no-cache", &large)?),
     ])
 }
 
@@ -142,9 +150,10 @@ async fn compare_tools(
 /// prefix.
 struct Comparison<'a> {
     fixture: &'a Fixture,
+    selection: &'a Selection,
     /// The order in which the tools run. It rotates each round, because the first tool gets an idle
     /// disk but cold store caches.
-    order: Vec<&'a Copier>,
+    order: [&'a Copier; 2],
     store: AmazonS3,
 }
 
@@ -153,13 +162,29 @@ impl Comparison<'_> {
         self.order.iter().copied()
     }
 
+    /// Waits for an idle machine, and starts a measurement.
+    async fn start(&self) -> Result<Start> {
+        self.selection.wait_until_idle().await?;
+        Ok(Start {
+            store: self.fixture.traffic_if_counted().await?,
+            time: Instant::now(),
+        })
+    }
+
+    async fn finish(&self, start: Start) -> Result<Run> {
+        Ok(Run {
+            seconds: start.time.elapsed().as_secs_f64(),
+            store: self.fixture.traffic_since(start.store).await?,
+        })
+    }
+
     async fn upload(&self, source: &Path, times: &mut Times) -> Result<()> {
         let from = source.to_str().context("the directory path is not UTF-8")?;
         for copier in self.all() {
             let key = copier.name();
-            let started = wait_for_idle().await?;
+            let started = self.start().await?;
             copier.run(self.fixture, Job::Upload { from, key }).await?;
-            times.add(copier, started);
+            times.add(copier, self.finish(started).await?);
         }
         Ok(())
     }
@@ -185,11 +210,11 @@ impl Comparison<'_> {
             .context("the directory path is not UTF-8")?;
         for copier in self.all() {
             let key = copier.name();
-            let started = wait_for_idle().await?;
+            let started = self.start().await?;
             copier
                 .run(self.fixture, Job::Download { key, to, options })
                 .await?;
-            times.add(copier, started);
+            times.add(copier, self.finish(started).await?);
             let mut diff = Command::new("diff");
             let same = diff
                 .args(["-r", "-q"])
@@ -245,10 +270,11 @@ impl Comparison<'_> {
         job: Job<'_>,
         times: &mut RemovalTimes,
     ) -> Result<()> {
-        let started = wait_for_idle().await?;
+        let started = self.start().await?;
         copier.run(self.fixture, job).await?;
-        times.returned.add(copier, started);
+        times.returned.add(copier, self.finish(started).await?);
         let key = key.into();
+        let mut probes = 1;
         let emptied = async {
             while self
                 .store
@@ -258,6 +284,7 @@ impl Comparison<'_> {
                 .transpose()?
                 .is_some()
             {
+                probes += 1;
                 sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(())
@@ -265,16 +292,20 @@ impl Comparison<'_> {
         let emptied = timeout(COMPLETION_TIMEOUT, emptied).await;
         emptied
             .with_context(|| format!("{key} still has objects after {COMPLETION_TIMEOUT:?}"))??;
-        times.finished.add(copier, started);
+        let mut run = self.finish(started).await?;
+        if let Some(store) = &mut run.store {
+            store.requests = store.requests.saturating_sub(probes);
+        }
+        times.finished.add(copier, run);
         Ok(())
     }
 
     async fn count(&self, files: u64, times: &mut Times) -> Result<()> {
         self.fixture.remount().await?;
         for copier in self.all() {
-            let started = wait_for_idle().await?;
+            let started = self.start().await?;
             let counted = copier.count(self.fixture, "many").await?;
-            times.add(copier, started);
+            times.add(copier, self.finish(started).await?);
             ensure!(
                 counted == files,
                 "{} returned the wrong file count: {counted}",
@@ -293,47 +324,54 @@ struct RemovalTimes {
     finished: Times,
 }
 
-/// The durations of one job, such as an upload, in seconds, for each compared tool and each round.
+/// The time and the store's counters when a job started.
+#[derive(Debug, Clone, Copy)]
+struct Start {
+    time: Instant,
+    store: Option<StoreTraffic>,
+}
+
+/// One run of a job by one tool.
+#[derive(Debug, Clone, Copy)]
+struct Run {
+    seconds: f64,
+    store: Option<StoreTraffic>,
+}
+
+/// The runs of one job, such as an upload, with one for each tool and round.
 #[derive(Debug, Default)]
 struct Times {
-    ours: Vec<f64>,
-    peers: BTreeMap<&'static str, Vec<f64>>,
+    ours: Vec<Run>,
+    s5cmd: Vec<Run>,
 }
 
 impl Times {
-    fn add(&mut self, copier: &Copier, started: Instant) {
-        let seconds = started.elapsed().as_secs_f64();
+    fn add(&mut self, copier: &Copier, run: Run) {
         match copier {
-            Copier::Arustio => self.ours.push(seconds),
-            other => self.peers.entry(other.name()).or_default().push(seconds),
+            Copier::Arustio => self.ours.push(run),
+            Copier::S5cmd(_) => self.s5cmd.push(run),
         }
     }
 
-    /// Returns Arustio's result, with the fastest third-party tool as the baseline.
+    /// Returns Arustio's result, with s5cmd as the baseline and the store traffic of the last round.
     fn line(&self, workload: &'static str, params: &Value) -> Result<ReportLine> {
-        let mut medians = Vec::new();
-        for (name, times) in &self.peers {
-            medians.push((median(times)?, *name));
-        }
-        let fastest = medians
-            .iter()
-            .min_by(|one, other| one.0.total_cmp(&other.0));
-        let (_, name) = fastest.context("nothing to compare with")?;
-        let baselines = &self.peers[name];
-        let ratios = baselines.iter().zip(&self.ours);
+        let seconds = |runs: &[Run]| runs.iter().map(|run| run.seconds).collect::<Vec<_>>();
+        let store = |runs: &[Run]| runs.last().and_then(|run| run.store);
+        let ours = seconds(&self.ours);
+        let baselines = seconds(&self.s5cmd);
+        let ratios = baselines.iter().zip(&ours);
         let ratios: Vec<f64> = ratios.map(|(baseline, ours)| baseline / ours).collect();
-        let line = ReportLine::new(
+        let mut line = ReportLine::new(
             Benchmark::Trees,
             workload,
             params.clone(),
-            median(&self.ours)?,
+            median(&ours)?,
             "s",
-        );
-        let mut line = line.with_baseline(name, baselines, &ratios)?;
-        let peers = medians.iter();
-        line.peers = peers
-            .map(|(rate, name)| json!({"name": name, "rate": rate}))
-            .collect();
+        )
+        .with_baseline("s5cmd", &baselines, &ratios)?;
+        line.store = store(&self.ours);
+        let rate = median(&baselines)?;
+        line.peers = vec![json!({"name": "s5cmd", "rate": rate, "store": store(&self.s5cmd)})];
         Ok(line)
     }
 }
@@ -343,14 +381,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_fastest_peer_is_the_baseline_and_less_time_is_better() {
-        let times = Times {
-            ours: vec![2.0, 2.0, 2.0],
-            peers: BTreeMap::from([("a", vec![9.0, 1.0, 9.0]), ("b", vec![3.0, 3.0, 3.0])]),
+    fn s5cmd_is_the_baseline_and_less_time_is_better() {
+        let runs = |seconds: [f64; 3]| {
+            seconds
+                .map(|seconds| Run {
+                    seconds,
+                    store: None,
+                })
+                .to_vec()
         };
-        let line = times.line("up", &Value::Null).unwrap();
-        assert_eq!(line.limit, json!({"name": "b", "rate": 3.0}));
+        let times = Times {
+            ours: runs([2.0, 2.0, 2.0]),
+            s5cmd: runs([3.0, 1.0, 9.0]),
+        };
+        let line = times.line("upload", &Value::Null).unwrap();
+        assert_eq!(line.baseline, json!({"name": "s5cmd", "rate": 3.0}));
         assert_eq!(line.ratio, Some(1.5));
-        assert_eq!(line.peers.len(), 2);
     }
 }

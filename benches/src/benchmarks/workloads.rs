@@ -1,7 +1,7 @@
 //! The `workloads` benchmark: real applications on a mount of a high-latency store, compared with a
 //! local disk, rclone and s3fs.
 //!
-//! Each workload runs three times per file system and round; see [`Phase`]. The thresholds compare
+//! Each read workload runs three times per file system and round; see [`Phase`]. The thresholds compare
 //! Arustio with the local disk and bound its store traffic. rclone and s3fs are only reported.
 
 use std::collections::BTreeMap;
@@ -26,6 +26,8 @@ use crate::report::{ReportLine, StoreTraffic, median};
 use crate::workload::{Input, Workload};
 
 const LOCAL_DISK: &str = "local disk";
+/// The name of the file that the checkpoint workload writes.
+const CHECKPOINT: &str = "step.safetensors";
 
 const STORE_DELAY_MS: u64 = 30;
 const STORE_BYTES_PER_SECOND: u64 = 90_000_000;
@@ -70,10 +72,13 @@ impl Phase {
         }
     }
 
-    /// Returns the file name of the model checkpoint that the checkpoint workload writes in this
-    /// phase.
-    fn checkpoint(self) -> String {
-        format!("step-{}.safetensors", self as u8)
+    /// Returns the phases in which `workload` runs. A write does not depend on the caches.
+    fn of(workload: Workload) -> &'static [Self] {
+        if workload == Workload::Checkpoint {
+            &[Self::Cold]
+        } else {
+            &Self::ALL
+        }
     }
 }
 
@@ -104,8 +109,8 @@ pub(crate) async fn measure(
         delay: Duration::from_millis(options.store_delay.unwrap_or(STORE_DELAY_MS)),
         bytes_per_second: STORE_BYTES_PER_SECOND.try_into().ok(),
     };
-    // The cache is emptied after each workload, so it has to hold the largest one: three
-    // checkpoints on disk, or any input in memory. Both have at least 1 GiB to spare.
+    // The cache is emptied after each workload, so it has to hold the largest one. Both tiers have
+    // at least 1 GiB to spare.
     let model_mib = options.size.unwrap_or(MODEL_MIB);
     let input_mib = model_mib.max(options.files.unwrap_or(EPOCH_FILES) / 10);
     let memory = format!("{}MiB", 2 * input_mib + 1024);
@@ -183,9 +188,7 @@ impl Runner<'_> {
     async fn reset(&self, input: &Input) -> Result<()> {
         self.fixture.cli().run(&["fs", "free", "/data"]).await?;
         if input.workload == Workload::Checkpoint {
-            for phase in Phase::ALL {
-                self.store.delete(&phase.checkpoint().into()).await?;
-            }
+            self.store.delete(&CHECKPOINT.into()).await?;
         }
         self.fixture.remount().await
     }
@@ -197,6 +200,9 @@ impl Runner<'_> {
         ];
         self.selection.wait_until_idle().await?;
         for (host, phases) in hosts {
+            if !Phase::of(input.workload).contains(&phases[0]) {
+                continue;
+            }
             let mounted = mounter.mount(self.fixture, host).await?;
             for &phase in phases {
                 let run = self.run_once(input, mounter, &mounted.dir, phase).await;
@@ -228,7 +234,7 @@ impl Runner<'_> {
         let writes = input.workload == Workload::Checkpoint;
         let mut before = self.fixture.store_traffic().await?;
         let seconds = if writes {
-            let seconds = input.save_to(&root.join(phase.checkpoint())).await?;
+            let seconds = input.save_to(&root.join(CHECKPOINT)).await?;
             let saved = Instant::now();
             let uploaded = self
                 .fixture
@@ -236,7 +242,7 @@ impl Runner<'_> {
                 .await?
                 .since(before)
                 .bytes_written;
-            before.requests += self.wait_for_checkpoint(phase).await?;
+            before.requests += self.wait_for_checkpoint().await?;
             if mounter.uploads_at_close() {
                 ensure!(
                     uploaded >= input.manifest.needed_bytes,
@@ -253,7 +259,7 @@ impl Runner<'_> {
         self.selection.wait_until_idle().await?;
         let store = self.fixture.store_traffic().await?.since(before);
         if writes {
-            self.verify_checkpoint(input, phase).await?;
+            self.verify_checkpoint(input).await?;
         } else if phase == Phase::Cold {
             let fetched = store.bytes_read;
             let needed = input.manifest.needed_bytes;
@@ -270,8 +276,8 @@ impl Runner<'_> {
     ///
     /// The wait is needed because the safetensors library saves to a temporary file and renames it,
     /// and Arustio moves the object in the store only after `rename` has returned.
-    async fn wait_for_checkpoint(&self, phase: Phase) -> Result<u64> {
-        let key = phase.checkpoint().into();
+    async fn wait_for_checkpoint(&self) -> Result<u64> {
+        let key = CHECKPOINT.into();
         let started = Instant::now();
         let mut probes = 0;
         loop {
@@ -290,8 +296,8 @@ impl Runner<'_> {
     }
 
     /// Compares the stored checkpoint with the reference file.
-    async fn verify_checkpoint(&self, input: &Input, phase: Phase) -> Result<()> {
-        let key = &phase.checkpoint().into();
+    async fn verify_checkpoint(&self, input: &Input) -> Result<()> {
+        let key = &CHECKPOINT.into();
         let mut reference = std::fs::File::open(input.reference_checkpoint())?;
         let size = reference.metadata()?.len();
         let stored = self.store.head(key).await?.size;
@@ -311,13 +317,13 @@ impl Runner<'_> {
     }
 
     async fn run_local(&self, input: &Input, runs: &mut Runs) -> Result<()> {
-        for phase in Phase::ALL {
+        for &phase in Phase::of(input.workload) {
             self.selection.wait_until_idle().await?;
             if phase != Phase::Repeated {
                 drop_page_cache()?;
             }
             let seconds = if input.workload == Workload::Checkpoint {
-                let target = input.root.join(phase.checkpoint());
+                let target = input.root.join(CHECKPOINT);
                 let seconds = input.save_to(&target).await?;
                 std::fs::remove_file(&target)?;
                 seconds
@@ -339,7 +345,7 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
     let ours = |phase| &runs[&(phase, Mounter::Arustio.name())];
     let params = |phase: &str| json!({"phase": phase, "needed_bytes": needed_bytes});
     let mut lines = Vec::new();
-    for phase in Phase::ALL {
+    for &phase in Phase::of(workload) {
         let times = seconds(ours(phase));
         let local = seconds(&runs[&(phase, LOCAL_DISK)]);
         let ratios: Vec<_> = local.iter().zip(&times).map(|(a, b)| a / b).collect();
@@ -352,7 +358,7 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
             "s",
         )
         .with_baseline(LOCAL_DISK, &local, &ratios)?;
-        if phase == Phase::SecondHost && workload != Workload::Checkpoint {
+        if phase == Phase::SecondHost {
             line = line.with_threshold(MIN_SECOND_HOST_RATIO, 1.0);
         }
         line.store = Some(max_traffic(ours(phase)));
@@ -367,12 +373,12 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
     let allowed = MAX_QUERY_AMPLIFICATION * needed_bytes as f64;
     let line = ReportLine::new(
         Benchmark::Workloads,
-        "query, fetched",
+        "query, bytes fetched",
         params("cold"),
         fetched,
         "B",
     );
-    let line = line.with_baseline("allowed", &[allowed], &[allowed / fetched])?;
+    let line = line.with_baseline("budget", &[allowed], &[allowed / fetched])?;
     lines.push(line.with_threshold(1.0, MAX_QUERY_AMPLIFICATION));
 
     // The second host counts too: in the repeated run, the page cache can hide a gap in the shared cache.
@@ -381,12 +387,12 @@ fn lines(workload: Workload, needed_bytes: u64, runs: &Runs) -> Result<Vec<Repor
         let params = params(phase.name());
         let line = ReportLine::new(
             Benchmark::Workloads,
-            "query, requests",
+            "query, store requests",
             params,
             requests,
             "requests",
         );
-        let line = line.with_baseline("allowed", &[0.0], &[1.0 / (1.0 + requests)])?;
+        let line = line.with_baseline("budget", &[0.0], &[1.0 / (1.0 + requests)])?;
         lines.push(line.with_threshold(1.0, 1.0));
     }
     Ok(lines)
@@ -467,14 +473,14 @@ mod tests {
         let failed = failures(Workload::Query, Phase::Cold, |runs| {
             runs[1].store.bytes_read += 1;
         });
-        assert_eq!(failed, ["query, fetched"]);
+        assert_eq!(failed, ["query, bytes fetched"]);
     }
 
     #[test]
     fn a_warm_query_fails_if_any_round_sends_a_store_request() {
         for phase in [Phase::SecondHost, Phase::Repeated] {
             let failed = failures(Workload::Query, phase, |runs| runs[1].store.requests = 1);
-            assert_eq!(failed, ["query, requests"]);
+            assert_eq!(failed, ["query, store requests"]);
         }
     }
 }

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::{S3Operation, S3Server, StatsSnapshot};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::fixture::BUCKET;
 use crate::report::{ReportLine, StoreTraffic};
 use crate::workload::{SCRIPT_TIMEOUT, run_python};
 
@@ -21,6 +23,9 @@ const KEYS_PER_LIST: u32 = 1000;
 pub(super) struct JobResult {
     pub(super) files: u64,
     pub(super) seconds: f64,
+    /// The share of the time in which a simulated accelerator computed.
+    #[serde(default)]
+    pub(super) utilization: f64,
     /// The files per second in each complete interval.
     #[serde(default)]
     rates: Vec<f64>,
@@ -71,6 +76,8 @@ impl JobResult {
         let operations = self.store.operations.iter();
         let requests = operations.map(|(operation, stats)| (operation, stats.requests));
         let requests: BTreeMap<_, _> = requests.filter(|(_, count)| *count > 0).collect();
+        line.params["files_read"] = self.files.into();
+        line.params["seconds"] = self.seconds.into();
         line.params["requests"] = json!(requests);
         line.params["gets_per_file"] = json!((self.cost() * 1e3).round() / 1e3);
         if let Some(p99_us) = self.p99_us {
@@ -86,6 +93,16 @@ impl JobResult {
         });
         line
     }
+}
+
+/// Returns the `source` of a job that reads from `store` directly.
+pub(super) fn store_source(store: &S3Server) -> Value {
+    json!({
+        "endpoint": store.endpoint(),
+        "access_key_id": ACCESS_KEY,
+        "secret_access_key": SECRET_KEY,
+        "root": format!("/{BUCKET}"),
+    })
 }
 
 /// Returns the price of one request of a reader, in GET requests.

@@ -1,7 +1,7 @@
-"""The data loader of the training benchmark. It takes a job as JSON, and prints its result as JSON.
+"""The data loaders of the training and accelerators benchmarks.
 
-Each worker process reads one file at a time and verifies it. Only the interface `python` needs a
-package outside the standard library.
+The script takes a job as JSON, and prints its result as JSON. Each worker reads one file at a time
+and verifies it. Only the interface `python` needs a package outside the standard library.
 """
 
 import collections
@@ -12,8 +12,10 @@ import http.client
 import json
 import multiprocessing
 import os
+import queue
 import random
 import sys
+import threading
 import time
 import urllib.parse
 
@@ -44,22 +46,33 @@ def read_file(path):
         return file.read()
 
 
+def opener(source):
+    """Returns a function that opens a path of a file system or an S3 server as a stream."""
+    if "endpoint" not in source:
+        return lambda path: open(path, "rb")
+    host = urllib.parse.urlsplit(source["endpoint"]).netloc
+    connection = http.client.HTTPConnection(host, timeout=120)
+
+    def get(path):
+        connection.request("GET", path, headers=sign_get(host, path, source))
+        return connection.getresponse()
+
+    return get
+
+
 def connect(source):
     """Returns a function that reads a path from `source`."""
     if "server" in source:
         import arustio
 
         return arustio.connect(source["server"]).read
-    if "endpoint" not in source:
-        return read_file
-    host = urllib.parse.urlsplit(source["endpoint"]).netloc
-    connection = http.client.HTTPConnection(host, timeout=120)
+    open_stream = opener(source)
 
-    def get(path):
-        connection.request("GET", path, headers=sign_get(host, path, source))
-        return connection.getresponse().read()
+    def read(path):
+        with open_stream(path) as stream:
+            return stream.read()
 
-    return get
+    return read
 
 
 def epochs(keys, repeats):
@@ -122,6 +135,57 @@ def train(job):
     }
 
 
+def load_samples(job, keys, samples):
+    """Reads whole files, and puts None into `samples` for each sample, or else an exception."""
+    model = job["model"]
+    buffer = bytearray(model["sample_bytes"])
+    try:
+        open_stream = opener(job["source"])
+        for key in keys:
+            with open_stream(f"{job['source']['root']}/{key}") as stream:
+                for index in range(model["samples_per_file"]):
+                    start = (key.encode() if index == 0 else b"").ljust(64, b"\0")
+                    if stream.readinto(buffer) != len(buffer) or not buffer.startswith(start):
+                        raise ValueError(f"sample {index} of {key} is wrong: {buffer[:300]!r}")
+                    samples.put(None)
+    except Exception as error:
+        samples.put(error)
+
+
+def simulate_accelerator(job):
+    """Runs one epoch, with a sleep for each batch, while threads read up to two batches ahead.
+
+    The utilization covers the time from the arrival of the first batch to that of the last.
+    """
+    model, keys = job["model"], job["keys"]
+    batch, threads = model["batch_samples"], model["read_threads"]
+    steps = len(keys) * model["samples_per_file"] // batch
+    if steps < 2:
+        raise ValueError("an epoch needs two batches; use more files")
+    samples = queue.Queue(2 * max(batch, threads))
+    start = time.monotonic()
+    for thread in range(threads):
+        arguments = (job, keys[thread::threads], samples)
+        threading.Thread(target=load_samples, args=arguments, daemon=True).start()
+
+    def take(count):
+        for _ in range(count):
+            if error := samples.get():
+                raise error
+
+    arrivals = []
+    for _ in range(steps):
+        take(batch)
+        arrivals.append(time.monotonic())
+        time.sleep(model["compute_seconds"])
+    take(len(keys) * model["samples_per_file"] % batch)
+    return {
+        "files": len(keys),
+        "seconds": time.monotonic() - start,
+        "utilization": (steps - 1) * model["compute_seconds"] / (arrivals[-1] - arrivals[0]),
+    }
+
+
 def walk(directory):
     start = time.monotonic()
     files = sum(len(names) for _, _, names in os.walk(directory))
@@ -130,4 +194,7 @@ def walk(directory):
 
 if __name__ == "__main__":
     job = json.loads(sys.argv[1])
-    print(json.dumps(walk(job["walk"]) if "walk" in job else train(job)))
+    if "walk" in job:
+        print(json.dumps(walk(job["walk"])))
+    else:
+        print(json.dumps(simulate_accelerator(job) if "model" in job else train(job)))

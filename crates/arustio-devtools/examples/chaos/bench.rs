@@ -2,7 +2,7 @@
 //!
 //! Each scenario starts its own secured clusters ([`fleet`]) and uses them only through the CLI, so
 //! the results depend on the binaries under test and not on this program's build. Only the cache
-//! sizes differ from the default settings. `docs/scale.md` has the results.
+//! sizes differ from the default settings. `docs/scale.md` lists the scenarios.
 
 mod capacity;
 mod data;
@@ -39,13 +39,15 @@ pub(crate) struct Options {
     /// The number of processes in `clients`
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
-    /// A directory with the binaries of another version, which `reads` compares with
-    #[arg(long, value_name = "DIR")]
-    baseline: Option<PathBuf>,
+    /// Write the results to this file as JSON. A missed byte count then does not fail the run
+    #[arg(long, value_name = "FILE")]
+    output: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
+    /// 16 hosts read one model from the store directly, and then through the cache
+    Direct,
     /// 16 hosts read one model over full links, cold and warm
     Model,
     /// A node is killed or disconnected during reads
@@ -62,8 +64,6 @@ enum Scenario {
     Membership,
     /// Eight processes read one model on a host that has a node
     Local,
-    /// One reader on unlimited links, compared with `--baseline`
-    Reads,
 }
 
 /// Runs the selected scenarios, with their logs in `dir`. Fails at the end if a scenario could not
@@ -89,12 +89,16 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, options: &Options) -> Result
         }
         println!("  the scenario took {} s", start.elapsed().as_secs());
     }
-    report.finish()
+    match &options.output {
+        Some(file) => report.save(file),
+        None => report.finish(),
+    }
 }
 
 impl Scenario {
     async fn run(self, setup: &Setup, options: &Options, report: &mut Report) -> Result<()> {
         match self {
+            Self::Direct => sharing::direct(setup, report).await,
             Self::Model => sharing::model(setup, report).await,
             Self::DeadNode => membership::dead_node(setup, report).await,
             Self::Scaling => throughput::scaling(setup, &options.nodes, report).await,
@@ -103,7 +107,6 @@ impl Scenario {
             Self::ColdEpoch => capacity::cold_epoch(setup, report).await,
             Self::Membership => membership::changes(setup, report).await,
             Self::Local => sharing::local(setup, report).await,
-            Self::Reads => throughput::reads(setup, options.baseline.as_deref(), report).await,
         }
     }
 }

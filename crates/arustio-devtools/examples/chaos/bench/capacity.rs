@@ -8,6 +8,7 @@ use anyhow::Result;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
+use serde_json::json;
 
 use super::data::{DataFile, KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
@@ -38,7 +39,7 @@ pub(super) async fn epochs(setup: &Setup, report: &mut Report) -> Result<()> {
             let fleet = Fleet::start(setup, shape).await?;
             let old = fleet.put("old", count, FILE_BYTES).await?;
             let label = format!("{ratio} times the cache, {name}");
-            let hits = run_epochs(&fleet, &label, old, order, 6).await?;
+            let hits = run_epochs(&fleet, &label, old, order, 6, report).await?;
             let lowest = hits[3..].iter().copied().fold(1.0, f64::min);
             let label = format!("{label}, lowest hit ratio from epoch 4");
             report.check_bytes(&label, lowest, AtLeast(0.8 / ratio));
@@ -51,7 +52,7 @@ pub(super) async fn epochs(setup: &Setup, report: &mut Report) -> Result<()> {
             } else {
                 ("then a new data set", 10)
             };
-            let hits = run_epochs(&fleet, label, new, order, epochs).await?;
+            let hits = run_epochs(&fleet, label, new, order, epochs, report).await?;
             let label = format!("{label}, hit ratio in epoch {epochs}");
             report.check_bytes(&label, hits[epochs - 1], AtLeast(0.8));
         }
@@ -89,6 +90,7 @@ async fn run_epochs(
     mut files: Vec<DataFile>,
     order: Order,
     epochs: usize,
+    report: &mut Report,
 ) -> Result<Vec<f64>> {
     let mut rng = SmallRng::seed_from_u64(1);
     let mut hits = Vec::new();
@@ -103,5 +105,8 @@ async fn run_epochs(
     let traffic = fleet.traffic().await?.since(&before);
     traffic.print(label, epochs as f64 * total_bytes(&files));
     println!("      hit ratio per epoch: {hits:.2?}");
+    let optimum = (CACHE_FILES as f64 / files.len() as f64).min(1.0);
+    let params = json!({"case": label, "hit_ratios": hits, "optimum": optimum});
+    report.record(params, epochs as f64 * total_bytes(&files), &traffic);
     Ok(hits)
 }

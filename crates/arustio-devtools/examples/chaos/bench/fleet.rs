@@ -46,6 +46,7 @@ pub(super) struct Fleet {
     pub(super) metadata: SimulatedHost,
     pub(super) nodes: Vec<SimulatedHost>,
     pub(super) clients: Vec<SimulatedHost>,
+    pub(super) store_host: SimulatedHost,
     shape: Shape,
     store: BuiltinS3Endpoints,
     _store_process: Process,
@@ -76,10 +77,6 @@ impl Setup {
             prefix: prefix.to_owned(),
         })
     }
-
-    pub(super) fn with_binaries(&self, bin_dir: &Path) -> Result<Self> {
-        Self::new(bin_dir, &self.prefix)
-    }
 }
 
 impl Default for Shape {
@@ -98,13 +95,18 @@ impl Fleet {
     /// Starts a cluster with unlimited links, and mounts an empty bucket.
     pub(super) async fn start(setup: &Setup, shape: Shape) -> Result<Self> {
         let mut site = Site::create(setup)?;
-        let store_host = site.add_host("store").await?.process_host();
+        let store_host = site.add_host("store").await?;
         let link = StoreLink {
             delay: shape.store_delay,
             ..StoreLink::default()
         };
-        let (store_process, store) =
-            processes::start_builtin_s3_in(&store_host, &setup.bin_dir, BUCKET, link).await?;
+        let (store_process, store) = processes::start_builtin_s3_in(
+            &store_host.process_host(),
+            &setup.bin_dir,
+            BUCKET,
+            link,
+        )
+        .await?;
         let mut metadata = site.add_host("metadata").await?;
         metadata.start_server("--role metadata --init", "").await?;
         let mount = format!(
@@ -124,6 +126,7 @@ impl Fleet {
             metadata,
             nodes: Vec::new(),
             clients: Vec::new(),
+            store_host,
             shape,
             store,
             _store_process: store_process,
@@ -202,6 +205,11 @@ impl Fleet {
             .await?;
         self.metadata.cli(&format!("fs sync -r {MOUNT}")).await?;
         Ok(files)
+    }
+
+    /// Returns the URL of `file` in the store.
+    pub(super) fn store_url(&self, file: &DataFile) -> String {
+        format!("{}/{BUCKET}/{}", self.store.endpoint, file.key)
     }
 
     /// Loads a directory into the cache, with the first client as the caller.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use arustio_server::http_client::http_get;
 use arustio_testkit::network::{self, Network};
-use arustio_testkit::processes::{Process, ProcessHost};
+use arustio_testkit::processes::{ACCESS_KEY, Process, ProcessHost, SECRET_KEY};
 use arustio_testkit::wait::{HANG_TIMEOUT, retry_for};
 use futures::future::try_join_all;
 use serde_json::Value;
@@ -42,7 +42,7 @@ pub(super) struct SimulatedHost {
     server: Option<Child>,
 }
 
-/// A running `arustio fs cat`. It blocks while its output is not consumed.
+/// A running `arustio fs cat` or `curl`. It blocks while its output is not consumed.
 pub(super) struct Reader {
     process: Child,
     host: String,
@@ -194,6 +194,21 @@ impl SimulatedHost {
     pub(super) async fn read(&self, files: &[DataFile]) -> Result<()> {
         let mut reader = self.start_reader(files, Stdio::piped())?;
         reader.consume(files).await?;
+        reader.finish().await
+    }
+
+    /// Downloads `file` from its `url` in the store with one request, and verifies it.
+    pub(super) async fn read_from_store(&self, url: &str, file: &DataFile) -> Result<()> {
+        let mut command = self.enter()?;
+        command.args(["curl", "--silent", "--show-error", "--fail", url]);
+        command.args(["--aws-sigv4", "aws:amz:us-east-1:s3"]);
+        command.args(["--user", &format!("{ACCESS_KEY}:{SECRET_KEY}")]);
+        command.args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        let mut reader = Reader {
+            process: command.stdout(Stdio::piped()).spawn()?,
+            host: self.name.clone(),
+        };
+        reader.consume(std::slice::from_ref(file)).await?;
         reader.finish().await
     }
 

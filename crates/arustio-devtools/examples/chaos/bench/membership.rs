@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_testkit::wait::{HANG_TIMEOUT, retry_for};
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::data::{DataFile, KIB, MIB, MOUNT, total_bytes};
@@ -46,7 +47,11 @@ pub(super) async fn dead_node(setup: &Setup, report: &mut Report) -> Result<()> 
         )?;
         let traffic = fleet.traffic().await?.since(&before);
         tokio::try_join!(small_reader.finish(), large_reader.finish())?;
-        traffic.print(fault, total_bytes(small_rest) + total_bytes(large_rest));
+        let payload_bytes = total_bytes(small_rest) + total_bytes(large_rest);
+        traffic.print(fault, payload_bytes);
+        let stall_seconds = small_stall.max(large_stall).as_secs_f64();
+        let params = json!({"fault": fault, "stall_seconds": stall_seconds});
+        report.record(params, payload_bytes, &traffic);
         ensure!(traffic.store_bytes > 0, "the fault affected no read");
         for (name, stall) in [("small", small_stall), ("large", large_stall)] {
             let label = format!("{fault}, {name} files, longest stall in seconds");

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
 
 use super::data::{DataFile, total_bytes};
 
@@ -39,6 +41,8 @@ pub(super) struct Report {
     scenario: String,
     failures: Vec<String>,
     missed_times: Vec<String>,
+    has_error: bool,
+    results: Vec<Value>,
 }
 
 impl Traffic {
@@ -96,6 +100,18 @@ impl Report {
         name.clone_into(&mut self.scenario);
     }
 
+    /// Records a result for `--output`. `params` describes it, and has its other values.
+    pub(super) fn record(&mut self, params: Value, payload_bytes: f64, traffic: &Traffic) {
+        let seconds = traffic.time.as_secs_f64();
+        self.results.push(json!({
+            "workload": self.scenario,
+            "params": params,
+            "seconds": seconds,
+            "rate": payload_bytes / seconds,
+            "store": {"requests": traffic.store_gets, "bytes_read": traffic.store_bytes},
+        }));
+    }
+
     /// Records a value that is derived from byte counts. A miss fails the run.
     pub(super) fn check_bytes(&mut self, label: &str, value: f64, target: Target) {
         let miss = self.compare(label, value, target, "FAILED");
@@ -111,8 +127,16 @@ impl Report {
     /// Records that the scenario could not finish, which fails the run.
     pub(super) fn error(&mut self, error: &anyhow::Error) {
         println!("  [FAILED] {error:#}");
+        self.has_error = true;
         self.failures
             .push(format!("[FAILED] {}: {error:#}", self.scenario));
+    }
+
+    /// Writes the recorded results to `file`. Fails if a scenario could not finish.
+    pub(super) fn save(self, file: &Path) -> Result<()> {
+        ensure!(!self.has_error, "a scenario could not finish");
+        std::fs::write(file, serde_json::to_vec(&self.results)?)
+            .with_context(|| format!("cannot write {}", file.display()))
     }
 
     /// Prints all misses, and fails if one of them is not a time.
@@ -162,6 +186,17 @@ mod tests {
         assert!(!passes(|it| it.check_bytes("hits", 0.7, AtLeast(0.8))));
         assert!(!passes(|it| it.check_bytes("hits", f64::NAN, AtLeast(0.8))));
         assert!(!passes(|it| it.error(&anyhow::anyhow!("wrong data"))));
+    }
+
+    #[test]
+    fn results_are_saved_after_a_miss_but_not_after_an_error() {
+        let file = Path::new("/dev/null");
+        let mut missed = Report::default();
+        missed.check_bytes("store", 1.0, AtMost(0.0));
+        assert!(missed.save(file).is_ok());
+        let mut failed = Report::default();
+        failed.error(&anyhow::anyhow!("wrong data"));
+        assert!(failed.save(file).is_err());
     }
 
     #[test]

@@ -1,21 +1,53 @@
-//! The scenarios in which many readers share the same data: `model`, `clients` and `local`.
+//! The scenarios in which many readers share data: `direct`, `model`, `clients` and `local`.
 
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::json;
 
 use super::data::{KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::{MB, Reader, number_after};
-use super::report::Report;
+use super::host::{MB, Reader, SimulatedHost, number_after};
 use super::report::Target::AtMost;
+use super::report::{Report, Traffic};
 
 /// The number of processes in `clients` that read concurrently. The others stay connected.
 const ACTIVE_CLIENTS: usize = 32;
 /// The available memory below which `clients` stops, so that the kernel kills no process.
 const MIN_AVAILABLE_KIB: u64 = 2 << 20;
+
+/// Compares the cache with the store, first on an unlimited link and then on that of one node.
+pub(super) async fn direct(setup: &Setup, report: &mut Report) -> Result<()> {
+    const LINK_BYTES_PER_SECOND: u64 = 40 * MB;
+    let shape = Shape {
+        nodes: 4,
+        clients: 16,
+        ..Shape::default()
+    };
+    let fleet = Fleet::start(setup, shape).await?;
+    let model = fleet.put("model", 1, 64 * MIB).await?;
+    let url = fleet.store_url(&model[0]);
+    let payload_bytes = shape.clients as f64 * total_bytes(&model);
+    let mut record = |phase: &str, traffic: Traffic| {
+        traffic.print(phase, payload_bytes);
+        report.record(json!({"phase": phase}), payload_bytes, &traffic);
+    };
+    let read_directly = || {
+        let hosts = fleet.clients.iter();
+        try_join_all(hosts.map(|host| host.read_from_store(&url, &model[0])))
+    };
+    record("unlimited", fleet.measure(read_directly()).await?);
+    fleet.store_host.limit_link(LINK_BYTES_PER_SECOND).await?;
+    fleet.limit_node_links(LINK_BYTES_PER_SECOND).await?;
+    record("direct", fleet.measure(read_directly()).await?);
+    for phase in ["cold", "warm"] {
+        let reads = fleet.clients.iter().map(|host| host.read(&model));
+        record(phase, fleet.measure(try_join_all(reads)).await?);
+    }
+    Ok(())
+}
 
 pub(super) async fn model(setup: &Setup, report: &mut Report) -> Result<()> {
     let shape = Shape {
@@ -64,6 +96,9 @@ pub(super) async fn clients(setup: &Setup, count: usize, report: &mut Report) ->
         anyhow::Ok(())
     };
     print_usage(0).await?;
+    let memory = |host: &SimulatedHost| host.server_memory_bytes().map(|bytes| bytes as f64);
+    let idle_node = memory(&fleet.nodes[0])?;
+    let idle_metadata = memory(&fleet.metadata)?;
     let before = fleet.traffic().await?;
     let starts = stream::iter(fleet.clients.iter().cycle().take(count)).map(|host| async move {
         ensure!(
@@ -79,6 +114,11 @@ pub(super) async fn clients(setup: &Setup, count: usize, report: &mut Report) ->
         .try_collect()
         .await?;
     print_usage(count).await?;
+    let params = json!({
+        "clients": count,
+        "node_bytes_per_client": (memory(&fleet.nodes[0])? - idle_node) / count as f64,
+        "metadata_bytes_per_client": (memory(&fleet.metadata)? - idle_metadata) / count as f64,
+    });
     // The last processes to start are the ones that a connection limit would have rejected.
     readers.reverse();
     let resumes = stream::iter(readers).map(|mut reader| async move {
@@ -91,6 +131,7 @@ pub(super) async fn clients(setup: &Setup, count: usize, report: &mut Report) ->
         .await?;
     let traffic = fleet.traffic().await?.since(&before);
     traffic.print("all reads", count as f64 * total_bytes(files));
+    report.record(params, count as f64 * total_bytes(files), &traffic);
     report.check_bytes("store bytes", traffic.store_bytes as f64, AtMost(0.0));
     Ok(())
 }

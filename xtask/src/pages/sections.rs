@@ -1,0 +1,475 @@
+//! Renders the result lines of each published benchmark.
+//!
+//! Every statement that depends on a measurement is computed here, including the list of the cases
+//! that Arustio loses, so that a new run cannot contradict the pages.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::format::{
+    count, find, megabytes, number, percent, rounded, series, table, text, with_unit,
+};
+use super::svg::{self, Bar};
+use crate::results::Results;
+
+/// A case counts as lost below this ratio of speeds. Single runs cannot resolve a smaller difference.
+const MAX_LOST_RATIO: f64 = 0.95;
+/// The interfaces of `training`, with their labels.
+const INTERFACES: [(&str, &str); 2] = [("fuse", "FUSE"), ("s3", "S3")];
+
+type Render = fn(&[Value], &mut Section) -> Result<()>;
+
+/// The section of each published benchmark.
+pub(super) const SECTIONS: [(&str, Render); 12] = [
+    ("training", training),
+    ("direct", direct),
+    ("accelerators", accelerators),
+    ("workloads", workloads),
+    ("mount", mount),
+    ("trees", trees),
+    ("metadata", metadata),
+    ("metadata-size", metadata_size),
+    ("scaling", scaling),
+    ("epochs", epochs),
+    ("dead-node", dead_node),
+    ("clients", clients),
+];
+
+#[derive(Debug, Default)]
+pub(super) struct Section {
+    pub(super) text: String,
+    /// An SVG document.
+    pub(super) chart: Option<String>,
+    /// The rows that this section adds to [`losses`].
+    pub(super) losses: Vec<Vec<String>>,
+}
+
+impl Section {
+    /// Records `case` as lost if Arustio has less than the speed of `other`.
+    fn compare(&mut self, case: String, other: &str, speed_ratio: f64) {
+        if speed_ratio < MAX_LOST_RATIO {
+            let row = vec![case, other.to_owned(), percent(speed_ratio)];
+            self.losses.push(row);
+        }
+    }
+
+    /// Renders a table of Arustio and `peers`, with a row for each line that `label` names.
+    fn compare_tools(
+        &mut self,
+        benchmark: &str,
+        peers: &[&str],
+        lines: &[Value],
+        label: impl Fn(&Value) -> Option<String>,
+    ) -> Result<()> {
+        let mut rows = Vec::new();
+        for line in lines {
+            let Some(case) = label(line) else { continue };
+            let unit = text(line, "/unit");
+            let ours = number(line, "/rate")?;
+            let mut row = vec![case.clone(), result_with_traffic(line, unit)?];
+            let mut ratios = Vec::new();
+            for &name in peers {
+                let mut measured = line["peers"].as_array().into_iter().flatten();
+                let Some(peer) = measured.find(|peer| peer["name"] == name) else {
+                    row.push(String::new());
+                    continue;
+                };
+                row.push(result_with_traffic(peer, unit)?);
+                let ratio = ours / number(peer, "/rate")?;
+                ratios.push((name, if unit == "s" { 1.0 / ratio } else { ratio }));
+            }
+            if let Some((fastest, ratio)) = ratios.into_iter().min_by(|a, b| a.1.total_cmp(&b.1)) {
+                self.compare(format!("`{benchmark}`: {case}"), fastest, ratio);
+            }
+            rows.push(row);
+        }
+        self.text = table(&format!("Case | Arustio | {}", peers.join(" | ")), &rows);
+        Ok(())
+    }
+}
+
+/// Returns the table of the cases that Arustio loses.
+pub(super) fn losses(rows: &[Vec<String>]) -> String {
+    if rows.is_empty() {
+        return "Arustio lost none of the recorded comparisons.\n".to_owned();
+    }
+    table("Case | Faster | Arustio's relative speed", rows)
+}
+
+/// Returns the README's summary of `training`, if that has a result.
+pub(super) fn headline(results: &Results) -> Result<Option<String>> {
+    let Some(run) = results.runs.get("training") else {
+        return Ok(None);
+    };
+    let direct = find(&run.lines, &[("/workload", "direct")])?;
+    let store_rate = files_per_second(direct)?;
+    let warm = training_run(&run.lines, "warm", "fuse")?;
+    let cold = training_run(&run.lines, "cold", "fuse")?;
+    let summary = |line| {
+        let rate = files_per_second(line)?;
+        anyhow::Ok(format!(
+            "{} files per second** for {} s through the FUSE mount: {} times the store's rate, at \
+             {} of its request cost per file.",
+            count(rate),
+            count(number(line, "/params/seconds")?),
+            rounded(rate / store_rate),
+            request_cost(line)?,
+        ))
+    };
+    let param = |name| number(warm, &format!("/params/{name}")).map(count);
+    Ok(Some(format!(
+        "![Files per second from the store and through Arustio](docs/charts/training.svg)\n\n\
+         {} processes read small files in random order from a bucket with {} objects and {} ms of \
+         latency. From the store itself, they read {} files per second.\n\n\
+         - **With {} of the files cached, they read {}\n\
+         - **With a cold cache, they read {}\n\n\
+         These are single runs over loopback with a simulated store, on {}.\n",
+        param("workers")?,
+        param("files")?,
+        param("store_delay_ms")?,
+        count(store_rate),
+        param("working_set")?,
+        summary(warm)?,
+        summary(cold)?,
+        results.subject.machine,
+    )))
+}
+
+fn training(lines: &[Value], section: &mut Section) -> Result<()> {
+    let direct = find(lines, &[("/workload", "direct")])?;
+    let mut runs = vec![("The store".to_owned(), direct)];
+    for phase in ["cold", "warm"] {
+        for (interface, label) in INTERFACES {
+            let line = training_run(lines, phase, interface)?;
+            runs.push((format!("{label}, {phase}"), line));
+        }
+    }
+    let mut rows = Vec::new();
+    let mut bars = Vec::new();
+    for (label, line) in runs {
+        let rate = files_per_second(line)?;
+        let ratio = rate / files_per_second(direct)?;
+        section.compare(format!("`training`: {label}"), "the store", ratio);
+        rows.push(vec![
+            label.clone(),
+            count(rate),
+            series(line, "/params/rates", count)?,
+            with_unit(number(line, "/params/p99_ms")?, "ms"),
+            count(number(line, "/params/files_read")?),
+            count(number(line, "/store/requests")?),
+            megabytes(number(line, "/store/bytes_read")?),
+            request_cost(line)?,
+        ]);
+        bars.push(Bar {
+            label,
+            value: rate,
+            text: format!("{} ({} cost)", count(rate), request_cost(line)?),
+        });
+    }
+    let subtitle = "Files per second, and request cost per file relative to the store";
+    let title = "Shuffled reads of small files";
+    section.chart = Some(svg::render(title, subtitle, &bars));
+    section.text = table(
+        "Source | Files per second | By minute | p99 | Files read | Store requests | Store bytes | \
+         Request cost",
+        &rows,
+    );
+    Ok(())
+}
+
+fn training_run<'a>(lines: &'a [Value], phase: &str, interface: &str) -> Result<&'a Value> {
+    find(
+        lines,
+        &[("/workload", phase), ("/params/interface", interface)],
+    )
+}
+
+fn files_per_second(line: &Value) -> Result<f64> {
+    Ok(number(line, "/params/files_read")? / number(line, "/params/seconds")?)
+}
+
+/// Formats the price of the store requests per file, relative to one `GET`.
+fn request_cost(line: &Value) -> Result<String> {
+    let percentage = number(line, "/params/gets_per_file")? * 100.0;
+    if percentage < 0.1 {
+        return Ok("under 0.1%".to_owned());
+    }
+    Ok(format!("{}%", rounded(percentage)))
+}
+
+fn direct(lines: &[Value], section: &mut Section) -> Result<()> {
+    let phase = |name| find(lines, &[("/params/phase", name)]);
+    let mut rows = Vec::new();
+    for (name, label) in [
+        ("unlimited", "The store, on an unlimited link"),
+        ("direct", "The store, on the link of one node"),
+        ("cold", "Arustio, cold"),
+        ("warm", "Arustio, warm"),
+    ] {
+        let line = phase(name)?;
+        let time = with_unit(number(line, "/seconds")?, "s");
+        rows.push([vec![label.to_owned(), time], traffic_cells(line)?].concat());
+    }
+    for name in ["cold", "warm"] {
+        let ratio = number(phase(name)?, "/rate")? / number(phase("unlimited")?, "/rate")?;
+        let other = "the store, on an unlimited link";
+        section.compare(format!("`cluster`: one model, {name}"), other, ratio);
+    }
+    section.text = table("Source | Time | Store GETs | Store bytes", &rows);
+    Ok(())
+}
+
+fn accelerators(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for direct in lines.iter().filter(|line| line["workload"] == "direct") {
+        let name = text(direct, "/params/name");
+        let model = match name {
+            "unet3d" => "3D U-Net",
+            "resnet50" => "ResNet-50",
+            "cosmoflow" => "CosmoFlow",
+            other => other,
+        };
+        let param = |name| number(direct, &format!("/params/{name}"));
+        let file_bytes = param("samples_per_file")? * param("sample_bytes")?;
+        let batch_bytes = param("batch_samples")? * param("sample_bytes")?;
+        let mut row = vec![
+            model.to_owned(),
+            format!("{} × {}", count(param("files")?), megabytes(file_bytes)),
+            with_unit(batch_bytes / param("compute_seconds")?, "B/s"),
+            percent(param("required_utilization")?),
+        ];
+        for phase in ["direct", "cold", "warm"] {
+            let line = find(lines, &[("/workload", phase), ("/params/name", name)])?;
+            let utilization = number(line, "/rate")?;
+            let ratio = utilization / number(direct, "/rate")?;
+            let case = format!("`accelerators`: {model}, {phase}");
+            section.compare(case, "the store", ratio);
+            row.push(format!("{} ({})", percent(utilization), traffic(line)?));
+        }
+        rows.push(row);
+    }
+    let columns = "Workload | Files | Demand | Required | The store | Cold | Warm";
+    section.text = table(columns, &rows);
+    Ok(())
+}
+
+fn workloads(lines: &[Value], section: &mut Section) -> Result<()> {
+    section.compare_tools("workloads", &["rclone", "s3fs"], lines, |line| {
+        let workload = text(line, "/workload");
+        (line["unit"] == "s").then(|| match workload {
+            "checkpoint" => workload.to_owned(),
+            _ => format!("{workload}, {}", text(line, "/params/phase")),
+        })
+    })
+}
+
+fn mount(lines: &[Value], section: &mut Section) -> Result<()> {
+    section.compare_tools("mount", &["rclone", "s3fs"], lines, |line| {
+        (line["unit"] != "B").then(|| text(line, "/workload").to_owned())
+    })
+}
+
+fn trees(lines: &[Value], section: &mut Section) -> Result<()> {
+    section.compare_tools("trees", &["s5cmd"], lines, |line| {
+        let input = match number(line, "/params/size") {
+            Ok(bytes) => megabytes(bytes),
+            Err(_) => format!("{} files", count(number(line, "/params/files").ok()?)),
+        };
+        let workload = text(line, "/workload").replace("--no-cache", "`--no-cache`");
+        Some(format!("{workload} ({input})"))
+    })
+}
+
+fn metadata(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for line in lines {
+        if !text(line, "/baseline/name").starts_with("etcd") {
+            continue;
+        }
+        let operation = text(line, "/workload");
+        let clients = count(number(line, "/params/clients")?);
+        let servers = count(number(line, "/params/servers")?);
+        let case = format!("`{operation}`: clients {clients}, servers {servers}");
+        section.compare(case, "one etcd member", number(line, "/ratio")?);
+        rows.push(vec![
+            format!("`{operation}`"),
+            clients,
+            servers,
+            with_unit(number(line, "/rate")?, "op/s"),
+            with_unit(number(line, "/p99_us")? / 1e3, "ms"),
+            with_unit(number(line, "/baseline/rate")?, "op/s"),
+        ]);
+    }
+    let columns = "Operation | Clients | Servers | Arustio | p99 | One etcd member";
+    section.text = table(columns, &rows);
+    Ok(())
+}
+
+fn metadata_size(lines: &[Value], section: &mut Section) -> Result<()> {
+    let line = |workload| find(lines, &[("/workload", workload)]);
+    let value = |workload| number(line(workload)?, "/rate");
+    let row = vec![
+        count(number(line("disk")?, "/params/files")?),
+        with_unit(value("sync, final rate")?, "op/s"),
+        megabytes(value("peak server memory")?),
+        with_unit(value("concurrent mkdir, p99")? * 1e3, "ms"),
+        format!("{} B", count(value("disk")?)),
+    ];
+    let columns = "Files | Final sync rate | Peak memory | p99 of `mkdir` | Disk per file";
+    section.text = table(columns, &[row]);
+    Ok(())
+}
+
+fn scaling(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for (files, action) in [
+        ("small", "load"),
+        ("small", "read"),
+        ("large", "load"),
+        ("large", "read"),
+    ] {
+        let is_case = |line: &&Value| {
+            text(line, "/params/files") == files && text(line, "/params/action") == action
+        };
+        let mut first_rate = None;
+        for line in lines.iter().filter(is_case) {
+            let rate = number(line, "/rate")?;
+            let row = vec![
+                format!("{action} {files} files"),
+                count(number(line, "/params/nodes")?),
+                megabytes(rate * number(line, "/seconds")?),
+                with_unit(rate, "B/s"),
+                rounded(rate / *first_rate.get_or_insert(rate)),
+            ];
+            rows.push([row, traffic_cells(line)?].concat());
+        }
+    }
+    let columns = "Workload | Nodes | Data | Throughput | Speedup | Store GETs | Store bytes";
+    section.text = table(columns, &rows);
+    Ok(())
+}
+
+fn epochs(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for line in lines {
+        rows.push(vec![
+            text(line, "/params/case").to_owned(),
+            series(line, "/params/hit_ratios", percent)?,
+            percent(number(line, "/params/optimum")?),
+        ]);
+    }
+    section.text = table("Data | Hit ratio in each epoch | Optimum", &rows);
+    Ok(())
+}
+
+fn dead_node(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for line in lines {
+        let row = vec![
+            text(line, "/params/fault").to_owned(),
+            with_unit(number(line, "/params/stall_seconds")?, "s"),
+        ];
+        rows.push([row, traffic_cells(line)?].concat());
+    }
+    section.text = table("Node | Longest stall | Store GETs | Store bytes", &rows);
+    Ok(())
+}
+
+fn clients(lines: &[Value], section: &mut Section) -> Result<()> {
+    let line = find(lines, &[])?;
+    let kilobytes = |pointer| number(line, pointer).map(|bytes| count(bytes / 1e3) + " kB");
+    let row = vec![
+        count(number(line, "/params/clients")?),
+        kilobytes("/params/node_bytes_per_client")?,
+        kilobytes("/params/metadata_bytes_per_client")?,
+        count(number(line, "/store/requests")?),
+    ];
+    let columns = "Processes | Memory for each on a node | On the metadata server | Store GETs";
+    section.text = table(columns, &[row]);
+    Ok(())
+}
+
+fn result_with_traffic(line: &Value, unit: &str) -> Result<String> {
+    let result = with_unit(number(line, "/rate")?, unit);
+    Ok(format!("{result} ({})", traffic(line)?))
+}
+
+fn traffic(line: &Value) -> Result<String> {
+    Ok(traffic_cells(line)?.join("; "))
+}
+
+/// Returns the store's requests, and its bytes in both directions.
+fn traffic_cells(line: &Value) -> Result<Vec<String>> {
+    let written = number(line, "/store/bytes_written").unwrap_or_default();
+    Ok(vec![
+        count(number(line, "/store/requests")?),
+        megabytes(number(line, "/store/bytes_read")? + written),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::results::{Run, Subject};
+
+    #[test]
+    fn a_longer_time_or_a_lower_rate_than_the_fastest_peer_is_a_loss() {
+        let store = json!({"requests": 1200, "bytes_read": 2e6, "bytes_written": 1e6});
+        let line = |workload, unit, ours| {
+            let peer = |name, rate| json!({"name": name, "rate": rate, "store": store});
+            let peers = [peer("rclone", 2.0), peer("s3fs", 4.0)];
+            json!({"workload": workload, "unit": unit, "rate": ours, "store": store, "peers": peers})
+        };
+        let lines = [
+            line("short", "s", 1.0),
+            line("long", "s", 4.0),
+            line("fast", "op/s", 5.0),
+            line("slow", "op/s", 3.0),
+        ];
+        let mut section = Section::default();
+        mount(&lines, &mut section).unwrap();
+        let expected = [
+            ["`mount`: long", "rclone", "50%"],
+            ["`mount`: slow", "s3fs", "75%"],
+        ];
+        assert_eq!(section.losses, expected);
+        let row = "| short | 1.0 s (1,200; 3.0 MB) | 2.0 s (1,200; 3.0 MB) |";
+        assert!(section.text.contains(row), "{}", section.text);
+    }
+
+    #[test]
+    fn the_headline_compares_the_mount_with_the_store_over_whole_runs() {
+        let line = |workload, interface, files_read, gets_per_file| {
+            let params = json!({
+                "interface": interface, "files_read": files_read, "seconds": 100,
+                "gets_per_file": gets_per_file, "workers": 8, "files": 9, "working_set": 5,
+                "store_delay_ms": 30,
+            });
+            json!({"workload": workload, "params": params})
+        };
+        let mut results = Results::resume(None, Subject::default()).unwrap();
+        assert_eq!(headline(&results).unwrap(), None);
+        let lines = vec![
+            line("direct", "", 20_000, 1.0),
+            line("warm", "s3", 1, 1.0),
+            line("warm", "fuse", 400_000, 0.02),
+            line("cold", "fuse", 10_000, 1.5),
+        ];
+        let run = Run {
+            lines,
+            ..Run::default()
+        };
+        results.runs.insert("training".to_owned(), run);
+        let text = headline(&results).unwrap().unwrap();
+        for expected in [
+            "they read 200 files per second.",
+            "cached, they read 4,000 files per second** for 100 s",
+            "20 times the store's rate, at 2.0% of",
+            "0.50 times the store's rate, at 150% of",
+        ] {
+            assert!(text.contains(expected), "{expected} is not in {text}");
+        }
+    }
+}
