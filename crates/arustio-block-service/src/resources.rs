@@ -3,6 +3,8 @@
 //! A peer cannot make the server allocate unbounded memory. Data that is being received, and data
 //! that has been read from disk for a client, counts against the byte budgets of its user.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -221,78 +223,102 @@ pub(crate) fn write_rejection_message(rejection: WriteRejection) -> &'static str
     }
 }
 
-/// Counts, for each tier, the bytes of blocks whose file descriptors are shared with clients.
-/// Clones share the same counters.
+/// Counts, for each tier, the bytes of blocks whose file descriptors are shared with clients. A
+/// block counts once, however many clients hold it. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SharedBytes {
-    memory: Arc<AtomicU64>,
-    disk: Arc<AtomicU64>,
+    memory: Arc<Mutex<SharedTier>>,
+    disk: Arc<Mutex<SharedTier>>,
 }
 
-/// Keeps a block's bytes counted in [`SharedBytes`] until it is dropped.
+#[derive(Debug, Default)]
+struct SharedTier {
+    /// The number of guards of each shared block, and the bytes that were counted for it.
+    blocks: HashMap<BlockKey, (usize, u64)>,
+    bytes: u64,
+}
+
+/// Keeps a block's bytes counted in [`SharedBytes`] until its last guard is dropped.
 #[derive(Debug)]
 pub(crate) struct SharedBytesGuard {
-    counter: Arc<AtomicU64>,
-    bytes: u64,
+    tier: Arc<Mutex<SharedTier>>,
+    key: BlockKey,
 }
 
 impl SharedBytes {
     /// Returns the number of bytes of each tier that are currently shared with clients.
     pub(crate) fn by_tier(&self) -> [(Tier, u64); 2] {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        [
-            (Tier::Memory, load(&self.memory)),
-            (Tier::Disk, load(&self.disk)),
-        ]
+        let memory = self.memory.lock().bytes;
+        [(Tier::Memory, memory), (Tier::Disk, self.disk.lock().bytes)]
     }
 
-    /// Counts `bytes` of `tier` as shared until the returned guard is dropped. Returns `None` if
-    /// the total would exceed half of the tier's `capacity`.
+    /// Counts the `bytes` of the block `key` in `tier` as shared until the returned guard is dropped.
+    /// Returns `None` if that would raise the total above half of the tier's `capacity`.
     pub(crate) fn try_reserve(
         &self,
         tier: Tier,
+        key: BlockKey,
         bytes: u64,
         capacity: u64,
     ) -> Option<SharedBytesGuard> {
-        let counter = match tier {
+        let tier = match tier {
             Tier::Memory => &self.memory,
             Tier::Disk => &self.disk,
         };
-        let fits = |current: u64| {
-            current
-                .checked_add(bytes)
-                .filter(|total| *total <= capacity / 2)
-        };
-        counter
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
-            .ok()?;
+        let mut shared = tier.lock();
+        if let Some((guards, _)) = shared.blocks.get_mut(&key) {
+            *guards += 1;
+        } else {
+            let total = shared.bytes.checked_add(bytes);
+            shared.bytes = total.filter(|total| *total <= capacity / 2)?;
+            shared.blocks.insert(key, (1, bytes));
+        }
         Some(SharedBytesGuard {
-            counter: Arc::clone(counter),
-            bytes,
+            tier: Arc::clone(tier),
+            key,
         })
     }
 }
 
 impl Drop for SharedBytesGuard {
     fn drop(&mut self) {
-        self.counter.fetch_sub(self.bytes, Ordering::Relaxed);
+        let mut shared = self.tier.lock();
+        if let Entry::Occupied(mut block) = shared.blocks.entry(self.key) {
+            block.get_mut().0 -= 1;
+            if block.get().0 == 0 {
+                let (_, bytes) = block.remove();
+                shared.bytes -= bytes;
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use arustio_types::{BlockSize, ContentId};
+
     use super::*;
 
     #[test]
     fn at_most_half_of_each_tier_can_be_shared() {
         let shared = SharedBytes::default();
-        let first = shared.try_reserve(Tier::Memory, 30, 100).unwrap();
-        assert!(shared.try_reserve(Tier::Memory, 21, 100).is_none());
-        let _other = shared.try_reserve(Tier::Disk, 50, 100).unwrap();
-        let _second = shared.try_reserve(Tier::Memory, 20, 100).unwrap();
-        assert_eq!(shared.by_tier(), [(Tier::Memory, 50), (Tier::Disk, 50)]);
+        let reserve = |tier, index, bytes| {
+            let key = BlockKey {
+                content: ContentId::new(1),
+                size: BlockSize::DEFAULT,
+                index,
+            };
+            shared.try_reserve(tier, key, bytes, 100)
+        };
+        let first = reserve(Tier::Memory, 0, 30).unwrap();
+        assert!(reserve(Tier::Memory, 1, 21).is_none());
+        let _other = reserve(Tier::Disk, 0, 50).unwrap();
+        let _second = reserve(Tier::Memory, 2, 20).unwrap();
+        let first_again = reserve(Tier::Memory, 0, 30).unwrap();
         drop(first);
-        assert!(shared.try_reserve(Tier::Memory, 30, 100).is_some());
-        assert!(shared.try_reserve(Tier::Memory, u64::MAX, 100).is_none());
+        assert_eq!(shared.by_tier(), [(Tier::Memory, 50), (Tier::Disk, 50)]);
+        drop(first_again);
+        assert!(reserve(Tier::Memory, 3, 30).is_some());
+        assert!(reserve(Tier::Memory, 4, u64::MAX).is_none());
     }
 }

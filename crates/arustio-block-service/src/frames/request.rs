@@ -302,7 +302,7 @@ pub(super) async fn pass(
     let capacity = usage.map_or(0, |usage| usage.capacity);
     let share = endpoint
         .share_limiter
-        .try_reserve(file.tier, presence.block_len, capacity);
+        .try_reserve(file.tier, key, presence.block_len, capacity);
     let Some(share) = share else {
         // Not `Busy`: only this tier is at its limit, and other blocks may be on another tier.
         return miss();

@@ -351,6 +351,12 @@ async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
         over_limit.unwrap().is_none(),
         "more than half of the cache is pinned by shared descriptors"
     );
+    let other_client = framed();
+    let again = other_client.open_shared_file(&node, key(1, 0), TEST_TIMEOUT);
+    assert!(
+        again.await.unwrap().is_some(),
+        "a block that is already pinned has counted against the limit again"
+    );
     for (shared, index) in shared_files.iter().zip(0..) {
         assert!(contents(shared) == bytes_of(&key(1, index), LENGTH));
     }
