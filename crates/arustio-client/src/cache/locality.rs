@@ -4,22 +4,26 @@
 //! fetches the range, so the processes of a host share one transfer and need no grant to fill the
 //! cache. If copying fails, readers use the owners directly.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_types::block::CHUNK;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
-use arustio_types::{BlockKey, EvictionHint, placement};
+use arustio_types::{BlockKey, ErrorKind, EvictionHint, NodeId, placement};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::BlockCache;
 use crate::block::{BlockPart, BlockRead, NodeWrite};
+use crate::error::Result;
 
 /// How long the client requests no copies after one has failed. A failed copy may send its data
 /// over the network twice.
 const COPY_BACKOFF: Duration = Duration::from_secs(2);
+/// The delay before a copy is repeated whose loader could not reach the source.
+const COPY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often a reader that waits for a copy checks that its source responds. Otherwise the loader
 /// and the reader would wait for a dead node one after the other.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,6 +35,8 @@ pub(super) struct Locality {
     host: Option<String>,
     next_replica: AtomicUsize,
     copy_failed_at: Mutex<Option<Instant>>,
+    /// When the loader first failed to reach each source from which it has not copied since.
+    unreachable_since: Mutex<HashMap<NodeId, Instant>>,
 }
 
 impl Locality {
@@ -129,11 +135,8 @@ impl BlockCache {
             .owners(view, &request.key, replicas)
             .into_iter();
         let source = owners.find(|node| !self.selection.has_failed(node.id))?;
-        let chunks = request.range.start / CHUNK * CHUNK..request.range.end.next_multiple_of(CHUNK);
-        let hint = Some(EvictionHint::Unwanted);
-        let copy = self.copy_block(local, source.id, request.key, chunks, hint);
         let copied = tokio::select! {
-            copied = copy => copied,
+            copied = self.copy_to_host(local, source, request) => copied,
             () = self.wait_for_failure(source, &request.key) => return None,
         };
         match copied {
@@ -147,6 +150,46 @@ impl BlockCache {
         }
         *self.locality.copy_failed_at.lock() = Some(Instant::now());
         None
+    }
+
+    /// Has `local` copy the chunks of `request` from `source`. Returns whether it has all of them.
+    ///
+    /// The loader leaves a paused source before its readers do, and each of them would then fetch the
+    /// range itself. So while the source responds to this client, the copy is retried, for at most
+    /// `read.node_timeout` in each outage.
+    async fn copy_to_host(
+        &self,
+        local: &NodeInfo,
+        source: &NodeInfo,
+        request: &BlockRead,
+    ) -> Result<bool> {
+        let chunks = request.range.start / CHUNK * CHUNK..request.range.end.next_multiple_of(CHUNK);
+        let hint = Some(EvictionHint::Unwanted);
+        let unreachable_since = &self.locality.unreachable_since;
+        loop {
+            let copy = self.copy_block(local, source.id, request.key, chunks.clone(), hint);
+            let error = match copy.await {
+                Ok(is_complete) => {
+                    unreachable_since.lock().remove(&source.id);
+                    return Ok(is_complete);
+                }
+                Err(error) => error,
+            };
+            let is_transient = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout);
+            if !is_transient || self.has_failed(local.id) {
+                return Err(error);
+            }
+            let since = *unreachable_since
+                .lock()
+                .entry(source.id)
+                .or_insert_with(Instant::now);
+            if since.elapsed() >= self.config.node_timeout
+                || !self.responds(source, &request.key).await
+            {
+                return Err(error);
+            }
+            sleep(COPY_RETRY_DELAY).await;
+        }
     }
 
     /// Stores data that this client has fetched for `owner` as a local copy, so that it does not
@@ -173,10 +216,15 @@ impl BlockCache {
     async fn wait_for_failure(&self, node: &NodeInfo, key: &BlockKey) {
         loop {
             sleep(SOURCE_CHECK_INTERVAL).await;
-            let counts = self.count_blocks(vec![(node, *key)], None).await;
-            if counts.on(node, *key).is_none() {
+            if !self.responds(node, key).await {
                 return;
             }
         }
+    }
+
+    /// Returns whether `node` responds to a query about the block `key`.
+    async fn responds(&self, node: &NodeInfo, key: &BlockKey) -> bool {
+        let counts = self.count_blocks(vec![(node, *key)], None).await;
+        counts.on(node, *key).is_some()
     }
 }

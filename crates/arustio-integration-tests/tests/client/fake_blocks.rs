@@ -7,8 +7,9 @@ use arustio_client::internal::block::{
     BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, LeaseAction, NodeError, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
-use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
+use arustio_client::types::{BlockKey, EvictionHint};
+use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use async_trait::async_trait;
 
 /// Responses that a test substitutes for those of a block node. If a method returns `None`, the
@@ -27,6 +28,10 @@ pub(crate) trait ResponseOverrides: Debug + Send + Sync {
         &self,
         _request: &ReadOrLeaseRequest,
     ) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
+        None
+    }
+
+    fn load(&self) -> Option<LoadResult> {
         None
     }
 }
@@ -59,6 +64,20 @@ impl<A: ResponseOverrides, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         deadline: Duration,
     ) -> Result<BlockWriteResult, NodeError> {
         self.nodes.write(node, request, deadline).await
+    }
+
+    async fn load(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        hint: Option<EvictionHint>,
+        request: &LoadRequest,
+        deadline: Duration,
+    ) -> Result<Option<LoadResult>, NodeError> {
+        match self.overrides.load() {
+            Some(result) => Ok(Some(result)),
+            None => self.nodes.load(node, key, hint, request, deadline).await,
+        }
     }
 
     async fn cached_bytes(

@@ -1,14 +1,20 @@
 //! Tests of where readers find blocks: on previous owners, on replicas, and on their own host (R14
 //! to R16).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_client::internal::block::FramedBlocks;
+use arustio_client::internal::metadata::ClusterIdentity;
 use arustio_client::types::cluster::{ClusterView, NodeChange};
+use arustio_client::types::meta::Rejection;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
-    Builder, CacheControl as _, Client, FileSystem as _, LoadEvent, LoadOptions, MountControl as _,
-    OpenOptions, StatOptions,
+    Builder, CacheControl as _, Client, ErrorKind, FileSystem as _, LoadEvent, LoadOptions,
+    MountControl as _, OpenOptions, StatOptions,
 };
+use arustio_proto::node::v1::LoadResult;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, p, with_timeout};
@@ -17,6 +23,7 @@ use futures::TryStreamExt as _;
 use futures::future::join_all;
 
 use crate::client::clients::with_view;
+use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
 use crate::client::nodes::{admin, wait_for_node_state};
 
 const FILE: &str = "/data/f";
@@ -97,16 +104,18 @@ impl Fixture {
 
     /// Returns a client that shares its host with the last node only.
     async fn local_client(&self) -> Client {
+        self.local_client_with(Builder::new(), HANG_TIMEOUT).await
+    }
+
+    async fn local_client_with(&self, builder: Builder, node_timeout: Duration) -> Client {
         let mut view = self.view.clone();
         for node in view.nodes.iter_mut().rev().skip(1) {
             node.data.host = None;
         }
         let mut config = self.cluster.client_config();
         config.read.fill_linger = HANG_TIMEOUT;
-        with_view(Builder::new(), view, config)
-            .connect()
-            .await
-            .unwrap()
+        config.read.node_timeout = node_timeout;
+        with_view(builder, view, config).connect().await.unwrap()
     }
 
     /// Reads the file with all `clients` concurrently, and waits for their fills.
@@ -250,6 +259,51 @@ async fn r16_eight_readers_on_a_host_receive_a_cached_file_once() {
     fixture.nodes[0].stop().await;
     fixture.read(vec![fixture.local_client().await]).await;
     assert_eq!(fixture.take_store_bytes(), 0);
+}
+
+/// Fails this many jobs like a loader that cannot reach its source.
+#[derive(Debug)]
+struct FailedCopies(AtomicU64);
+
+impl FailedCopies {
+    fn builder(count: u64) -> Builder {
+        Builder::new().blocks(Arc::new(FakeBlocks {
+            overrides: Self(AtomicU64::new(count)),
+            nodes: FramedBlocks::new(ClusterIdentity::default()),
+        }))
+    }
+}
+
+impl ResponseOverrides for FailedCopies {
+    fn load(&self) -> Option<LoadResult> {
+        let decrement = |left: u64| left.checked_sub(1);
+        let order = Ordering::Relaxed;
+        self.0.fetch_update(order, order, decrement).ok()?;
+        let error = Rejection::new(ErrorKind::Timeout, "the source did not respond");
+        Some(LoadResult {
+            error: Some((&error).into()),
+            ..LoadResult::default()
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn r16_readers_repeat_a_copy_whose_source_has_paused() {
+    let fixture = Fixture::start(2).await;
+    fixture.load().await;
+    let (remote_bytes, _) = fixture.shares().await[0];
+    let client = |_| fixture.local_client_with(FailedCopies::builder(3), HANG_TIMEOUT);
+    fixture.read(join_all((0..4).map(client)).await).await;
+    assert_eq!(fixture.sent().await[0], remote_bytes);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn r16_a_read_ends_if_the_local_node_never_reaches_the_source() {
+    let fixture = Fixture::start(2).await;
+    fixture.load().await;
+    let builder = FailedCopies::builder(u64::MAX);
+    let client = fixture.local_client_with(builder, Duration::from_millis(500));
+    fixture.read(vec![client.await]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
