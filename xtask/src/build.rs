@@ -122,7 +122,7 @@ pub(crate) fn release(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
     let (build, output) = match rocksdb {
         RocksDb::System => (Cmd::cargo("build"), target),
         RocksDb::Bundled => (
-            with_bundled_rocksdb(Zig::install()?.cargo_build())?,
+            with_bundled_rocksdb(Zig::install()?.cargo_build()?)?,
             target.join(Zig::target()),
         ),
     };

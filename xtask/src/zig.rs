@@ -6,8 +6,8 @@
 use anyhow::Result;
 
 use crate::environment::{Dirs, Environment};
-use crate::glibc;
 use crate::shell::Cmd;
+use crate::{glibc, workspace};
 
 /// An installation of Zig and cargo-zigbuild.
 pub(crate) struct Zig(Environment);
@@ -24,10 +24,13 @@ impl Zig {
     }
 
     /// Returns a `cargo build` command whose binaries run on [`glibc::OLDEST`].
-    pub(crate) fn cargo_build(&self) -> Cmd {
+    pub(crate) fn cargo_build(&self) -> Result<Cmd> {
         let target = format!("{}.{}", Self::target(), glibc::OLDEST);
         let build = Cmd::new(self.0.bin_dir().join("cargo-zigbuild"));
-        self.apply(build.args(["zigbuild", "--target", &target]))
+        // Zig reports the paths of its headers relative to the working directory if they are inside
+        // it, and bindgen, which runs in another directory, would not find them.
+        let build = build.current_dir(&workspace::root()?.join("xtask"));
+        Ok(self.apply(build.args(["zigbuild", "--target", &target])))
     }
 
     /// Makes `command`, which is cargo-zigbuild or maturin, use this installation.
