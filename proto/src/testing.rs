@@ -168,7 +168,7 @@ fn secrets() -> impl Strategy<Value = SecretOptions> {
 }
 
 fn capabilities() -> impl Strategy<Value = MountCapabilities> {
-    (any::<[bool; 15]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
+    (any::<[bool; 16]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
         create_only: bits[0],
         replace_if: bits[1],
         complete_if: bits[2],
@@ -184,6 +184,7 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
         unquoted_if_match: bits[12],
         md5_part_etags: bits[13],
         trailing_checksums: bits[14],
+        lists_deleted_prefixes: bits[15],
         warning,
         line,
     })

@@ -70,6 +70,8 @@ pub(crate) struct StoreBehavior {
     pub(crate) rejects_quoted_if_match: bool,
     /// Whether `ListObjectsV2` sorts by path component instead of in byte order.
     pub(crate) lists_by_directory: bool,
+    /// Whether `ListObjectsV2` of a versioned bucket has the common prefixes of deleted objects.
+    pub(crate) lists_deleted_prefixes: bool,
     /// Whether `HEAD` reports the same ETag for a directory marker as a listing.
     pub(crate) consistent_marker_etags: bool,
     /// Whether the response to `CompleteMultipartUpload` has the object's ETag.
@@ -98,6 +100,7 @@ const AWS_BEHAVIOR: StoreBehavior = StoreBehavior {
     copies_markers: true,
     rejects_quoted_if_match: false,
     lists_by_directory: false,
+    lists_deleted_prefixes: false,
     consistent_marker_etags: true,
     completion_has_etag: true,
     reports_all_encryption: true,
@@ -113,6 +116,7 @@ impl Profile {
                 delete: ConditionSupport::Ignored,
                 copy_target: ConditionSupport::Ignored,
                 start_after_skips_prefix: true,
+                lists_deleted_prefixes: true,
                 reports_all_encryption: false,
                 allows_dir_key_uploads: false,
                 ..AWS_BEHAVIOR

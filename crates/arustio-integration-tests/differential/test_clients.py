@@ -231,18 +231,14 @@ def test_pandas_with_fsspec(check):
 # Its files exceed 256 KiB, so that the store copies them.
 SPARK_JOB = """
 rows = spark.range(1_000_000, numPartitions=2).selectExpr("id", "id % 4 AS part")
-for _ in range(int(sys.argv[2])):
+for _ in range(2):
     rows.write.mode("overwrite").partitionBy("part").parquet(sys.argv[1])
 print(spark.read.parquet(sys.argv[1]).where("part = 3").selectExpr("sum(id)").first()[0])
 """
 
 
 @pytest.mark.spark
-def test_spark(servers, check, kind, pytestconfig):
-    # With versioning, MinIO lists directories that hold only delete markers. A second job finds the
-    # task directories of the first, and can fail to commit them (docs/stores.md).
-    jobs = "1" if kind == "company" else "2"
-
+def test_spark(servers, check, pytestconfig):
     def program(side):
         spark = Path(pytestconfig.getoption("spark_dir"))
         [(_, session)] = guide_blocks("Spark")
@@ -253,7 +249,7 @@ def test_spark(servers, check, kind, pytestconfig):
             "PYSPARK_PYTHON": str(spark / "bin/python"),
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
-        command = spark / "bin/python", "job.py", f"s3a://{side.bucket}/old", jobs
+        command = spark / "bin/python", "job.py", f"s3a://{side.bucket}/old"
         return servers.run(*command, env=env, cwd=side.directory).split()[-1]
 
     check(program, is_repeatable=False)

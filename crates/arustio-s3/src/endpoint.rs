@@ -77,7 +77,7 @@ impl Endpoint {
         }
         let resources = Resources {
             cached_reads: CachedReads::default(),
-            last_condition_passed: false.into(),
+            expected_conditional_gets: 0.into(),
             limits,
             cleanup: TaskTracker::new(),
         };

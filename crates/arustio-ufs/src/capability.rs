@@ -85,6 +85,9 @@ pub struct Capabilities {
     /// Whether the backend lists one directory at a time and sorts the keys, because the store is
     /// not known to list in byte order.
     pub sorts_listings: bool,
+    /// Whether the store's common prefixes include those whose objects are all deleted, as in a
+    /// versioned MinIO bucket. The backend then starts a listing without a delimiter.
+    pub lists_deleted_prefixes: bool,
     /// Whether the `If-Match` header of a mutation must have the ETag without its quotes.
     pub unquoted_if_match: bool,
     /// Whether the ETag of an S3 part is its MD5.
@@ -127,6 +130,7 @@ impl Capabilities {
             list_uploads_by_prefix: true,
             lists_trees: false,
             sorts_listings: false,
+            lists_deleted_prefixes: false,
             unquoted_if_match: false,
             md5_part_etags: false,
             trailing_checksums: false,
@@ -167,6 +171,7 @@ impl Capabilities {
             strong_identity: self.identity == IdentityKind::Unique,
             delete_denied: false,
             sorts_listings: self.sorts_listings,
+            lists_deleted_prefixes: self.lists_deleted_prefixes,
             unquoted_if_match: self.unquoted_if_match,
             md5_part_etags: self.md5_part_etags,
             trailing_checksums: self.trailing_checksums,
@@ -181,6 +186,7 @@ impl Capabilities {
     pub fn with_mount(mut self, mount: &MountCapabilities) -> Self {
         self.sorts_listings = mount.sorts_listings;
         self.lists_trees &= !mount.sorts_listings;
+        self.lists_deleted_prefixes = mount.lists_deleted_prefixes;
         self.unquoted_if_match = mount.unquoted_if_match;
         self.md5_part_etags = mount.md5_part_etags;
         self.trailing_checksums = mount.trailing_checksums;
@@ -297,6 +303,9 @@ impl fmt::Display for Capabilities {
         }
         if self.sorts_listings {
             f.write_str("; byte order is not confirmed, so each directory is listed separately")?;
+        }
+        if self.lists_deleted_prefixes {
+            f.write_str("; deleted directories stay listed, so listings start recursively")?;
         }
         for caveat in self.caveats() {
             write!(f, "; {caveat}")?;

@@ -204,6 +204,10 @@ impl<'a> StoreProbe<'a> {
         if let Some(sorting) = self.open_sorting()? {
             self.record_order(scratch.test_listing(&*sorting).await?);
             self.log("directory markers: yes");
+            if !self.report.capabilities.sorts_listings && scratch.lists_deleted_prefixes().await? {
+                self.report.capabilities.lists_deleted_prefixes = true;
+                self.log("deleted directories stay listed: yes, so listings start recursively");
+            }
         }
         let findings = scratch.test_conditions().await?;
         self.report.checks.extend(findings.lines());

@@ -205,6 +205,9 @@ pub struct StatOptions {
     /// listing, this takes one `HEAD` request, which is sent even with `stale_ok` and whose result
     /// all clients share (guarantee S8).
     pub resolve_headers: bool,
+    /// With `resolve_headers`, also sends that `HEAD` if the headers come from a response that cannot
+    /// show the checksum, unless the store is down.
+    pub resolve_checksum: bool,
     /// Saves the `HEAD` for a caller that resolves the status again after it has read the file,
     /// since a read from the store returns the same information. `resolve_headers` then returns
     /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
@@ -228,6 +231,7 @@ setters!(StatOptions {
     resolve_link: bool,
     follow_links: bool,
     resolve_headers: bool,
+    resolve_checksum: bool,
     guards: Vec<Guard>,
 });
 

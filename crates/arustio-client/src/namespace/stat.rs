@@ -3,6 +3,8 @@
 //! It adds two things to the lookups that the client makes for itself: the cache for `names.ttl`
 //! (R11), and the link target and headers of a file that is known only from a listing (U2, S8).
 
+use std::time::Duration;
+
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use futures::FutureExt as _;
@@ -58,6 +60,7 @@ impl NamespaceOps {
         self.ufs_sync
             .complete_from_reads(&mut status, options.resolve_headers);
         let is_incomplete = (options.resolve_headers && status.headers.is_none())
+            || (options.resolve_checksum && status.is_checksum_unknown())
             || (options.resolve_link && status.maybe_link);
         (!is_incomplete).then_some(status)
     }
@@ -95,6 +98,16 @@ impl NamespaceOps {
             resolved.map_err(|error| error.unguarded(guards))?;
             let lookup = self.stat_with_headers(path, SyncPolicy::IfExpired, guards);
             status = lookup.await?;
+        } else if options.resolve_checksum && status.is_checksum_unknown() {
+            self.ufs_sync.resolve_checksum(&status).await?;
+            let lookup = self.stat_with_headers(path, SyncPolicy::IfExpired, guards);
+            status = lookup.await?;
+            let is_resolved = status.headers.is_some() && !status.is_checksum_unknown();
+            // The `HEAD` has also revalidated the version, so the caller need not do so again.
+            if let Some(freshness) = status.freshness.as_mut().filter(|_| is_resolved) {
+                freshness.age = Some(Duration::ZERO);
+            }
+            self.ufs_sync.complete_from_reads(&mut status, true);
         } else if options.resolve_link && !headers {
             status = self.check_link_unless_outage(status, options).await?;
         }

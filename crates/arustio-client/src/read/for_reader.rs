@@ -1,8 +1,7 @@
 //! Caches the body of a lookup by key that a server runs for a reader (S15, ADR 0117).
 //!
 //! A reader has no URL for an unknown key. The server therefore sends the `GET`, and the reader finds
-//! the bytes in the cache. A server that is busy with such reads sends a `HEAD`, and leaves the data to
-//! the loaders.
+//! the bytes in the cache. Listings of neighbors leave most of a dense data set to the loaders.
 
 use std::sync::Arc;
 
@@ -31,6 +30,10 @@ impl ReadPath {
             request.scope = RefreshScope::Key(KeyRequest::Head);
             reads = false;
         }
+        if reads {
+            // A response would hold its connection while it waits for the budget.
+            drop(self.reader_fills.acquire(1).await);
+        }
         let mut report = self.ufs_sync.refresh_for_reader(&request).await?;
         if reads && report.exists {
             // After a failure, the reader fetches the bytes itself and gets its own error.
@@ -42,9 +45,7 @@ impl ReadPath {
 
     async fn can_fill_for_reader(&self, mount: MountId) -> bool {
         let cache = &self.cache;
-        let has_budget = self.reader_fills.try_acquire(1).is_some();
-        has_budget
-            && cache.may_read(mount).await
+        cache.may_read(mount).await
             && cache.may_fill(mount)
             && (cache.view().await).is_ok_and(|view| view.nodes.iter().any(|node| !node.draining))
     }

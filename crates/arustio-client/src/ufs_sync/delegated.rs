@@ -178,6 +178,8 @@ impl UfsSync {
                 outcome = self.revalidate_with(&status, check).await?;
                 if status.headers.is_none() {
                     self.resolve_headers(&status.path).await?;
+                } else if outcome.is_none() && status.is_checksum_unknown() {
+                    self.resolve_checksum(&status).await?;
                 }
             }
             RefreshScope::Link(following) => {

@@ -145,6 +145,16 @@ impl UfsSync {
         self.resolve(path, HeadPurpose::Headers).await
     }
 
+    /// Records the checksum of `file` like [`resolve_headers`](Self::resolve_headers), unless its store
+    /// is down. A cached file stays readable without its checksum (R10).
+    pub(crate) async fn resolve_checksum(&self, file: &FileStatus) -> Result<()> {
+        if let Some(mount) = file.mount {
+            let resolve = || self.resolve(&file.path, HeadPurpose::Headers);
+            self.unless_outage(mount, &file.path, resolve).await?;
+        }
+        Ok(())
+    }
+
     fn resolve<'a>(&'a self, path: &'a FsPath, purpose: HeadPurpose) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let Some(parent) = path.parent() else {
@@ -163,7 +173,9 @@ impl UfsSync {
             let for_headers = purpose == HeadPurpose::Headers;
             let is_unknown = |status: &FileStatus| match purpose {
                 HeadPurpose::Link => status.maybe_link,
-                HeadPurpose::Headers => !status.is_dir() && status.headers.is_none(),
+                HeadPurpose::Headers => {
+                    !status.is_dir() && (status.headers.is_none() || status.is_checksum_unknown())
+                }
             };
             let status = match self.metadata.query_status(path, &[], for_headers).await {
                 Ok(QueryResponse::Status(status)) if is_unknown(&status) => status,

@@ -9,6 +9,7 @@ use crate::listing::{
     Entry, ListRequest, Page, Resume, decode_token, encode_token, list, list_by_directory,
     url_encode,
 };
+use crate::store::{Bucket, Objects};
 
 /// Maximum number of entries on one page of an S3 listing.
 const MAX_PAGE_SIZE: i32 = 1000;
@@ -58,16 +59,20 @@ pub(super) async fn objects_v2(
     } else {
         list
     };
+    let request = ListRequest {
+        prefix: input.prefix.as_deref().unwrap_or(""),
+        delimiter: input.delimiter.as_deref(),
+        resume,
+        max_entries: max_keys,
+    };
+    let lists_deleted =
+        store.profile().behavior().lists_deleted_prefixes && request.delimiter == Some("/");
     let page = store.read(&input.bucket, |bucket| {
-        Ok(list(
-            &bucket.objects,
-            &ListRequest {
-                prefix: input.prefix.as_deref().unwrap_or(""),
-                delimiter: input.delimiter.as_deref(),
-                resume,
-                max_entries: max_keys,
-            },
-        ))
+        Ok(if lists_deleted && bucket.versions.is_enabled {
+            list(&with_deleted_prefixes(bucket, request.prefix), &request)
+        } else {
+            list(&bucket.objects, &request)
+        })
     })?;
     let encoder = KeyEncoder::new(input.encoding_type.as_ref());
     let key_count = i32::try_from(page.entries.len()).ok();
@@ -92,6 +97,19 @@ pub(super) async fn objects_v2(
         common_prefixes: Some(common_prefixes),
         request_charged: None,
     })
+}
+
+/// Returns the objects of `bucket`, and the deleted ones that are in a subdirectory of `prefix`.
+fn with_deleted_prefixes(bucket: &Bucket, prefix: &str) -> Objects {
+    let mut objects = bucket.objects.clone();
+    for key in bucket.versions.keys() {
+        if key.strip_prefix(prefix).is_some_and(|it| it.contains('/'))
+            && let Some(version) = bucket.versions.of(key).next()
+        {
+            objects.insert(key.clone(), version.object.clone());
+        }
+    }
+    objects
 }
 
 fn start_after(store: &Store, key: &str) -> Resume {

@@ -8,7 +8,7 @@ use super::synthetic::SyntheticDataSet;
 use crate::object::Object;
 
 /// A map from keys to objects, sorted in byte order, as S3 lists them.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Objects {
     written: BTreeMap<String, Arc<Object>>,
     synthetic: SyntheticDataSet,

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use arustio_client::MountControl as _;
-use arustio_testkit::s3::S3Operation;
-use arustio_testkit::test_cluster::p;
+use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::s3_endpoint::fixture::Fixture;
+use crate::s3_endpoint::fixture::{Fixture, create_key};
 use crate::s3_endpoint::http::{Key, Response};
 
 /// Names that are prefixes of each other, and continue with characters before and after `/`.
@@ -391,5 +391,58 @@ async fn unusual_listing_parameters_get_the_responses_of_s3() {
     for prefix in ["", "a/", "//"] {
         let request = fixture.request("GET", "/missing").query("prefix", prefix);
         request.send().await.assert_error(404, "NoSuchBucket");
+    }
+}
+
+/// Starts an endpoint whose bucket `data` is a MinIO bucket that has `keys`, and once had `deleted`.
+async fn minio_with(is_versioned: bool, keys: &[String], deleted: &[&str]) -> Fixture {
+    let cluster = TestCluster::start_with(Profile::Minio, |_| ()).await;
+    if is_versioned {
+        cluster.bucket().enable_versioning(BUCKET);
+    }
+    let fs = cluster.client().await;
+    let mounted = cluster.mount(&fs, "/data", "s3://test-bucket");
+    mounted.await.unwrap();
+    for key in keys {
+        cluster.put(key, "");
+    }
+    for key in deleted {
+        cluster.put(key, "");
+        cluster.bucket().delete(BUCKET, key);
+    }
+    cluster.s3.stats().reset();
+    let key = create_key(&fs).await;
+    Fixture { cluster, fs, key }
+}
+
+/// Returns the keys and then the common prefixes in the directory `prefix` of the bucket `data`.
+async fn list_level(s3: &Fixture, prefix: &str) -> Vec<String> {
+    let request = s3.request("GET", "/data").query("delimiter", "/");
+    let response = request.query("prefix", prefix).send().await.success();
+    let mut prefixes = response.elements("Prefix");
+    prefixes.retain(|it| it != prefix);
+    [response.elements("Key"), prefixes].concat()
+}
+
+#[tokio::test]
+async fn s17_a_versioned_minio_bucket_has_no_prefixes_of_deleted_objects() {
+    let keys = ["t/", "t/a-b", "t/a/1", "t/a/2", "t/empty/"].map(str::to_owned);
+    let deleted = ["t/0/part=0/file", "t/b/", "t/z/file"];
+    let s3 = minio_with(true, &keys, &deleted).await;
+    let expected = ["t/", "t/a-b", "t/a/", "t/empty/"];
+    assert_eq!(list_level(&s3, "t/").await, expected);
+}
+
+#[tokio::test]
+async fn s17_omitting_deleted_prefixes_adds_at_most_one_list_and_only_with_versioning() {
+    let large = |dir| (0..1_100).map(move |n| format!("{dir}/{n:04}"));
+    let others = ["a-file", "b0", "z/1"].map(str::to_owned);
+    let keys = Vec::from_iter(large("b").chain(large("c")).chain(others));
+    for (is_versioned, lists) in [(false, 1), (true, 2)] {
+        let s3 = minio_with(is_versioned, &keys, &["a/deleted"]).await;
+        let expected = ["a-file", "b0", "b/", "c/", "z/"];
+        assert_eq!(list_level(&s3, "").await, expected);
+        let stats = s3.cluster.s3.stats().snapshot();
+        assert_eq!(stats.requests(S3Operation::ListObjectsV2), lists);
     }
 }

@@ -48,9 +48,14 @@ pub(crate) async fn http_status(method: &str, url: &str, version: &ObjectVersion
         .unwrap()
         .split_once('/')
         .unwrap();
+    let checksum_mode = if path.contains("x-amz-checksum-mode") {
+        "x-amz-checksum-mode: ENABLED\r\n"
+    } else {
+        ""
+    };
     let request = format!(
         "{method} /{path} HTTP/1.1\r\nhost: {host}\r\nif-match: \"{}\"\r\ncontent-length: 0\r\n\
-         connection: close\r\n\r\n",
+         {checksum_mode}connection: close\r\n\r\n",
         version.identity
     );
     let mut stream = TcpStream::connect(host).await.unwrap();

@@ -81,6 +81,22 @@ impl ListedFile {
         }
         resolves_link || resolves_headers
     }
+
+    /// Copies the checksum, or its absence, to `file`, which has the same version, if its headers
+    /// come from a response that cannot show it. Returns `true` if that changed `file`.
+    fn fill_checksum(&self, file: &mut FileRecord) -> Read<bool> {
+        let found = self.headers.as_ref().map(|headers| &headers.storage);
+        if let Some(found) = found.filter(|found| !found.checksum_unknown)
+            && let Some(mut known) = inode::headers_of(file)?
+            && known.storage.checksum_unknown
+        {
+            known.storage.checksum_unknown = false;
+            known.storage.checksum = found.checksum.clone().or(known.storage.checksum);
+            file.headers = PackedHeaders::new(Some(&known));
+            return Ok(true);
+        }
+        Ok(false)
+    }
 }
 
 /// The working state of one merge command, which applies a page of a store listing to a directory.
@@ -168,9 +184,9 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     Ok(Outcome::Merged(work.report))
 }
 
-/// Records the results of `HEAD` requests for files whose link target or headers are unknown. A
-/// result applies only to the object version that it describes, so a stale one changes nothing
-/// (guarantee L2).
+/// Records the results of `HEAD` requests for files whose link target, headers or checksum are
+/// unknown. A result applies only to the object version that it describes, so a stale one changes
+/// nothing (guarantee L2).
 fn record_heads(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
     for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), false) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
@@ -178,7 +194,7 @@ fn record_heads(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -
         };
         if let InodeRecord::File(mut file) = txn.linked_inode(entry.child)?
             && file.version.as_ref() == Some(&found.version)
-            && found.fill_unknown(&mut file)
+            && (found.fill_checksum(&mut file)? | found.fill_unknown(&mut file))
         {
             txn.put_inode(entry.child, &InodeRecord::File(file));
         }

@@ -33,6 +33,9 @@ use crate::{attributes, names, object, range_reader};
 const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");
 /// The number of versions that a read tries, if each is replaced before it can be read.
 const MAX_VERSIONS_TRIED: usize = 8;
+/// The number of consecutive failed conditions after which a conditional read looks up its key with a
+/// `HEAD`. A wrong guess then adds at most one request to every five.
+const FAILED_CONDITIONS_BEFORE_HEAD: u8 = 4;
 
 /// An object whose data is being read.
 pub(crate) struct OpenObject<T> {
@@ -127,14 +130,21 @@ pub(crate) async fn open<T>(
         // A read that has failed with `Stale` has refreshed the entry.
         let lookup = StatOptions::new()
             .defer_to_read(true)
+            .resolve_checksum(needs_checksum(context))
             .key_request(key_request(context));
         let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
         let age = status.freshness.and_then(|freshness| freshness.age);
         let was_just_checked = age.is_some_and(|age| age.is_zero());
         let mut selected = select(&status);
         if is_conditional(context) {
-            let last_passed = &context.exchange.resources.last_condition_passed;
-            last_passed.store(selected.is_ok(), Ordering::Relaxed);
+            let expected = &context.exchange.resources.expected_conditional_gets;
+            // A lost update only changes a guess.
+            let count = if selected.is_ok() {
+                FAILED_CONDITIONS_BEFORE_HEAD
+            } else {
+                expected.load(Ordering::Relaxed).saturating_sub(1)
+            };
+            expected.store(count, Ordering::Relaxed);
         }
         if selected.is_err() && status.headers.is_none() {
             // No read follows, and a `304 Not Modified` has the object's headers too.
@@ -221,10 +231,10 @@ async fn start_read(
 }
 
 /// Returns the request that looks up an unknown key: a `GET` of the bytes that will be needed. A
-/// conditional request is expected to need them if the previous one did.
+/// conditional request is expected to need them if a recent one did.
 fn key_request(context: &Context) -> KeyRequest {
-    let last_passed = &context.exchange.resources.last_condition_passed;
-    if is_conditional(context) && !last_passed.load(Ordering::Relaxed) {
+    let expected = &context.exchange.resources.expected_conditional_gets;
+    if is_conditional(context) && expected.load(Ordering::Relaxed) == 0 {
         return KeyRequest::Head;
     }
     match header(&context.headers, "range").map(dto::Range::parse) {
@@ -240,6 +250,14 @@ fn key_request(context: &Context) -> KeyRequest {
         Some(Ok(dto::Range::Suffix { length })) => KeyRequest::GetSuffix(length),
         Some(Err(_)) => KeyRequest::Head,
     }
+}
+
+/// Returns whether the response certainly has a checksum. Fetching an unknown one before the read
+/// saves the `HEAD` that revalidates a partly cached object (S9).
+fn needs_checksum(context: &Context) -> bool {
+    attributes::requests_checksum(&context.headers)
+        && !context.headers.contains_key("range")
+        && !is_conditional(context)
 }
 
 fn is_conditional(context: &Context) -> bool {
@@ -268,6 +286,9 @@ pub(crate) async fn get_object(
     let select = |status: &FileStatus| describe(context, status, input.range, input.part_number);
     let object = open(context, &input.bucket, &input.key, select).await?;
     let mut headers = object.selection;
+    if !headers.contains_key(CONTENT_RANGE) {
+        add_unknown_checksum(context, &object.status, &mut headers).await;
+    }
     let mut cache = "hit";
     if let Some((reader, data)) = object.data {
         let cached_reads = &context.exchange.resources.cached_reads;
@@ -293,13 +314,11 @@ pub(crate) async fn head_object(
     input: HeadObjectInput,
 ) -> S3Result<S3Response<HeadObjectOutput>> {
     object::check_version_id(input.version_id.as_deref())?;
-    let mut status = find_revalidated(context, &input.bucket, &input.key).await?;
-    if attributes::requests_checksum(&context.headers)
-        && attributes::stored(&status).is_some_and(|it| it.checksum_unknown)
-    {
-        status = Arc::new(find(context, &input.bucket, &input.key, true).await?);
+    let status = find_revalidated(context, &input.bucket, &input.key).await?;
+    let (_, mut headers) = describe(context, &status, input.range, input.part_number)?;
+    if !headers.contains_key(CONTENT_RANGE) {
+        add_unknown_checksum(context, &status, &mut headers).await;
     }
-    let (_, headers) = describe(context, &status, input.range, input.part_number)?;
     let cached_reads = &context.exchange.resources.cached_reads;
     cached_reads.record_size(&context.account.user, &status);
     let output = HeadObjectOutput {
@@ -307,6 +326,26 @@ pub(crate) async fn head_object(
         ..HeadObjectOutput::default()
     };
     Ok(S3Response::with_headers(output, headers))
+}
+
+/// Adds a requested checksum to `headers` if only ranges of the object have been read from the store,
+/// whose responses have none. That costs one `HEAD`, whose result all clients share.
+async fn add_unknown_checksum(context: &Context, status: &FileStatus, headers: &mut HeaderMap) {
+    if !status.is_checksum_unknown() || !attributes::requests_checksum(&context.headers) {
+        return;
+    }
+    let options = StatOptions::new().resolve_headers(true);
+    let found = context
+        .client()
+        .stat(&status.path, options.resolve_checksum(true));
+    match found.await {
+        Ok(now) if now.content_id() == status.content_id() => {
+            attributes::describe_checksum(&now, headers);
+        }
+        // The response is valid without a checksum, and must not have that of another version.
+        Ok(_) => {}
+        Err(error) => tracing::debug!(%error, "cannot fetch the checksum of an object"),
+    }
 }
 
 /// Evaluates the request's conditions, and returns the selected bytes and the response's headers.

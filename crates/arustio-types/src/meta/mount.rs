@@ -218,6 +218,8 @@ pub struct MountCapabilities {
     pub sorts_listings: bool,
     /// Whether the `If-Match` header of a mutation must have the ETag without its quotes.
     pub unquoted_if_match: bool,
+    /// Whether a listing with a delimiter has the prefixes of deleted objects.
+    pub lists_deleted_prefixes: bool,
     /// Whether the ETag of an S3 part is its MD5.
     pub md5_part_etags: bool,
     /// Whether a streamed S3 part is followed by its checksum.

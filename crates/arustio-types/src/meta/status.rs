@@ -234,6 +234,11 @@ impl FileStatus {
         self.kind == FileKind::Directory
     }
 
+    /// Returns whether the status has headers from a response that cannot show the checksum.
+    pub fn is_checksum_unknown(&self) -> bool {
+        (self.headers.as_ref()).is_some_and(|headers| headers.storage.checksum_unknown)
+    }
+
     /// Returns `true` if the entry is known to be a symbolic link.
     pub fn is_link(&self) -> bool {
         self.target.is_some()

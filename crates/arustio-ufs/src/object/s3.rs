@@ -41,7 +41,7 @@ use super::s3_requests::{BucketClient, S3Request};
 use super::s3_resume::ResumedS3Upload;
 use super::s3_retention::has_default_retention;
 use super::s3_settings::{S3Settings, client_setup};
-use super::s3_storage::{StorageDefaults, attributes, class_in};
+use super::s3_storage::{CHECKSUM_MODE_HEADER, StorageDefaults, attributes, class_in};
 use super::s3_upload::S3Upload;
 use super::s3_vendor::requires_equal_parts;
 use super::{s3_copy, s3_delete, s3_list, s3_metadata, s3_region, s3_versions, s3_write};
@@ -67,8 +67,6 @@ pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
 /// The `st_mode` of a symbolic link (0o120777), in decimal.
 pub(super) const LINK_MODE: &str = "41471";
-/// The header that requests an object's checksum.
-const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 /// Maximum size of a single PUT, in bytes.
 const MAX_PUT_BYTES: u64 = 5 << 30;
 /// Minimum size of every part of a multipart upload except the last, in bytes.
@@ -224,6 +222,7 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         list_uploads_by_prefix: !settings.is_third_party,
         lists_trees: true,
         sorts_listings: false,
+        lists_deleted_prefixes: false,
         unquoted_if_match: false,
         md5_part_etags: false,
         trailing_checksums: !settings.is_third_party && !settings.anonymous,
@@ -325,6 +324,8 @@ impl Shared {
         let mut object_headers = s3_metadata::from_http(headers);
         object_headers.storage = attributes(headers);
         object_headers.storage.checksum_unknown = checksum_unknown;
+        // The response to a range can have the checksum of a part.
+        (object_headers.storage.checksum).take_if(|_| checksum_unknown);
         object_headers.storage.tag_count = tag_count(headers);
         self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
@@ -483,8 +484,7 @@ impl Shared {
         context.range = options.range.as_ref().map(|range| (range.start, range.end));
         let etag = etag.map(|etag| ("if-match", etag));
         let has_checksums = self.capabilities().trailing_checksums;
-        // A presigned URL does not cover the header.
-        let with_checksum = has_checksums && options.is_whole && self.read_signer.is_none();
+        let with_checksum = has_checksums && options.is_whole;
         let range = if with_checksum {
             Some((CHECKSUM_MODE_HEADER, "ENABLED".to_owned()))
         } else {

@@ -19,7 +19,7 @@ use super::s3::S3Ufs;
 use super::s3_dialect::S3_DIALECT;
 use super::s3_identity::AwsIdentity;
 use super::s3_policy::{PolicyScope, escape, session_policy};
-use super::s3_presign::presigned_get;
+use super::s3_presign::{PresignedObject, presigned_get};
 use super::s3_settings::{S3Settings, aws_endpoint, client_setup};
 use super::s3_sts::{is_permanent, parse_credential, parse_sts_error};
 use crate::endpoint::sts_endpoint;
@@ -87,7 +87,8 @@ impl S3Issuer {
     }
 
     /// Returns a URL that reads `source`, whose key is relative to the mount, from `now` until
-    /// `valid_for` has passed. A request must send the version in `If-Match`.
+    /// `valid_for` has passed. A request must send the version in `If-Match`, and
+    /// `x-amz-checksum-mode: ENABLED` if the URL signs that header.
     ///
     /// # Errors
     /// Fails if there are no credentials, or if the key or the version cannot be sent over HTTP.
@@ -105,8 +106,12 @@ impl S3Issuer {
         };
         let credential = shared.client.credentials().await.map_err(to_error)?;
         let url = shared.client.url(Some(&key), &[]).map_err(to_error)?;
-        let version = &source.version;
-        let signed = presigned_get(&self.settings, &credential, &url, version, now, valid_for);
+        let object = PresignedObject {
+            url: &url,
+            version: &source.version,
+            with_checksum: shared.capabilities().trailing_checksums,
+        };
+        let signed = presigned_get(&self.settings, &credential, object, now, valid_for);
         // A `GET` without a key would list the bucket.
         match signed.filter(|_| !source.key.as_str().is_empty()) {
             Some(url) => Ok(PresignedRead { url, valid_for }),

@@ -3,6 +3,10 @@
 //! Every page is validated: its keys must be in strictly ascending byte order, under the prefix,
 //! and after the previous page. Merges rely on this (L1), so any other key is an error. A store
 //! that is not known to use that order is listed by the `by_directory` module.
+//!
+//! If a store lists the common prefixes of deleted objects, the first page is requested without a
+//! delimiter, and its prefixes are derived from its keys. The rest of a larger tree uses the store's
+//! prefixes, because confirming each could cost a request (ADR 0122).
 
 mod by_directory;
 
@@ -38,6 +42,8 @@ struct Listing {
     after: Option<UfsKey>,
     token: Option<String>,
     remaining: usize,
+    /// Whether the next page gets its common prefixes from a listing without a delimiter.
+    derives_prefixes: bool,
 }
 
 /// Returns a stream of the pages of the listing described by `options`.
@@ -51,6 +57,9 @@ pub(super) fn pages(
         return by_directory::pages(shared, options);
     }
     let listing = Listing {
+        derives_prefixes: shared.capabilities().lists_deleted_prefixes
+            && options.delimiter
+            && options.start_after.is_none(),
         shared,
         after: options.start_after.clone(),
         token: None,
@@ -75,7 +84,7 @@ impl Listing {
         loop {
             let request = PageRequest {
                 prefix,
-                delimiter: self.options.delimiter,
+                delimiter: self.options.delimiter && !self.derives_prefixes,
                 start_after: start.as_deref(),
                 token: self.token.as_deref(),
                 max_keys: self.remaining.min(PAGE_SIZE),
@@ -97,7 +106,13 @@ impl Listing {
             self.token = response.token;
             // An empty page is not the end if it has a token.
             if page.key_count() > 0 || self.token.is_none() {
-                page.next = page.last_key().filter(|_| self.token.is_some());
+                let is_truncated = self.token.is_some();
+                if std::mem::take(&mut self.derives_prefixes) {
+                    derive_prefixes(&mut page, prefix);
+                    // The token is not valid for a listing with a delimiter.
+                    self.token = None;
+                }
+                page.next = page.last_key().filter(|_| is_truncated);
                 self.remaining -= page.key_count().min(self.remaining);
                 self.after.clone_from(&page.next);
                 return Ok(page);
@@ -115,6 +130,20 @@ impl Listing {
             after.to_string()
         }
     }
+}
+
+/// Replaces the objects in subdirectories of `prefix` with their common prefixes.
+fn derive_prefixes(page: &mut ListPage, prefix: &str) {
+    page.entries.retain(|entry| {
+        let name = entry.key.as_str().strip_prefix(prefix).unwrap_or_default();
+        let Some((dir, _)) = name.split_once('/') else {
+            return true;
+        };
+        let common_prefix = UfsKey::new(&format!("{prefix}{dir}/"));
+        page.common_prefixes.push(common_prefix);
+        false
+    });
+    page.common_prefixes.dedup();
 }
 
 /// The parameters of one `ListObjectsV2` request.

@@ -15,21 +15,37 @@ use ring::{digest, hmac};
 
 use super::messages::{QUERY_ENCODE_SET, quoted_etag};
 use super::s3_settings::S3Settings;
+use super::s3_storage::CHECKSUM_MODE_HEADER;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-const SIGNED_HEADERS: &str = "host;if-match";
 
-/// Returns `object_url` with the query parameters that authorize a `GET` with the ETag of `version`
+/// What a presigned `GET` reads.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PresignedObject<'a> {
+    pub(super) url: &'a str,
+    pub(super) version: &'a ObjectVersion,
+    /// Whether the request must have the header that requests the object's checksum.
+    pub(super) with_checksum: bool,
+}
+
+/// Returns whether the signature of the presigned `url` covers the header that requests a checksum.
+pub(super) fn requires_checksum_mode(url: &str) -> bool {
+    let query = url.split_once('?').map_or("", |(_, query)| query);
+    (query.split('&'))
+        .any(|it| it.starts_with("X-Amz-SignedHeaders=") && it.ends_with(CHECKSUM_MODE_HEADER))
+}
+
+/// Returns the URL of `object` with the query parameters that authorize a `GET` with its ETag
 /// in `If-Match`, and with its version ID if it has one. Returns `None` if the URL, the version or
 /// the time cannot be used in a request.
 pub(super) fn presigned_get(
     settings: &S3Settings,
     credential: &AwsCredential,
-    object_url: &str,
-    version: &ObjectVersion,
+    object: PresignedObject<'_>,
     now: Timestamp,
     valid_for: Duration,
 ) -> Option<String> {
+    let version = object.version;
     let etag = quoted_etag(version);
     if !etag.bytes().all(|byte| byte.is_ascii_graphic()) {
         return None;
@@ -39,7 +55,13 @@ pub(super) fn presigned_get(
     if version.version_id.is_some() && etag.contains(['*', ',']) {
         return None;
     }
-    let url = reqwest::Url::parse(object_url).ok()?;
+    let url = reqwest::Url::parse(object.url).ok()?;
+    let mut names = "host;if-match".to_owned();
+    let mut headers = format!("host:{}\nif-match:{etag}\n", url.authority());
+    if object.with_checksum {
+        names.extend([";", CHECKSUM_MODE_HEADER]);
+        headers.extend([CHECKSUM_MODE_HEADER, ":ENABLED\n"]);
+    }
     let now = DateTime::from_timestamp_millis(now.millis())?;
     let time = now.format("%Y%m%dT%H%M%SZ").to_string();
     let day = now.format("%Y%m%d").to_string();
@@ -54,7 +76,7 @@ pub(super) fn presigned_get(
         ("X-Amz-Date", Some(time.clone())),
         ("X-Amz-Expires", Some(valid_for.as_secs().to_string())),
         ("X-Amz-Security-Token", credential.token.clone()),
-        ("X-Amz-SignedHeaders", Some(SIGNED_HEADERS.to_owned())),
+        ("X-Amz-SignedHeaders", Some(names.clone())),
         ("versionId", version.version_id.clone()),
         (
             "x-amz-request-payer",
@@ -67,10 +89,7 @@ pub(super) fn presigned_get(
     });
     let query = pairs.collect::<Vec<_>>().join("&");
     let path = url.path();
-    let host = url.authority();
-    let canonical_request = format!(
-        "GET\n{path}\n{query}\nhost:{host}\nif-match:{etag}\n\n{SIGNED_HEADERS}\nUNSIGNED-PAYLOAD"
-    );
+    let canonical_request = format!("GET\n{path}\n{query}\n{headers}\n{names}\nUNSIGNED-PAYLOAD");
     let signature = signature(credential, &time, &scope, &canonical_request);
     Some(format!("{url}?{query}&X-Amz-Signature={signature}"))
 }

@@ -24,8 +24,9 @@ use super::http::{AcceptGzip, read_body};
 use super::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key};
 use super::s3_credentials::CredentialChain;
 use super::s3_digests;
-use super::s3_presign::sign_for_trailer;
+use super::s3_presign::{requires_checksum_mode, sign_for_trailer};
 use super::s3_settings::S3Settings;
+use super::s3_storage::CHECKSUM_MODE_HEADER;
 use super::s3_vendor::decompresses_gzip;
 use super::transfer::StreamedBody;
 use crate::ufs::Payload;
@@ -153,6 +154,12 @@ impl BucketClient {
         let host = signed.authority.ok_or_else(invalid)?;
         let host = HeaderValue::from_str(host.as_str()).map_err(|_| invalid())?;
         request.headers_mut().insert(HOST, host);
+        if requires_checksum_mode(url) {
+            let mode = HeaderValue::from_static("ENABLED");
+            request.headers_mut().insert(CHECKSUM_MODE_HEADER, mode);
+        } else {
+            request.headers_mut().remove(CHECKSUM_MODE_HEADER);
+        }
         let mut target = request.uri().clone().into_parts();
         target.path_and_query = signed.path_and_query;
         *request.uri_mut() = Uri::from_parts(target).map_err(|_| invalid())?;

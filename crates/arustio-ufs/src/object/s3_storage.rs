@@ -12,6 +12,8 @@ use super::s3_settings::S3Settings;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::write::StorageOptions;
 
+/// The header with which a read requests the checksum of the object.
+pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 /// The header that selects or reports the storage class.
 pub(super) const CLASS_HEADER: &str = "x-amz-storage-class";
 /// The header that selects the checksum that the store computes.

@@ -38,6 +38,17 @@ impl Scratch<'_> {
             Err(unusable_listings(sorting))
         }
     }
+
+    /// Returns whether the store still lists a common prefix after its only object is deleted.
+    pub(super) async fn lists_deleted_prefixes(&self) -> Result<bool> {
+        let dir = self.new_key("/");
+        let prefix = self.track(UfsKey::new(&format!("{dir}a/")));
+        let key = self.track(UfsKey::new(&format!("{prefix}1")));
+        self.put(&key, "").await?;
+        self.delete(key).await?;
+        let listed = ordered_keys(self.ufs, UfsListOptions::level(dir.as_str())).await?;
+        Ok(listed.is_some_and(|keys| keys.contains(&prefix)))
+    }
 }
 
 /// Returns whether the keys that `ufs` already has show that it lists in byte order. Writes

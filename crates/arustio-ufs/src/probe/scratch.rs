@@ -112,7 +112,7 @@ impl<'a> Scratch<'a> {
         Ok(value)
     }
 
-    async fn delete(&self, key: UfsKey) -> Result<()> {
+    pub(super) async fn delete(&self, key: UfsKey) -> Result<()> {
         let options = UfsDeleteOptions::new(None, self.deadline);
         self.ufs.delete(&key, options).await.map(drop)
     }
