@@ -9,11 +9,12 @@ use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, Parser as _, ValueEnum as _};
 
 use crate::build::{self, BENCH, CHAOS, CLUSTER, CSI_DRIVER, PROGRAMS, Profile, S3_SERVER};
+use crate::environment::{Dirs, Environment};
 use crate::publish::Publish;
 use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, is_root};
-use crate::{outside, python, workspace};
+use crate::{files, outside, python, workspace};
 
 pub(crate) const DEMO: &str = "arustio-demo";
 pub(crate) const E2E: &str = "arustio-e2e";
@@ -23,6 +24,9 @@ const MOUNT_SUITE: &str = "arustio-mount-suite";
 const S3_BENCHMARK: &str = "s3-endpoint";
 /// The benchmark that is a part of the chaos harness instead of [`BENCH`].
 const CLUSTER_BENCHMARK: &str = "cluster";
+/// The programs that the soak test runs, from conda-forge.
+const SOAK_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 numpy=2.4.6 matplotlib-base=3.11.2 \
+                             duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1";
 
 /// The arguments of a program that xtask builds and starts.
 #[derive(Debug, Default, Args)]
@@ -176,10 +180,33 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
     }
     setup::install_missing(Need::Tests)?;
     setup::install_missing(Need::Chaos)?;
+    if args.args.iter().any(|arg| arg == "soak") {
+        return soak(args);
+    }
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let dir = args.take_profile(Profile::Dev)?.build(&names)?;
     let program = build::example(CHAOS, Profile::Dev)?;
     args.command(&program, &dir)?.exec()
+}
+
+/// Runs the soak test on the binaries that `cargo xtask dist` packages, or on those in `--bin-dir`.
+fn soak(mut args: Forwarded) -> Result<()> {
+    let harness = Cmd::new(build::example(CHAOS, Profile::Dev)?);
+    let dirs = Dirs::of("crates/arustio-devtools", "soak")?;
+    let tools = Environment::with_programs(&dirs, "tools", SOAK_PACKAGES)?;
+    let profile = args.take_profile(Profile::Release)?;
+    let bin_dir = match (args.take("--bin-dir")?, profile) {
+        (Some(chosen), _) => chosen.into(),
+        (None, Profile::Dev) => Profile::Dev.build(&PROGRAMS)?,
+        (None, Profile::Release) => build::release(&[], RocksDb::Bundled)?,
+    };
+    let out = match args.take("--out")? {
+        Some(chosen) => chosen.into(),
+        None => files::empty_dir(dirs.target.join("run"))?,
+    };
+    let soak = harness.arg("--bin-dir").arg(bin_dir).args(args.args);
+    let soak = soak.arg("--tools").arg(tools.bin_dir());
+    soak.arg("--out").arg(out).exec()
 }
 
 /// Fails if this process cannot create the sandbox of the chaos harness.

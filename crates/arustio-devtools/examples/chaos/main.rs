@@ -10,7 +10,8 @@
 //! removes every process, mount and namespace when it exits, for whatever reason. Each client host runs
 //! an [`agent`].
 //!
-//! `cargo xtask bench cluster` runs the [`mod@bench`] subcommand in the same sandbox.
+//! `cargo xtask bench cluster` runs the [`mod@bench`] subcommand in the same sandbox, and
+//! `cargo xtask chaos soak` the [`soak`] test.
 #![forbid(unsafe_code)]
 
 mod agent;
@@ -21,10 +22,12 @@ mod controller;
 mod counter;
 mod faults;
 mod history;
+mod host;
 mod increment;
 mod liveness;
 mod operation;
 mod schedule;
+mod soak;
 mod testbed;
 mod wait;
 mod workload;
@@ -75,6 +78,8 @@ struct Args {
 enum Mode {
     /// Measure the cache with many hosts and limited links
     Bench(bench::Options),
+    /// Run real workloads for an hour while the cluster changes and its store fails
+    Soak(soak::Options),
 }
 
 #[tokio::main]
@@ -94,8 +99,14 @@ async fn run(args: Args) -> Result<()> {
     }
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     let Some(dir) = &args.controller else {
-        if args.mode.is_some() {
-            return run_in_sandbox(&args, seed, "the benchmark FAILED").await;
+        match args.mode {
+            Some(Mode::Bench(_)) => {
+                return run_in_sandbox(&args, seed, "the benchmark FAILED").await;
+            }
+            Some(Mode::Soak(_)) => {
+                return run_in_sandbox(&args, seed, "the soak test FAILED").await;
+            }
+            None => {}
         }
         // The sandbox has no route to a package registry.
         processes::find_minio().await?;
@@ -112,8 +123,10 @@ async fn run(args: Args) -> Result<()> {
     // The names of network namespaces are files, which must not be visible outside the sandbox.
     testbed::mount_disk(Path::new("/run/netns"))?;
     testbed::run(Command::new("ip").args(["link", "set", "lo", "up"])).await?;
-    if let Some(Mode::Bench(options)) = &args.mode {
-        return bench::run(&args.bin_dir, dir, options).await;
+    match &args.mode {
+        Some(Mode::Bench(options)) => return bench::run(&args.bin_dir, dir, options).await,
+        Some(Mode::Soak(options)) => return soak::run(&args.bin_dir, dir, options).await,
+        None => {}
     }
     let rounds = schedule::generate(seed, args.minutes, &args.faults);
     controller::run(&args.bin_dir.canonicalize()?, dir, seed, &rounds).await
@@ -151,10 +164,11 @@ async fn run_in_sandbox(args: &Args, seed: u64, failure: &str) -> Result<()> {
         scratch.remove()?;
         bail!("interrupted");
     }
-    if passed && !args.keep {
-        return scratch.remove();
-    }
-    let logs = scratch.keep_logs();
+    let logs = match &args.mode {
+        Some(Mode::Soak(options)) => scratch.remove().map(|()| options.out.clone())?,
+        _ if passed && !args.keep => return scratch.remove(),
+        _ => scratch.keep_logs(),
+    };
     println!("chaos: the logs are in {}", logs.display());
     if !passed {
         bail!("{failure}");

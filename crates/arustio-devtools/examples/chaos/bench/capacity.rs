@@ -12,9 +12,10 @@ use serde_json::json;
 
 use super::data::{DataFile, KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::{MB, read_shards};
+use super::host::read_shards;
 use super::report::Report;
 use super::report::Target::AtLeast;
+use crate::host::MB;
 
 const FILE_BYTES: usize = 256 * KIB;
 /// The size of the disk tier in `epochs`, as a number of files without their headers.

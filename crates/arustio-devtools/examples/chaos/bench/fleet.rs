@@ -21,8 +21,8 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::data::{DataFile, MIB, MOUNT};
-use super::host::SimulatedHost;
 use super::report::Traffic;
+use crate::host::SimulatedHost;
 use crate::testbed::{BUCKET, mount_disk};
 
 /// The binaries that a scenario measures, and the location of its files.

@@ -10,9 +10,10 @@ use tokio::time::sleep;
 
 use super::data::{DataFile, KIB, MIB, MOUNT, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::{MB, read_shards};
+use super::host::read_shards;
 use super::report::Report;
 use super::report::Target::AtMost;
+use crate::host::MB;
 
 /// A repair counts as complete when the store has sent nothing for this long.
 const REPAIR_IDLE_TIME: Duration = Duration::from_secs(5);

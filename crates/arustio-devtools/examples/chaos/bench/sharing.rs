@@ -9,9 +9,10 @@ use serde_json::json;
 
 use super::data::{KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::{MB, Reader, SimulatedHost, number_after};
+use super::host::Reader;
 use super::report::Target::AtMost;
 use super::report::{Report, Traffic};
+use crate::host::{MB, SimulatedHost, number_after};
 
 /// The number of processes in `clients` that read concurrently. The others stay connected.
 const ACTIVE_CLIENTS: usize = 32;
