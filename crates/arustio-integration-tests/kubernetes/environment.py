@@ -71,11 +71,8 @@ class Environment:
 
     def pid(self, pod, programs):
         """Returns the PID, on the pod's node, of one of `programs` in its first container."""
-        state = pod.wait_until_ready().state()
-        name = state["spec"]["containers"][0]["name"]
-        [status] = (one for one in state["status"]["containerStatuses"] if one["name"] == name)
         script = f"""for pid in $(pidof {programs}); do
-            if grep -q {status["containerID"].split("//")[1]} /proc/$pid/cgroup; then echo $pid; fi
+            if grep -q {pod.container_id()} /proc/$pid/cgroup; then echo $pid; fi
         done"""
         return int(self.node_of(pod).sh(script))
 
@@ -173,7 +170,12 @@ class Environment:
         return metric_total(text, "minio_api_requests_total", 'name="GetObject"')
 
     def run_guide(self, *headings, helm_arguments=()):
-        """Runs the `sh` blocks of sections of the guide.
+        """Runs the `sh` blocks of sections of the guide, like `run_commands`."""
+        blocks = [block for heading in headings for block in guide_sections()[heading]]
+        return self.run_commands(*blocks, helm_arguments=helm_arguments)
+
+    def run_commands(self, *blocks, helm_arguments=()):
+        """Runs blocks of commands from the guide.
 
         `helm_arguments` are added to each `helm install` and `helm upgrade`. Returns the output,
         and the start time of each command by its text.
@@ -188,7 +190,6 @@ class Environment:
             BASH_XTRACEFD=9 PS4='$EPOCHREALTIME '
             set -x
         """
-        blocks = [block for heading in headings for block in guide_sections()[heading]]
         credentials = {k: v for k, v in self.store_endpoint.env.items() if "ACCESS_KEY" in k}
         script = self.directory / "guide.sh"
         script.write_text("\n".join([prelude, *blocks]))

@@ -171,6 +171,13 @@ class Pod:
         lines = kubectl("logs", "-n", self.namespace, self.name).splitlines(keepends=True)
         return "".join(line for line in lines if text in line)
 
+    def container_id(self):
+        """Returns the runtime's ID of the first container, once the pod is ready."""
+        state = self.wait_until_ready().state()
+        name = state["spec"]["containers"][0]["name"]
+        [status] = (one for one in state["status"]["containerStatuses"] if one["name"] == name)
+        return status["containerID"].split("//")[1]
+
     def restarts(self):
         return sum(one["restartCount"] for one in self.state()["status"]["containerStatuses"])
 

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from environment import APP_NAMESPACE
-from kubernetes_api import Pod, apply, is_ready, kubectl, manifest, wait_for
+from kubernetes_api import Pod, apply, is_ready, kubectl, manifest, run, wait_for
 from release import DRIVER, MIB, inline_volume
 
 JOB_PODS = 120
@@ -218,6 +218,24 @@ def test_a_mount_that_exceeds_its_memory_affects_only_its_own_volume(apps, relea
     assert mounter.restarts() == restarts
 
 
+@pytest.fixture
+def long_node_timeout(release, node):
+    """Makes the node's new volumes wait for a block node that gets no CPU time.
+
+    By default, they would consider it dead after 2 s, and each would fetch the data itself (R17).
+    """
+    [mounter] = release.pods("csi-mounter", node)
+    host = release.environment.node_named(node)
+    # The chart has no value for this. The container's root is writable from its node.
+    tasks = "/proc/1/root/run/containerd/io.containerd.runtime.v2.task/k8s.io"
+    path = f"{tasks}/{mounter.container_id()}/rootfs/etc/arustio/config.toml"
+    host.sh(f"mkdir -p $(dirname {path}); echo 'read.node_timeout = \"50s\"' >{path}")
+    assert 'node_timeout = "50s"' in run(*mounter.command("arustio", "--print-config")).decode()
+    yield
+    host.sh(f"rm {path}")
+
+
+@pytest.mark.usefixtures("long_node_timeout")
 @pytest.mark.parametrize("cache", ["cold", "warm"])
 def test_twenty_pods_fetch_a_model_over_the_network_once(apps, release, node, measured, cache):
     model, environment = random.randbytes(64 * MIB), release.environment
@@ -243,6 +261,5 @@ def test_twenty_pods_fetch_a_model_over_the_network_once(apps, release, node, me
     assert sums == {f"{hashlib.md5(model).hexdigest()}  -\n"}
     name = f"network transfers of a model with {MODEL_READERS} readers and a {cache} cache"
     measured(name, f"{ratio:.2f}", "at most 1.1")
-    # On a busy machine, a reader can stop waiting for another's transfer, and repeat it.
-    assert 0 < ratio < MODEL_READERS / 4
+    assert 0 < ratio <= 1.1
     release.cli("fs", "rm", f"/test/{apps.name}/model")

@@ -2,12 +2,13 @@
 
 import hashlib
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from environment import APP_NAMESPACE, HOSTNAME_LABEL, TOOLS_IMAGE
-from kubernetes_api import is_ready, kubectl, manifest, wait_for
-from release import MIB, assert_same_bytes
+from kubernetes_api import Pod, is_ready, kubectl, manifest, wait_for
+from release import MIB, assert_same_bytes, assert_same_files
 
 # Each round reads a file, and appends the next number to a ledger under a lock. It prints each
 # entry that it has stored, and never retries. While /tmp/hold exists, it does not release the lock.
@@ -26,6 +27,18 @@ WORKER = """
         exec 3>&-
         sleep 0.2
     done
+"""
+# Writes half of a checkpoint, and the rest only when /tmp/resume exists.
+CHECKPOINTER = """
+    set -eu -o pipefail
+    cd "$0"
+    trap 'touch /tmp/terminating' TERM
+    (
+        (cat model; touch /tmp/started; until [ -e /tmp/resume ]; do sleep 0.2; done; cat model) |
+            dd of=checkpoint.tmp bs=1M
+        mv checkpoint.tmp checkpoint
+    ) &
+    wait || wait
 """
 
 
@@ -111,6 +124,34 @@ def test_a_job_reads_and_locks_on_both_nodes_and_survives_the_drain_of_one(
     release.wait_until_healthy()
     returned = apps.start_pod("reader", node=drained_node)
     assert_same_bytes(returned.read(f"{apps.directory}/model"), model)
+
+
+def test_an_evicted_pod_finishes_its_checkpoint_during_the_drain(apps, environment, release):
+    model, node = random.randbytes(40 * MIB), environment.node_names[-1]
+    apps.put("model", model)
+    spec = apps.pod_spec(node=node)
+    spec |= {"restartPolicy": "Never", "terminationGracePeriodSeconds": 600}
+    spec["containers"][0]["command"] = ["sh", "-c", CHECKPOINTER, apps.directory]
+    apps.cluster.create(manifest("Pod", APP_NAMESPACE, apps.name, spec=spec))
+    pod = Pod(apps.cluster, APP_NAMESPACE, apps.name).wait_until_ready()
+    pod.sh("until [ -e /tmp/started ]; do sleep 0.2; done")
+    options = "--ignore-daemonsets", "--delete-emptydir-data", "--force", "--timeout=10m"
+
+    def servers():
+        return release.pods("metadata", node) + release.pods("block", node)
+
+    try:
+        with ThreadPoolExecutor() as pool:
+            drain = pool.submit(kubectl, "drain", node, *options)
+            wait_for("the eviction of the node's servers", lambda: not servers())
+            pod.sh("until [ -e /tmp/terminating ]; do sleep 0.2; done; touch /tmp/resume")
+            drain.result()
+    finally:
+        kubectl("uncordon", node)
+
+    release.wait_until_released(pod)
+    assert_same_files(apps.stored_files(), {"model": model, "checkpoint": 2 * model})
+    release.wait_until_healthy()
 
 
 def job(apps, checksum):

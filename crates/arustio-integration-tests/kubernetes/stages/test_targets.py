@@ -10,7 +10,8 @@ import time
 from release import MIB, MOUNT_CACHE_MIB, assert_same_bytes
 
 ROUNDS = 7
-FILE_MIB = 256
+# More than a mount's own cache, and less than the half of a block node's memory that it can share.
+FILE_MIB = 192
 # Prints the seconds that the first and the second read of a file take.
 TIMED_READS = """
     for _ in 1 2; do
@@ -55,13 +56,13 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
     """
 
     def rates(pod, script):
-        """Returns the rate of each read in MiB/s, or None if any data came from the other node."""
-        served, over_tcp = release.served_bytes(), release.served_bytes("tcp")
+        """Returns the rate of each read in MiB/s."""
+        served = release.served_bytes()
         times = [map(float, line.split()) for line in pod.sh(script).splitlines()]
         assert release.served_bytes() - served >= len(data)
-        is_local = release.served_bytes("tcp") == over_tcp
-        return [FILE_MIB / (end - start) for start, end in times] if is_local else None
+        return [FILE_MIB / (end - start) for start, end in times]
 
+    over_tcp = release.served_bytes("tcp")
     # Each round has new mounts, so that the first read comes from the block nodes.
     on_host, in_pod = [], []
     for index in range(ROUNDS):
@@ -72,14 +73,11 @@ def test_the_throughput_of_a_claim_and_of_a_mount_on_the_host(apps, release, mea
         ]
         for results, reader, script in sides[:: -1 if index % 2 else 1]:
             results.append(rates(reader, script))
+    share = (release.served_bytes("tcp") - over_tcp) / (2 * ROUNDS * len(data))
+    measured("data that these mounts have read over TCP", f"{share:.1%}", "none")
     assert_same_bytes(pod.read("/data/file"), data)
     release.cli("fs", "rm", f"/test/{apps.name}/file")
 
-    # A block node may drop a copy, and a reader bypasses a node that responds too slowly.
-    on_host, in_pod = (list(filter(None, side)) for side in (on_host, in_pod))
-    assert on_host, "every mount on the host has read over TCP"
-    assert in_pod, "every claim has read over TCP"
-    measured("mounts that read only from their node", f"{len(on_host + in_pod)} of {2 * ROUNDS}")
     for index, name in enumerate(["first read", "second read"]):
         host, claimed = (statistics.median(r[index] for r in side) for side in (on_host, in_pod))
         result = f"{claimed:.0f} MiB/s, {claimed / host:.0%} of the host's {host:.0f} MiB/s"

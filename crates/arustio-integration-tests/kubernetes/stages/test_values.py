@@ -12,7 +12,7 @@ import pytest
 from environment import APP_NAMESPACE, RELEASE_NAMESPACE
 from kubernetes_api import kubectl, run, wait_for
 from release import inline_volume
-from repository import CHART
+from repository import CHART, guide_sections
 
 OUTSIDER = f"oidc:system:serviceaccount:{APP_NAMESPACE}:outsider"
 DEPLOYMENT = "deployment/arustio-apply"
@@ -117,3 +117,21 @@ def test_a_revoked_grant_fails_only_its_own_volumes_until_it_is_restored(values,
     assert stored() == {"before": b"before", "open": b"", "after": b"after"}
     # The fixture then checks that the pod and its mount can be removed without the grant.
     release.helm("upgrade", values)
+
+
+def test_a_service_account_gets_the_grants_of_its_group(apps, release, environment, values):
+    [add_user] = guide_sections("text")["Groups of service accounts"]
+    [mount] = (mount for mount in values["mounts"] if mount["path"] == "/private")
+    mount["grants"] = [{"group": "research", "access": "write"}]
+    release.helm("upgrade", values)
+
+    environment.run_commands(add_user.replace("ml:trainer", f"{APP_NAMESPACE}:outsider"))
+
+    try:
+        pod = apps.start_pod("outsider", inline_volume("/private"))
+        pod.write(f"/data/{apps.name}", b"contents")
+        assert environment.stored_files("private")[apps.name] == b"contents"
+        pod.sh(f"rm /data/{apps.name}")
+        apps.delete_pods()
+    finally:
+        release.cli("admin", "user", "remove", OUTSIDER)
