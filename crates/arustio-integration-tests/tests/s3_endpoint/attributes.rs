@@ -1,5 +1,7 @@
 //! S11: encryption, tags, storage classes, checksums and the metadata of markers pass through.
 
+use std::time::Duration;
+
 use arustio_client::{
     CreateOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,
 };
@@ -7,9 +9,12 @@ use arustio_fake_s3::S3Operation;
 use arustio_testkit::s3::{ObjectAttributes, Profile};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::access::Access;
+use arustio_types::meta::setting::SyncInterval;
 
+use crate::s3_endpoint::costs::count_heads;
 use crate::s3_endpoint::fixture::{Fixture, create_key};
 use crate::s3_endpoint::http::{Request, Response};
+use crate::s3_endpoint::listing::set_sync_interval;
 
 const KEY: &str = "/data/key";
 const SSE: &str = "x-amz-server-side-encryption";
@@ -293,6 +298,48 @@ async fn s11_the_attributes_of_another_programs_object_follow_the_store() {
         s3.get("/data").await.elements("StorageClass")[0],
         "GLACIER_IR"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s11_only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
+    for access in [Access::Read, Access::Write] {
+        let s3 = plain().await;
+        set_sync_interval(&s3, SyncInterval::Every(Duration::from_secs(3_600))).await;
+        let user = s3.user_key("user", &[("/data", access)]).await;
+        let put = |key, data: Vec<u8>, checksum: &str| {
+            let attributes = ObjectAttributes {
+                storage: [(CRC32.into(), checksum.into())].into(),
+                ..ObjectAttributes::default()
+            };
+            (s3.cluster.bucket()).put_with_attributes(BUCKET, key, data, attributes);
+        };
+        let get = |path: &str| {
+            let request = s3.request("GET", path).key(&user);
+            request.header("x-amz-checksum-mode", "ENABLED")
+        };
+        put("listed", DIGITS.into(), DIGITS_CRC32);
+        put("large", vec![0; LARGE_BYTES], LARGE_CRC32);
+        get("/data").send().await.success();
+        put("unlisted", DIGITS.into(), DIGITS_CRC32);
+        for (path, checksum, has_range) in [
+            ("/data/listed", DIGITS_CRC32, false),
+            ("/data/unlisted", DIGITS_CRC32, true),
+            ("/data/large", LARGE_CRC32, true),
+        ] {
+            if has_range {
+                let range = get(path).header("range", "bytes=0-1");
+                assert_eq!(range.send().await.success().header(CRC32), None);
+            }
+            let heads = count_heads(&s3, path.trim_start_matches("/data/"));
+            // A second read of a large object revalidates it until all of its fills have arrived (S9).
+            let reads = if checksum == LARGE_CRC32 { 1 } else { 2 };
+            for _ in 0..reads {
+                let response = get(path).send().await.success();
+                assert_eq!(response.header(CRC32), Some(checksum), "{access:?} {path}");
+            }
+            assert_eq!(heads(), u64::from(has_range), "{access:?} {path}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
-use arustio_fake_s3::{DataSetLayout, S3Operation, SyntheticDataSet};
+use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, S3Operation, SyntheticDataSet};
 use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
@@ -66,6 +66,15 @@ pub(crate) async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fix
     }
     Requests::take(&s3);
     s3
+}
+
+/// Returns a function that counts the later `HEAD` requests for the keys that match `glob`. That
+/// excludes the one with which a slow lookup tests the store (R10).
+pub(crate) fn count_heads<'a>(s3: &'a Fixture, glob: &str) -> impl Fn() -> u64 + use<'a> {
+    let rule = FaultRule::new(FaultAction::Delay(Duration::ZERO));
+    let faults = s3.cluster.s3.faults();
+    let id = faults.add(rule.on(S3Operation::HeadObject).key_glob(glob));
+    move || faults.hits(id)
 }
 
 /// Returns the numbers below [`RUN`] in an order that is neither ascending nor descending.
@@ -193,7 +202,7 @@ async fn s15_a_range_of_an_unlisted_key_costs_one_request() {
 async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
     let s3 = with_unlisted((0..2 * RUN).map(|n| n.to_string())).await;
     for (first, etag, status, gets, heads) in
-        [(0, "\"other\"", 200, RUN, 1), (RUN, "*", 304, 1, RUN - 1)]
+        [(0, "\"other\"", 200, RUN, 1), (RUN, "*", 304, 4, RUN - 4)]
     {
         for n in first..first + RUN {
             let get = s3.request("GET", &format!("/bucket/{n}"));
@@ -203,6 +212,43 @@ async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
         let requests = Requests::take(&s3);
         assert_eq!([requests.gets, requests.heads], [gets, heads], "{status}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_mixed_conditional_reads_cost_at_most_half_as_much_again() {
+    for access in [Access::Read, Access::Write] {
+        // With a period of 5, every condition that holds is unexpected.
+        for period in [2, 5] {
+            let s3 = with_unlisted((0..RUN).map(|n| format!("{n}.txt"))).await;
+            let user = s3.user_key("user", &[("/", access)]).await;
+            let heads = count_heads(&s3, "*.txt");
+            for n in 0..RUN {
+                let etag = if n % period == 0 { "\"other\"" } else { "*" };
+                let get = s3.request("GET", &format!("/bucket/{n}.txt")).key(&user);
+                let status = get.header("if-none-match", etag).send().await.status;
+                assert_eq!(status, if etag == "*" { 304 } else { 200 });
+            }
+            let count = Requests::take(&s3).gets + heads();
+            // The rest of the 50% is for a reader's listings.
+            assert!(count <= RUN + RUN / 4, "{access:?} {period}: {count}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn s15_reads_by_a_reader_wait_for_a_busy_leader_instead_of_adding_heads() {
+    let s3 = with_unlisted(["small.bin".to_owned()]).await;
+    let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
+    let get = |name: &str| s3.request("GET", &format!("/bucket/{name}")).key(&reader);
+    get("small.bin").send().await.success();
+    let data = pattern(8 * MIB);
+    let names = Vec::from_iter((0..12).map(|n| format!("{n}.bin")));
+    for name in &names {
+        s3.cluster.put(&format!("bucket/{name}"), data.clone());
+    }
+    let heads = count_heads(&s3, "*.bin");
+    send_all(names.iter().map(|name| get(name)), 8).await;
+    assert_eq!(heads(), 0);
 }
 
 #[tokio::test]
