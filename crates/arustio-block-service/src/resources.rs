@@ -231,10 +231,17 @@ pub(crate) struct SharedBytes {
     disk: Arc<Mutex<SharedTier>>,
 }
 
+/// One stored copy of a block. A block that is removed and written again while it is shared has two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct BlockCopy {
+    pub(crate) key: BlockKey,
+    pub(crate) generation: u64,
+}
+
 #[derive(Debug, Default)]
 struct SharedTier {
     /// The number of guards of each shared block, and the bytes that were counted for it.
-    blocks: HashMap<BlockKey, (usize, u64)>,
+    blocks: HashMap<BlockCopy, (usize, u64)>,
     bytes: u64,
 }
 
@@ -242,7 +249,7 @@ struct SharedTier {
 #[derive(Debug)]
 pub(crate) struct SharedBytesGuard {
     tier: Arc<Mutex<SharedTier>>,
-    key: BlockKey,
+    copy: BlockCopy,
 }
 
 impl SharedBytes {
@@ -252,12 +259,12 @@ impl SharedBytes {
         [(Tier::Memory, memory), (Tier::Disk, self.disk.lock().bytes)]
     }
 
-    /// Counts the `bytes` of the block `key` in `tier` as shared until the returned guard is dropped.
+    /// Counts the `bytes` of `copy` in `tier` as shared until the returned guard is dropped.
     /// Returns `None` if that would raise the total above half of the tier's `capacity`.
     pub(crate) fn try_reserve(
         &self,
         tier: Tier,
-        key: BlockKey,
+        copy: BlockCopy,
         bytes: u64,
         capacity: u64,
     ) -> Option<SharedBytesGuard> {
@@ -266,16 +273,16 @@ impl SharedBytes {
             Tier::Disk => &self.disk,
         };
         let mut shared = tier.lock();
-        if let Some((guards, _)) = shared.blocks.get_mut(&key) {
+        if let Some((guards, _)) = shared.blocks.get_mut(&copy) {
             *guards += 1;
         } else {
             let total = shared.bytes.checked_add(bytes);
             shared.bytes = total.filter(|total| *total <= capacity / 2)?;
-            shared.blocks.insert(key, (1, bytes));
+            shared.blocks.insert(copy, (1, bytes));
         }
         Some(SharedBytesGuard {
             tier: Arc::clone(tier),
-            key,
+            copy,
         })
     }
 }
@@ -283,7 +290,7 @@ impl SharedBytes {
 impl Drop for SharedBytesGuard {
     fn drop(&mut self) {
         let mut shared = self.tier.lock();
-        if let Entry::Occupied(mut block) = shared.blocks.entry(self.key) {
+        if let Entry::Occupied(mut block) = shared.blocks.entry(self.copy) {
             block.get_mut().0 -= 1;
             if block.get().0 == 0 {
                 let (_, bytes) = block.remove();
@@ -308,7 +315,7 @@ mod tests {
                 size: BlockSize::DEFAULT,
                 index,
             };
-            shared.try_reserve(tier, key, bytes, 100)
+            shared.try_reserve(tier, BlockCopy { key, generation: 0 }, bytes, 100)
         };
         let first = reserve(Tier::Memory, 0, 30).unwrap();
         assert!(reserve(Tier::Memory, 1, 21).is_none());

@@ -405,6 +405,7 @@ impl MemoryTier {
             range: range.clone(),
             checksum: checksums.filter(|_| whole).map(combine),
             tier: Tier::Memory,
+            generation: entry.id,
             pin: Box::new(ShareGuard {
                 state: Arc::clone(&self.state),
                 key,

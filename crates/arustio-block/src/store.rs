@@ -248,6 +248,9 @@ pub struct SharedFile {
     pub checksum: Option<Checksum>,
     /// The tier that holds the block.
     pub tier: Tier,
+    /// Distinguishes this copy of the block from earlier ones in the same tier, which occupy their
+    /// own space while they are pinned.
+    pub generation: u64,
     pub(crate) pin: BlockPin,
 }
 

@@ -18,7 +18,7 @@ use super::Endpoint;
 use super::access::Authorization;
 use super::fd_sharing::SharedBlocks;
 use crate::metrics::TrafficMetrics;
-use crate::resources::{self, ByteBudget};
+use crate::resources::{self, BlockCopy, ByteBudget};
 
 /// Upper limit on a request's timeout, and the default if the client sets none.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -300,9 +300,13 @@ pub(super) async fn pass(
     let usage = endpoint.store.usage();
     let usage = usage.iter().find(|usage| usage.tier == file.tier);
     let capacity = usage.map_or(0, |usage| usage.capacity);
+    let copy = BlockCopy {
+        key,
+        generation: file.generation,
+    };
     let share = endpoint
         .share_limiter
-        .try_reserve(file.tier, key, presence.block_len, capacity);
+        .try_reserve(file.tier, copy, presence.block_len, capacity);
     let Some(share) = share else {
         // Not `Busy`: only this tier is at its limit, and other blocks may be on another tier.
         return miss();

@@ -493,6 +493,7 @@ impl BlockFiles {
             range: range.clone(),
             checksum: range_checksum(&header, &chunks, range),
             tier: Tier::Disk,
+            generation: entry.generation.into(),
             pin: Box::new(hold),
         })))
     }

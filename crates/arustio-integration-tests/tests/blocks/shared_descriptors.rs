@@ -357,6 +357,17 @@ async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
         again.await.unwrap().is_some(),
         "a block that is already pinned has counted against the limit again"
     );
+    // The pinned copy keeps its memory, so a new copy of the same block needs its own share.
+    let remove = Header::request(FrameOperation::Remove, 0).with_key(&key(1, 0));
+    let removed = peer.request((remove, Vec::new())).await.unwrap();
+    assert_eq!(removed.0.status, Status::Ok);
+    let stored = peer.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
+    assert_eq!(stored.0.status, Status::Ok);
+    let rewritten = other_client.open_shared_file(&node, key(1, 0), TEST_TIMEOUT);
+    assert!(
+        rewritten.await.unwrap().is_none(),
+        "a second copy of a pinned block has not counted against the limit"
+    );
     for (shared, index) in shared_files.iter().zip(0..) {
         assert!(contents(shared) == bytes_of(&key(1, index), LENGTH));
     }
