@@ -1,9 +1,11 @@
 //! Caches the body of a lookup by key that a server runs for a reader (S15, ADR 0117).
 //!
 //! A reader has no URL for an unknown key. The server therefore sends the `GET`, and the reader finds
-//! the bytes in the cache. Listings of neighbors leave most of a dense data set to the loaders.
+//! the bytes in the cache. A server that stays busy with such reads sends a `HEAD`, and leaves the data
+//! to the loaders.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::MountId;
 use arustio_types::block::CHUNK;
@@ -15,9 +17,12 @@ use super::cold::{ColdRangeReader, FillPurpose};
 use super::fetch::Fetcher;
 use super::open_content::OpenContent;
 use crate::error::Result;
+use crate::runtime::budget::Budget;
 
 /// The most bytes that a server fetches for readers at a time. It shares its link with Raft.
 pub(super) const MAX_FILL_BYTES: u64 = 32 << 20;
+/// The longest time for which a lookup waits for the fetches of other readers.
+const MAX_FILL_WAIT: Duration = Duration::from_millis(500);
 
 impl ReadPath {
     /// Executes a reader's request. The caller must have checked the reader's grant on its mount.
@@ -29,10 +34,6 @@ impl ReadPath {
         if reads && !self.can_fill_for_reader(request.mount).await {
             request.scope = RefreshScope::Key(KeyRequest::Head);
             reads = false;
-        }
-        if reads {
-            // A response would hold its connection while it waits for the budget.
-            drop(self.reader_fills.acquire(1).await);
         }
         let mut report = self.ufs_sync.refresh_for_reader(&request).await?;
         if reads && report.exists {
@@ -48,6 +49,7 @@ impl ReadPath {
         cache.may_read(mount).await
             && cache.may_fill(mount)
             && (cache.view().await).is_ok_and(|view| view.nodes.iter().any(|node| !node.draining))
+            && wait_for_room(&self.reader_fills).await
     }
 
     /// Sends the body of the lookup for `request` to the block nodes, and returns its length.
@@ -72,5 +74,35 @@ impl ReadPath {
         let mut reader = ColdRangeReader::new(fetcher.clone(), range, FillPurpose::Delegated);
         while reader.next().await.ok()?.is_some() {}
         Some(fetcher.counters.snapshot().ufs_bytes)
+    }
+}
+
+/// Returns whether `budget` has room within [`MAX_FILL_WAIT`]. It reserves nothing, because the
+/// object's size is not known yet.
+async fn wait_for_room(budget: &Budget) -> bool {
+    let room = tokio::time::timeout(MAX_FILL_WAIT, budget.acquire(1));
+    room.await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn s15_a_lookup_waits_for_other_readers_only_briefly() {
+        let budget = Budget::new(MAX_FILL_BYTES);
+        let fetches = budget.acquire(MAX_FILL_BYTES).await;
+        let start = Instant::now();
+        assert!(!wait_for_room(&budget).await);
+        assert_eq!(start.elapsed(), MAX_FILL_WAIT);
+
+        let finish = async {
+            sleep(MAX_FILL_WAIT / 2).await;
+            drop(fetches);
+        };
+        let (has_room, ()) = tokio::join!(wait_for_room(&budget), finish);
+        assert!(has_room);
     }
 }

@@ -1,5 +1,7 @@
 //! Handlers that list objects (API versions 1 and 2), multipart uploads and parts.
 
+use std::sync::Arc;
+
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 
@@ -106,7 +108,7 @@ fn with_deleted_prefixes(bucket: &Bucket, prefix: &str) -> Objects {
         if key.strip_prefix(prefix).is_some_and(|it| it.contains('/'))
             && let Some(version) = bucket.versions.of(key).next()
         {
-            objects.insert(key.clone(), version.object.clone());
+            objects.insert(key.clone(), Arc::clone(&version.object));
         }
     }
     objects

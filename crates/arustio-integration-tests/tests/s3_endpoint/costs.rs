@@ -235,22 +235,6 @@ async fn s15_mixed_conditional_reads_cost_at_most_half_as_much_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn s15_reads_by_a_reader_wait_for_a_busy_leader_instead_of_adding_heads() {
-    let s3 = with_unlisted(["small.bin".to_owned()]).await;
-    let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
-    let get = |name: &str| s3.request("GET", &format!("/bucket/{name}")).key(&reader);
-    get("small.bin").send().await.success();
-    let data = pattern(8 * MIB);
-    let names = Vec::from_iter((0..12).map(|n| format!("{n}.bin")));
-    for name in &names {
-        s3.cluster.put(&format!("bucket/{name}"), data.clone());
-    }
-    let heads = count_heads(&s3, "*.bin");
-    send_all(names.iter().map(|name| get(name)), 8).await;
-    assert_eq!(heads(), 0);
-}
-
 #[tokio::test]
 async fn s9_s15_a_cached_footer_whose_metadata_has_expired_is_checked_once() {
     let s3 = with_unlisted([]).await;
