@@ -119,11 +119,12 @@ pub(super) fn headline(results: &Results) -> Result<Option<String>> {
     let param = |name| number(warm, &format!("/params/{name}")).map(count);
     Ok(Some(format!(
         "![Files per second from the store and through Arustio](docs/charts/training.svg)\n\n\
-         {} processes read small files in random order from a bucket with {} objects and {} ms of \
-         latency. From the store itself, they read {} files per second.\n\n\
+         {} processes read small files in random order, each one at a time, from a bucket with {} \
+         objects and {} ms of latency. From the store itself, they read {} files per second.\n\n\
          - **With {} of the files cached, they read {}\n\
          - **With a cold cache, they read {}\n\n\
-         These are single runs over loopback with a simulated store, on {}.\n",
+         Cached epochs after the first come from the kernel's page cache. These are single runs over \
+         loopback with a simulated store, on {}.\n",
         param("workers")?,
         param("files")?,
         param("store_delay_ms")?,

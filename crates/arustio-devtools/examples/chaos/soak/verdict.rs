@@ -12,7 +12,7 @@ const CRITERIA: [(Criterion, &str); 12] = [
     (Criterion::Durability, "Nothing acknowledged is lost"),
     (
         Criterion::Reads,
-        "No read fails while a cached copy or the store is reachable",
+        "No read fails while its data is pinned or the store is reachable",
     ),
     (
         Criterion::Writes,
