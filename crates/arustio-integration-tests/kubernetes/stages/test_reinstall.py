@@ -1,11 +1,13 @@
-"""Uninstalls the chart, and installs it again on the same volumes."""
+"""Uninstalls the chart, and installs it again on the same volumes and from a backup."""
 
+import json
 import random
 import re
 
 from environment import APP_NAMESPACE, RELEASE_NAMESPACE
-from kubernetes_api import kubectl, wait_for
+from kubernetes_api import apply, kubectl, manifest, wait_for
 from release import MIB, assert_same_bytes, assert_same_files, inline_volume, read_tree
+from repository import guide_sections
 
 
 def test_a_reinstalled_release_has_the_same_keys_users_claims_and_files(apps, release, environment):
@@ -32,3 +34,52 @@ def test_a_reinstalled_release_has_the_same_keys_users_claims_and_files(apps, re
     # This includes the files of all earlier stages.
     administrator = apps.start_pod("outsider", inline_volume(secret=apps.name))
     assert_same_files(read_tree(administrator, "/data"), environment.stored_files("test"))
+
+
+def test_the_guide_restores_a_backup_after_the_loss_of_the_metadata(apps, release, environment):
+    cluster, sections = release.cluster, ("Scheduling backups", "Restoring the metadata")
+    [save_key], [uninstall, install, add_members] = map(guide_sections("text").get, sections)
+    [cron_job], [restore_pod] = map(guide_sections("yaml").get, sections)
+    image = release.pod("metadata-0").state()["spec"]["containers"][0]["image"]
+
+    def apply_yaml(text):
+        text = text.replace("IMAGE", image)
+        kubectl("apply", "-n", RELEASE_NAMESPACE, "-f-", stdin=text.encode())
+
+    def running_servers():
+        labels = "app.kubernetes.io/component=metadata"
+        return cluster.list("Pod", RELEASE_NAMESPACE, labels, "status.phase=Running")
+
+    apps.put("before", b"before")
+    # The store has no modes, so only the backup can have this one.
+    apps.start_pod().sh(f"chmod 604 {apps.directory}/before")
+    keys = release.keys()
+    (environment.directory / "values.yaml").write_text(json.dumps(release.values()))
+    environment.run_commands(save_key)
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    apply(manifest("PersistentVolumeClaim", RELEASE_NAMESPACE, "arustio-backups", spec=spec))
+    apply_yaml(cron_job)
+    kubectl("create", "job", "-n", RELEASE_NAMESPACE, "backup", "--from=cronjob/arustio-backup")
+    assert cluster.wait_for_job(RELEASE_NAMESPACE, "backup").get("succeeded") == 1
+    succeeded = cluster.list("Pod", RELEASE_NAMESPACE, "job-name=backup", "status.phase=Succeeded")
+    backup = f"{succeeded[0]['metadata']['name']}.backup"
+    kubectl("delete", "-n", RELEASE_NAMESPACE, "job/backup", "cronjob/arustio-backup")
+    apps.put("after", b"after")
+    apps.delete_pods()
+    kubectl("delete", "pods", "--all", "-n", APP_NAMESPACE)
+
+    environment.run_commands(uninstall)
+    apply_yaml(restore_pod.replace("FILE", backup))
+    output, _ = environment.run_commands(install)
+    assert "kept the existing cluster key" in output
+    wait_for("the metadata pods", lambda: len(running_servers()) == 3)
+    environment.run_commands(add_members)
+
+    release.wait_until_healthy()
+    kubectl("rollout", "status", "-n", RELEASE_NAMESPACE, "deployment/arustio-apply")
+    release.cli("fs", "sync", "-r", "/test")
+    environment.run_commands("helm test arustio -n arustio --logs")
+    assert release.keys() == keys
+    reader = apps.start_pod("reader")
+    assert_same_files(read_tree(reader, apps.directory), {"before": b"before", "after": b"after"})
+    assert reader.sh(f"stat -c %a {apps.directory}/before") == "604\n"
