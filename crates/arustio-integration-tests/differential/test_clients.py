@@ -238,7 +238,7 @@ print(spark.read.parquet(sys.argv[1]).where("part = 3").selectExpr("sum(id)").fi
 
 
 @pytest.mark.spark
-def test_spark(servers, check, pytestconfig):
+def test_spark(servers, kind, check, pytestconfig):
     def program(side):
         spark = Path(pytestconfig.getoption("spark_dir"))
         [(_, session)] = guide_blocks("Spark")
@@ -250,6 +250,11 @@ def test_spark(servers, check, pytestconfig):
             "SPARK_LOCAL_IP": "127.0.0.1",
         }
         command = spark / "bin/python", "job.py", f"s3a://{side.bucket}/old"
-        return servers.run(*command, env=env, cwd=side.directory).split()[-1]
+        result = servers.run(*command, env=env, cwd=side.directory).split()[-1]
+        if kind == "company" and side.protocol == "s3":
+            # Unlike S3, a versioned MinIO tells Hadoop that a directory is missing once its
+            # `_SUCCESS` is deleted. The second job therefore writes a marker that it does not need.
+            side.s3.delete_object(Bucket=side.bucket, Key="old/")
+        return result
 
     check(program, is_repeatable=False)
