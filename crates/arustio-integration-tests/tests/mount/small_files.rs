@@ -1,8 +1,9 @@
 //! Listed files that are small enough to be symbolic links (M16).
 
 use std::fs;
+use std::time::Duration;
 
-use arustio_testkit::s3::S3Operation;
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 
 use crate::fixture::{BUCKET, Cluster, append, eventually, read};
 use crate::isolation::isolated;
@@ -112,6 +113,9 @@ fn m16_shuffled_cold_reads_cost_one_request_per_file() {
         }
         put_link(&cluster, "samples/latest", "7");
         list_bucket(&cluster);
+        // A slow lookup also tests the store with a `HEAD` (R10).
+        let check = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::HeadObject);
+        let checks = cluster.s3.faults().add(check.key_glob("*.arustio-check"));
         let mount = cluster.mount("mount");
         for number in (0..FILES).map(|index| index * 77 % FILES) {
             assert_eq!(read(mount.path(&format!("flat/{number:03}.txt"))), "label");
@@ -123,6 +127,7 @@ fn m16_shuffled_cold_reads_cost_one_request_per_file() {
         assert_eq!(requests(&cluster, S3Operation::GetObject), 2 * FILES);
         // The first eight reads, and one sample.
         let heads = requests(&cluster, S3Operation::HeadObject);
+        let heads = heads.saturating_sub(cluster.s3.faults().hits(checks));
         assert!(heads <= 8 + 16, "{heads}");
         assert_eq!(read(mount.path("samples/latest/label")), "label");
     });
