@@ -488,6 +488,9 @@ async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
 async fn k8_the_processes_and_files_of_a_compromised_volume_are_removed() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
+    // On a disk, removing the directories below can take minutes.
+    let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    std::os::unix::fs::symlink(&in_memory, env.path("cache")).unwrap();
     let mut driver = NodeDriver::start(&env).await;
     driver.publish("pod", "/data", &ann).await.unwrap();
     let cache_dirs = || fs::read_dir(env.path("cache")).unwrap();
