@@ -176,7 +176,7 @@ fn missing_address_error() -> io::Error {
     )
 }
 
-/// Opens a TCP connection to `host:port`, with `TCP_NODELAY` set.
+/// Opens a TCP connection to `host:port`, with `TCP_NODELAY` and `SO_KEEPALIVE` set.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
     let (host, port) = address.rsplit_once(':').ok_or_else(missing_address_error)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -187,6 +187,8 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
         addresses.map_err(|error| io::Error::new(io::ErrorKind::HostUnreachable, error))?;
     let stream = TcpStream::connect(addresses.collect::<Vec<_>>().as_slice()).await?;
     stream.set_nodelay(true)?;
+    // Without it, an idle connection to a host that has lost power would stay open forever.
+    rustix::net::sockopt::set_socket_keepalive(&stream, true)?;
     use_cubic_on_loopback(&stream);
     Ok(stream)
 }

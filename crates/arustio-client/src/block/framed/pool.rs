@@ -72,7 +72,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Slot {
     connection: Option<Arc<Connection>>,
-    /// Opens the connection, and later closes it when it is idle.
+    /// Opens the connection, and later drops it when it is idle or closed.
     task: Option<AbortOnDropHandle<()>>,
     /// The earliest time for another attempt to open a spare or control connection.
     retry_at: Option<Instant>,
@@ -361,13 +361,10 @@ impl Opener {
     async fn run(self, dialer: Dialer, node: NodeId, timeout: Duration) {
         let opened = time::timeout(timeout, dialer.open(node, self.is_spare)).await;
         self.install(opened.unwrap_or(Err(ConnectError::TimedOut)));
-        // Closing a UNIX connection would release the blocks that were shared over it.
-        if matches!(dialer.endpoint, NodeEndpoint::Tcp(_)) || self.index == CONTROL_SLOT {
-            let mut transferred = None;
-            while let Some(bytes) = self.close_if_idle(transferred) {
-                transferred = Some(bytes);
-                time::sleep(SPARE_IDLE_PERIOD).await;
-            }
+        let mut transferred = None;
+        while let Some(bytes) = self.drop_if_unused(transferred) {
+            transferred = Some(bytes);
+            time::sleep(SPARE_IDLE_PERIOD).await;
         }
     }
 
@@ -403,16 +400,20 @@ impl Opener {
         pool.attempt_ended.notify_waiters();
     }
 
-    /// Closes the slot's connection if it is not the first, and its byte counter still equals
-    /// `transferred`. Returns that counter if the connection stays open.
-    fn close_if_idle(&self, transferred: Option<u64>) -> Option<u64> {
+    /// Drops the slot's connection if it is closed, or if it is not needed and its byte counter still
+    /// equals `transferred`. Returns that counter if the connection is kept.
+    fn drop_if_unused(&self, transferred: Option<u64>) -> Option<u64> {
         let pool = self.pool.upgrade()?;
         let mut state = pool.state.lock();
         let connection = state.slots[self.index].connection.as_ref()?;
         let bytes = connection.transferred_bytes();
         let first = state.data_connections().next();
         let is_first = first.is_some_and(|first| Arc::ptr_eq(first, connection));
-        if is_first || transferred != Some(bytes) || connection.in_flight_count() > 0 {
+        // Closing a UNIX connection would release the blocks that were shared over it.
+        let shares_blocks =
+            matches!(pool.dialer.endpoint, NodeEndpoint::Unix { .. }) && self.index != CONTROL_SLOT;
+        let is_idle = transferred == Some(bytes) && connection.in_flight_count() == 0;
+        if connection.is_open() && (is_first || shares_blocks || !is_idle) {
             return Some(bytes);
         }
         state.slots[self.index] = Slot::default();

@@ -692,6 +692,23 @@ async fn only_concurrent_streams_open_a_spare_connection_which_closes_when_idle(
 }
 
 #[tokio::test]
+async fn connection_to_a_node_that_has_left_is_dropped_without_another_request() {
+    let (listener, node) = listen().await;
+    let client = client();
+    let pool = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
+    let connecting = pool.connection(node.id, Route::Any, TEST_TIMEOUT);
+    let (peer, connection) = tokio::join!(Peer::accept(&listener), connecting);
+    let connection = connection.unwrap();
+    drop(peer);
+    while connection.is_open() {
+        tokio::task::yield_now().await;
+    }
+    tokio::time::pause();
+    tokio::time::sleep(2 * SPARE_IDLE_PERIOD).await;
+    assert_eq!(Arc::strong_count(&connection), 1);
+}
+
+#[tokio::test]
 async fn r5_node_that_responds_to_pings_is_awaited_and_a_late_lease_is_confirmed() {
     let (listener, node) = listen().await;
     let client = client();
