@@ -11,12 +11,16 @@
 //!
 //! Size classes are powers of two. Payloads that are small, very large, or would waste much of
 //! their class are allocated without the pool. The total size of idle buffers is bounded; callers
-//! must bound the buffers in use.
+//! must bound the buffers in use. A pool that is in use frees the buffers that a past burst has left
+//! in it.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// The size of the smallest pooled buffers, in bytes. The allocator already reuses smaller
 /// allocations.
@@ -25,6 +29,8 @@ const MIN_CLASS_SIZE: usize = 64 << 10;
 const MAX_CLASS_SIZE: usize = 16 << 20;
 /// Default limit on the total size of a pool's idle buffers.
 const DEFAULT_MAX_IDLE_BYTES: usize = 32 << 20;
+/// A buffer that has been idle for this long is freed when the pool is next used.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The memory page size on most systems, in bytes.
 const PAGE_SIZE: usize = 4096;
 /// The number of buffer sizes that the pool distinguishes, one for each power of two.
@@ -45,8 +51,8 @@ struct PoolInner {
 #[derive(Default)]
 struct IdleBuffers {
     bytes: usize,
-    /// One stack of idle buffers per size class, with the most recently used on top.
-    classes: [Vec<Vec<u8>>; CLASS_COUNT],
+    /// The idle buffers of each size class and the time of their last use, oldest first.
+    classes: [VecDeque<(Vec<u8>, Instant)>; CLASS_COUNT],
 }
 
 impl Default for BufferPool {
@@ -74,7 +80,7 @@ impl BufferPool {
         } else {
             PAGE_SIZE
         };
-        let reused = class.and_then(|class| self.0.idle.lock().take(class));
+        let reused = class.and_then(|class| self.reuse(class));
         // A large zeroed allocation uses zero pages from the kernel, so there is no memset here.
         let bytes = reused.unwrap_or_else(|| vec![0; size + padding]);
         Buffer {
@@ -90,13 +96,33 @@ impl BufferPool {
     pub fn idle_bytes(&self) -> usize {
         self.0.idle.lock().bytes
     }
+
+    fn reuse(&self, class: usize) -> Option<Vec<u8>> {
+        let mut idle = self.0.idle.lock();
+        let reused = idle.take(class);
+        let _expired = idle.take_expired();
+        // The expired buffers are freed outside the lock.
+        drop(idle);
+        reused
+    }
 }
 
 impl IdleBuffers {
     fn take(&mut self, class: usize) -> Option<Vec<u8>> {
-        let bytes = self.classes[class].pop()?;
+        let (bytes, _) = self.classes[class].pop_back()?;
         self.bytes -= bytes.len();
         Some(bytes)
+    }
+
+    fn take_expired(&mut self) -> Vec<Vec<u8>> {
+        let now = Instant::now();
+        let mut expired = Vec::new();
+        for class in &mut self.classes {
+            let count = class.partition_point(|(_, used)| now - *used >= IDLE_TIMEOUT);
+            expired.extend(class.drain(..count).map(|(bytes, _)| bytes));
+        }
+        self.bytes -= expired.iter().map(Vec::len).sum::<usize>();
+        expired
     }
 
     /// Adds a buffer to the pool. If that would exceed the limit, returns it so that the caller can
@@ -106,7 +132,7 @@ impl IdleBuffers {
             return Some(bytes);
         }
         self.bytes += bytes.len();
-        self.classes[class].push(bytes);
+        self.classes[class].push_back((bytes, Instant::now()));
         None
     }
 }
@@ -250,6 +276,18 @@ mod tests {
             let buffers = BufferPool::with_max_idle(1 << 30);
             drop(filled_buffer(&buffers, length, 7));
             assert_eq!(buffers.idle_bytes(), class_size + PAGE_SIZE);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn buffers_of_a_past_burst_are_freed() {
+        let buffers = BufferPool::default();
+        drop([8 * MIB, MIB, MIB, MIB].map(|length| buffers.take(length)));
+        let burst_bytes = buffers.idle_bytes();
+        for remaining_bytes in [burst_bytes, MIB + PAGE_SIZE] {
+            tokio::time::advance(IDLE_TIMEOUT / 2).await;
+            drop(buffers.take(MIB));
+            assert_eq!(buffers.idle_bytes(), remaining_bytes);
         }
     }
 
