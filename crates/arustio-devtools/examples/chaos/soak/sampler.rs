@@ -50,10 +50,12 @@ pub(super) async fn run(deployment: &Deployment, journal: &Journal) {
     }
 }
 
-/// Measures a process. Its memory excludes mapped files, which the kernel can evict.
+/// Measures a process. Its memory excludes mapped files, which the kernel can evict. It is the
+/// proportional set size, because the resident size counts a block twice if both a node and the S3
+/// endpoint in its process have mapped it.
 fn measure(name: &str, id: u32) -> Result<ProcessSample> {
-    let status = fs::read_to_string(format!("/proc/{id}/status"))?;
-    let kib = number_after(&status, "RssAnon:", 0)? + number_after(&status, "RssShmem:", 0)?;
+    let sizes = fs::read_to_string(format!("/proc/{id}/smaps_rollup"))?;
+    let kib = number_after(&sizes, "Pss_Anon:", 0)? + number_after(&sizes, "Pss_Shmem:", 0)?;
     let descriptors: Vec<_> = fs::read_dir(format!("/proc/{id}/fd"))?.flatten().collect();
     let targets = descriptors.iter().flat_map(|it| fs::read_link(it.path()));
     let memfds = targets.filter(|it| it.to_string_lossy().starts_with("/memfd:"));
