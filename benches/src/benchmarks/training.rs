@@ -2,8 +2,7 @@
 //! that its metadata expires several times.
 //!
 //! Each cold run has its own server and store, so that none profits from the metadata that another
-//! has fetched. They mostly wait for the store, so they run concurrently. The warm runs of a layout
-//! share one server, and run one after the other.
+//! has fetched. The warm runs of a layout share one server.
 
 pub(super) mod accelerators;
 mod job;
@@ -17,7 +16,6 @@ use arustio_client::{CacheControl as _, FsPath, LoadEvent, LoadOptions};
 use arustio_testkit::s3::{DataSetLayout, SyntheticDataSet};
 use clap::{Args, ValueEnum};
 use futures::TryStreamExt as _;
-use futures::future::try_join_all;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde::Serialize;
@@ -121,7 +119,7 @@ pub(crate) async fn measure(
     selection.check(&["walk", "direct", "cold", "warm", "never"])?;
     let interfaces = selection.training.available_interfaces().await?;
     let mut lines = Vec::new();
-    // The whole benchmark takes about two hours, so each result is also shown as progress.
+    // The whole benchmark takes hours, so each result is also shown as progress.
     let mut record = |measured: Vec<ReportLine>| {
         for line in measured {
             eprintln!("finished {}", line.to_text());
@@ -149,8 +147,9 @@ pub(crate) async fn measure(
             record(vec![direct]);
         }
         if selection.includes("cold") {
-            let runs = interfaces.iter().map(|it| training.cold(*it, direct_rate));
-            record(try_join_all(runs).await?.concat());
+            for &interface in &interfaces {
+                record(training.cold(interface, direct_rate).await?);
+            }
         }
         if selection.includes("warm") || selection.includes("never") {
             let servers = training.start_warm().await?;
