@@ -16,7 +16,7 @@ use arustio_service::error::ServerError;
 use arustio_types::Classify as _;
 use clap::CommandFactory as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::runtime::Runtime;
+use tokio::runtime::{self, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::command::output::print_stdout;
@@ -28,6 +28,10 @@ use crate::lifecycle::server::Server;
 
 /// How long to wait at exit for runtime threads that are still running abandoned tasks.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an idle blocking thread lives. Tokio wakes these threads in turn, so with its default of
+/// 10 s, a light load keeps all threads of a past burst alive. The allocator retains about 4 MiB for
+/// each.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(100);
 /// Exit code when a second signal interrupts the graceful shutdown.
 const EXIT_INTERRUPTED: u8 = 130;
 
@@ -103,13 +107,19 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
         );
     }
     raise_open_file_limit();
-    let runtime = Runtime::new();
-    let runtime = runtime.map_err(ServerError::start("start the runtime threads"))?;
+    let runtime = build_runtime().map_err(ServerError::start("start the runtime threads"))?;
     let code = runtime.block_on(serve(checked, is_init));
     // Any remaining task is either finished or safe to retry. But tasks hold the engines, and
     // RocksDB aborts if it is used while the process exits, so drop the tasks first.
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     code
+}
+
+fn build_runtime() -> io::Result<Runtime> {
+    runtime::Builder::new_multi_thread()
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
+        .enable_all()
+        .build()
 }
 
 /// Raises the soft limit on open files to the hard limit, because each block in memory uses a file
@@ -189,4 +199,39 @@ fn environment() -> BTreeMap<String, String> {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
     std::env::vars_os().filter_map(text).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::sync::{Arc, Barrier};
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn threads_of_a_burst_exit_under_a_light_load() {
+        const THREADS: usize = 32;
+        thread_local! {
+            static HELD: RefCell<Option<Arc<Barrier>>> = const { RefCell::new(None) };
+        }
+        let runtime = build_runtime().unwrap();
+        let barrier = Arc::new(Barrier::new(THREADS + 1));
+        for _ in 0..THREADS {
+            let barrier = Arc::clone(&barrier);
+            runtime.spawn_blocking(move || {
+                barrier.wait();
+                HELD.set(Some(barrier));
+            });
+        }
+        barrier.wait();
+        // Each thread holds one reference until it exits.
+        let mut calls = 0;
+        while Arc::strong_count(&barrier) > THREADS / 2 {
+            assert!(calls < 1000, "the threads are still alive");
+            runtime.block_on(runtime.spawn_blocking(|| ())).unwrap();
+            thread::sleep(Duration::from_millis(25));
+            calls += 1;
+        }
+    }
 }
