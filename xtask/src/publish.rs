@@ -130,14 +130,14 @@ const PUBLISHED: [Benchmark; 12] = [
         name: "epochs",
         options: "cluster epochs",
         smoke_options: "cluster epochs",
-        seconds: 50,
+        seconds: 100,
         peers: &[],
     },
     Benchmark {
         name: "clients",
         options: "cluster clients --clients 500",
         smoke_options: "cluster clients --clients 20",
-        seconds: 20,
+        seconds: 50,
         peers: &[],
     },
 ];
