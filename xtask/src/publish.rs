@@ -58,7 +58,7 @@ const PUBLISHED: [Benchmark; 12] = [
                   --duration 120 --working-set 100000",
         smoke_options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
                         --duration 4 --working-set 200 --files 2000",
-        seconds: 850,
+        seconds: 720,
         peers: &[],
     },
     Benchmark {
@@ -88,7 +88,7 @@ const PUBLISHED: [Benchmark; 12] = [
                   --no-idle-wait",
         smoke_options: "workloads --only model,query,records,checkpoint --size 8 --rounds 1 \
                         --no-idle-wait",
-        seconds: 150,
+        seconds: 180,
         peers: MOUNTS,
     },
     Benchmark {
