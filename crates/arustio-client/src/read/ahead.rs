@@ -161,7 +161,9 @@ impl ReadAhead {
         let read_path = &self.fetcher.read_path;
         let now = Instant::now();
         let mut state = self.state.lock();
-        let continues = |stream: &Stream| stream.window.is_continued_by(range);
+        let continues = |Stream { window, .. }: &Stream| {
+            window.is_continued_by(range) || window.is_repeated_by(range, &read_path.config)
+        };
         let found = state.streams.iter().rposition(continues);
         let mut stream = match found {
             Some(index) => state.streams.remove(index),
@@ -173,9 +175,13 @@ impl ReadAhead {
         let has_skipped = found.is_none() || range.start > stream.window.position;
         stream.window.record(range, now);
         state.has_long_runs |= stream.window.is_long();
-        // A small read shares its request with the bytes that follow it.
+        // A small read shares its request with the bytes that follow it, as does a short file's.
         let is_small = range.end - range.start < read_path.config.min_fetch.get();
-        let start = if is_small { range.start } else { range.end };
+        let start = if is_small || stream.window.scans_short_file(&read_path.config) {
+            range.start
+        } else {
+            range.end
+        };
         if !is_small {
             state.density.record_large_read(range.start);
         }

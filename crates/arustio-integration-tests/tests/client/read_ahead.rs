@@ -98,6 +98,22 @@ async fn r6_concurrent_whole_file_reads_take_one_request_each_beyond_the_budget(
     assert_eq!(stats.requests(S3Operation::GetObject), 12);
 }
 
+/// Reads like a FUSE mount, which fetches the start of a file when it is opened.
+#[tokio::test]
+async fn r12_a_scan_of_a_file_of_up_to_one_part_takes_two_requests() {
+    for (length, step) in [(3 * MIB - 7, MIB), (8 * MIB, MIB), (5 * MIB, 512 * KIB)] {
+        let (_cluster, fs, bytes) = uncached(length, ByteSize::mib(128)).await;
+        let reader = fs.open("/data/f").await.unwrap();
+        reader.read_at(0, 128 * KIB).await.unwrap();
+        let mut read = Vec::new();
+        while read.len() < length {
+            read.extend(reader.read_at(read.len() as u64, step).await.unwrap());
+        }
+        assert!(read == bytes);
+        assert_eq!(reader.stats().ufs_requests, 2, "{length} bytes");
+    }
+}
+
 #[tokio::test]
 async fn r6_dense_random_reads_fetch_larger_ranges() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {

@@ -53,6 +53,27 @@ fn m1_reading_a_small_file_costs_one_query_and_one_get() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn r12_reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
+    const COUNT: u64 = 10;
+    isolated(|| {
+        let cluster = Cluster::start();
+        let content = "x".repeat(2_800_000);
+        for number in 0..COUNT {
+            cluster.put(&number.to_string(), content.clone());
+        }
+        let mount = cluster.mount("mount");
+        cluster.s3.stats().reset();
+        for number in 0..COUNT {
+            assert!(read(mount.path(&number.to_string())) == content);
+        }
+        let requests = cluster.s3.stats().snapshot();
+        let gets = requests.requests(S3Operation::GetObject);
+        assert!(gets < 3 * COUNT, "{gets}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m16_overlapping_creates_cost_one_query_each() {
     isolated(|| {
         let cluster = Cluster::start();

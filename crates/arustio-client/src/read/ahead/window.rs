@@ -167,12 +167,31 @@ impl Window {
         self.run >= LONG_RUN_BYTES && self.reads > MIN_READS
     }
 
+    /// Returns whether this stream has read past the header of a file that fits in one part. Such a
+    /// file would end before a growing window pays off, so its rest is fetched with one request.
+    pub(super) fn scans_short_file(&self, config: &ReadConfig) -> bool {
+        self.is_prefix_of_short_file(config) && self.reads > 1 && self.run > MIN_RUN_BYTES
+    }
+
+    /// Returns whether `read` repeats this stream and exceeds it, in a file that fits in one part.
+    /// The kernel's first read does that after a FUSE mount has fetched the header.
+    pub(super) fn is_repeated_by(&self, read: &Range<u64>, config: &ReadConfig) -> bool {
+        self.is_prefix_of_short_file(config) && read.start == 0 && read.end > self.position
+    }
+
+    fn is_prefix_of_short_file(&self, config: &ReadConfig) -> bool {
+        self.kind == Kind::Detected
+            && self.run == self.position
+            && self.bounds.end <= config.part.get()
+    }
+
     /// Moves the end of the window. `has_long_runs` is whether any stream of the file was long.
     pub(super) fn extend(&mut self, config: &ReadConfig, has_long_runs: bool) {
         let run = self.run;
         let mut size = match self.kind {
             Kind::Declared => run.saturating_mul(4).max(config.part.get() + 1),
             Kind::Resumed => run,
+            Kind::Detected if self.scans_short_file(config) => self.bounds.end,
             Kind::Detected if self.reads < MIN_READS => 0,
             // A read from the start of a file usually continues to its end.
             Kind::Detected if run > MIN_RUN_BYTES && run == self.position => run.saturating_mul(16),
@@ -200,6 +219,9 @@ impl Window {
                 return self.bounds.end;
             }
             Kind::Declared => part,
+            Kind::Detected if self.scans_short_file(config) && self.end == self.bounds.end => {
+                return self.bounds.end;
+            }
             Kind::Resumed | Kind::Detected => {
                 // Sixteen requests of 4 MiB give 1.4 GB/s from a store with 90 MB/s per connection.
                 let size = (window / 8).max(window.min(2 * MIB) / 2);
@@ -318,6 +340,21 @@ mod tests {
         assert_eq!(after(MIB, 4 * MIB, 128 * KIB), 16 * MIB, "a tensor");
         assert_eq!(after(MIB, 24 * MIB, 8 * MIB), 0, "a few large ranges");
         assert_eq!(after(MIB, 300, 100), 300, "small records");
+    }
+
+    #[test]
+    fn only_a_scan_of_a_short_file_reads_ahead_to_its_end() {
+        let end_after = |file: Range<u64>, total, step| {
+            let mut window = Window::detected(file, Instant::now());
+            scan(&mut window, total, step, 1 << 30);
+            window.end
+        };
+        assert_eq!(end_after(0..8 * MIB, MIB, MIB / 2), 8 * MIB, "a scan");
+        assert_eq!(end_after(0..9 * MIB, MIB, MIB / 2), MIB, "a long file");
+        assert_eq!(end_after(0..8 * MIB, MIB, MIB), MIB, "one range");
+        assert_eq!(end_after(4..8 * MIB, MIB, MIB / 2), MIB + 4, "a column");
+        let header = 256 * KIB;
+        assert_eq!(end_after(0..8 * MIB, header, header / 2), header);
     }
 
     #[test]
