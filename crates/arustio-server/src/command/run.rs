@@ -205,7 +205,6 @@ fn environment() -> BTreeMap<String, String> {
 mod tests {
     use std::cell::RefCell;
     use std::sync::{Arc, Barrier};
-    use std::thread;
 
     use super::*;
 
@@ -229,8 +228,10 @@ mod tests {
         let mut calls = 0;
         while Arc::strong_count(&barrier) > THREADS / 2 {
             assert!(calls < 1000, "the threads are still alive");
-            runtime.block_on(runtime.spawn_blocking(|| ())).unwrap();
-            thread::sleep(Duration::from_millis(25));
+            runtime.block_on(async {
+                tokio::task::spawn_blocking(|| ()).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(25)).await;
+            });
             calls += 1;
         }
     }
