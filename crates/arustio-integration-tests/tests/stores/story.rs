@@ -78,7 +78,9 @@ impl MountedStore {
         println!("{:?}", spec.capabilities);
         let found = &spec.capabilities;
         let verifies_parts = found.md5_part_etags || found.trailing_checksums;
-        assert_eq!(verifies_parts, found.probed && uri.starts_with("s3"));
+        // A bucket that retains every object is not probed, except with an upload that is aborted.
+        let are_parts_tested = found.probed || found.warning.contains("retains every new object");
+        assert_eq!(verifies_parts, are_parts_tested && uri.starts_with("s3"));
         for (key, value) in spec.options {
             open.pin_option(key, value);
         }
