@@ -39,7 +39,7 @@ pub struct MetaConfig {
     pub max_inflight: usize,
     /// Maximum total size of the entries that are proposed but not yet committed.
     pub max_uncommitted: ByteSize,
-    /// Size of the in-memory cache of the most recent log entries.
+    /// Maximum size of the in-memory cache of log entries that are not applied yet.
     pub log_cache: ByteSize,
     /// Total size of applied entries at which the Raft log is compacted. The log may grow to four
     /// times this size while a responsive member still needs the entries, and without limit for a

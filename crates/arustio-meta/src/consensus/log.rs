@@ -1,10 +1,10 @@
 //! Stores the Raft log, the hard state and this member's identity in the log engine.
 //!
 //! Entries are in the `log` column family, keyed by index; everything else is in `meta`. Each call
-//! to [`RaftLog::append`] writes one batch. The newest entries are also cached in memory, because
-//! raft-rs reads each entry again when it is committed. Log compaction removes entries that the
-//! state machine has made durable. The position of the last removed entry is kept, because raft-rs
-//! compares terms against it.
+//! to [`RaftLog::append`] writes one batch. The newest entries are also cached in memory until
+//! they are applied, because raft-rs reads each entry again when it is committed. Log compaction
+//! removes entries that the state machine has made durable. The position of the last removed entry
+//! is kept, because raft-rs compares terms against it.
 //!
 //! The log of a new group starts *after* index 1 of term 1, as if that entry had been compacted, so
 //! the initial membership needs no entry of its own. The log of a member that joins later starts at
@@ -313,6 +313,19 @@ impl RaftLog {
             ..self.hard_state.clone()
         };
         self.append(&[], Some(&state), Durability::Buffered)
+    }
+
+    /// Drops the entries before `applied` from the cache. Only a member that lags needs them again,
+    /// and they are then read from the engine. The entry at `applied` stays, because raft-rs looks
+    /// up its term for every linearizable read.
+    pub(crate) fn evict_applied(&mut self, applied: LogIndex) {
+        self.tail.drop_up_to(applied.get().saturating_sub(1));
+    }
+
+    /// Returns the number of entries in the cache.
+    #[cfg(test)]
+    pub(crate) fn cached_entries(&self) -> usize {
+        self.tail.entries.len()
     }
 
     /// Removes all entries up to and including `index`. The state machine must have made them

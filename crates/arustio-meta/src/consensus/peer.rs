@@ -580,6 +580,7 @@ impl Peer {
         #[cfg(any(test, feature = "testing"))]
         let index = self.clamp_to_committed(index);
         self.node.advance_apply_to(index.get());
+        self.node.mut_store().evict_applied(index);
         self.randomize_election_timeout();
     }
 

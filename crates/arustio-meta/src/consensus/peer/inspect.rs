@@ -78,6 +78,12 @@ impl Peer {
         }
     }
 
+    /// Returns the number of log entries that are cached in memory.
+    #[cfg(test)]
+    pub(crate) fn cached_entries(&self) -> usize {
+        self.node.store().cached_entries()
+    }
+
     /// Returns the term of the entry at `index` and a CRC-32C of its contents, or `None` if it is
     /// not in the log.
     pub(crate) fn stored_entry(&self, index: u64) -> Option<(u64, u32)> {

@@ -96,6 +96,23 @@ fn lagging_member_receives_a_snapshot_and_keeps_its_vote() {
     assert!(world.lists().iter().all(|list| *list == expected));
 }
 
+#[test]
+fn applied_entries_leave_memory_and_still_reach_a_lagging_member() {
+    let mut world = World::with(11, MetaConfig::default());
+    let leader = world.await_leader();
+    world.ticks(20);
+    world.partitioned.push((leader + 1) % 3);
+    write(&mut world, 1..=60);
+    assert_eq!(world.nodes[leader].member.peer().cached_entries(), 1);
+    world.partitioned.clear();
+    world.ticks(40);
+    let expected: Vec<u64> = (1..=60).collect();
+    assert!(world.lists().iter().all(|list| *list == expected));
+    for node in &world.nodes {
+        assert_eq!(node.member.peer().cached_entries(), 1);
+    }
+}
+
 /// Returns a simulated Raft group in which a snapshot transfer is in flight, with the indexes of
 /// the leader and the receiver.
 fn start_snapshot_transfer(seed: u64) -> (World, usize, usize) {
