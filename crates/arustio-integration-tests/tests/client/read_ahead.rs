@@ -100,8 +100,12 @@ async fn r6_concurrent_whole_file_reads_take_one_request_each_beyond_the_budget(
 
 /// Reads like a FUSE mount, which fetches the start of a file when it is opened.
 #[tokio::test]
-async fn r12_a_scan_of_a_file_of_up_to_one_part_takes_two_requests() {
-    for (length, step) in [(3 * MIB - 7, MIB), (8 * MIB, MIB), (5 * MIB, 512 * KIB)] {
+async fn r12_a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once() {
+    for (length, step, requests) in [
+        (3 * MIB - 7, MIB, 2),
+        (2 * MIB, 512 * KIB, 2),
+        (8 * MIB, MIB, 3),
+    ] {
         let (_cluster, fs, bytes) = uncached(length, ByteSize::mib(128)).await;
         let reader = fs.open("/data/f").await.unwrap();
         reader.read_at(0, 128 * KIB).await.unwrap();
@@ -110,8 +114,20 @@ async fn r12_a_scan_of_a_file_of_up_to_one_part_takes_two_requests() {
             read.extend(reader.read_at(read.len() as u64, step).await.unwrap());
         }
         assert!(read == bytes);
-        assert_eq!(reader.stats().ufs_requests, 2, "{length} bytes");
+        assert_eq!(reader.stats().ufs_requests, requests, "{length} bytes");
     }
+}
+
+/// The second and third reads are what the kernel makes of a program's read of 256 KiB.
+#[tokio::test]
+async fn r12_a_sample_from_the_start_of_a_short_file_does_not_fetch_its_rest() {
+    let (_cluster, fs, _) = uncached(8 * MIB, ByteSize::mib(128)).await;
+    let reader = fs.open("/data/f").await.unwrap();
+    reader.read_at(0, 128 * KIB).await.unwrap();
+    reader.read_at(0, 256 * KIB).await.unwrap();
+    reader.read_at(256 * KIB as u64, 256 * KIB).await.unwrap();
+    let fetched = fetched_bytes(&*reader).await;
+    assert!(fetched <= MIB, "{fetched}");
 }
 
 #[tokio::test]

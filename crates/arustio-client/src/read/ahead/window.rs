@@ -167,22 +167,26 @@ impl Window {
         self.run >= LONG_RUN_BYTES && self.reads > MIN_READS
     }
 
-    /// Returns whether this stream has read past the header of a file that fits in one part. Such a
-    /// file would end before a growing window pays off, so its rest is fetched with one request.
+    /// Returns whether this stream has read the first quarter of a file that fits in one part. Such
+    /// a file would end before a growing window pays off, so its rest is fetched with one request.
     pub(super) fn scans_short_file(&self, config: &ReadConfig) -> bool {
-        self.is_prefix_of_short_file(config) && self.reads > 1 && self.run > MIN_RUN_BYTES
+        self.reads > 1 && self.is_scan_of_short_file(self.position, config)
     }
 
-    /// Returns whether `read` repeats this stream and exceeds it, in a file that fits in one part.
-    /// The kernel's first read does that after a FUSE mount has fetched the header.
+    /// Returns whether `read` repeats this stream and extends it to a scan of a short file. The
+    /// kernel's first read does that after a FUSE mount has fetched the header.
     pub(super) fn is_repeated_by(&self, read: &Range<u64>, config: &ReadConfig) -> bool {
-        self.is_prefix_of_short_file(config) && read.start == 0 && read.end > self.position
+        read.start == 0 && read.end > self.position && self.is_scan_of_short_file(read.end, config)
     }
 
-    fn is_prefix_of_short_file(&self, config: &ReadConfig) -> bool {
+    /// Returns whether this stream starts a file that fits in one part, and has read more than a
+    /// sample of it once it reaches `end`.
+    fn is_scan_of_short_file(&self, end: u64, config: &ReadConfig) -> bool {
         self.kind == Kind::Detected
             && self.run == self.position
             && self.bounds.end <= config.part.get()
+            && end > MIN_RUN_BYTES
+            && end >= self.bounds.end / 4
     }
 
     /// Moves the end of the window. `has_long_runs` is whether any stream of the file was long.
@@ -349,12 +353,13 @@ mod tests {
             scan(&mut window, total, step, 1 << 30);
             window.end
         };
-        assert_eq!(end_after(0..8 * MIB, MIB, MIB / 2), 8 * MIB, "a scan");
-        assert_eq!(end_after(0..9 * MIB, MIB, MIB / 2), MIB, "a long file");
-        assert_eq!(end_after(0..8 * MIB, MIB, MIB), MIB, "one range");
-        assert_eq!(end_after(4..8 * MIB, MIB, MIB / 2), MIB + 4, "a column");
+        assert_eq!(end_after(0..8 * MIB, 2 * MIB, MIB), 8 * MIB, "a scan");
+        assert_eq!(end_after(0..8 * MIB, MIB, MIB / 2), MIB, "a sample");
+        assert_eq!(end_after(0..9 * MIB, 4 * MIB, 2 * MIB), 4 * MIB, "too long");
+        assert_eq!(end_after(0..4 * MIB, MIB, MIB), MIB, "one range");
+        assert_eq!(end_after(4..4 * MIB, MIB, MIB / 2), MIB + 4, "a column");
         let header = 256 * KIB;
-        assert_eq!(end_after(0..8 * MIB, header, header / 2), header);
+        assert_eq!(end_after(0..MIB, header, header / 2), header);
     }
 
     #[test]
