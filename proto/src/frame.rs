@@ -36,6 +36,9 @@ pub const MAX_BATCH_BLOCKS: usize = 64;
 /// Maximum length of each block in a `ReadMany` request, in bytes. For a larger block, transferring
 /// the data costs more than a request of its own. A response therefore has at most 16 MiB of data.
 pub const MAX_BATCH_BLOCK_LEN: u32 = 256 << 10;
+/// The size up to which a file's data is returned in the response to a `Load`, which saves a round
+/// trip.
+pub const MAX_INLINE_FILE_BYTES: u64 = 256 << 10;
 /// Maximum number of fill leases in one response. A fill lease assigns a client to fetch one
 /// uncached byte range from the object store.
 pub const MAX_GRANTS: usize = 32;

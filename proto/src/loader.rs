@@ -9,10 +9,6 @@ use prost::Message as _;
 use crate::codec::RpcMessage;
 use crate::node::v1::{IssueBlockTokenResponse, LoadOrder, LoadRequest, LoadResult, RegularFile};
 
-/// The size up to which a file's data is returned in the result of a reader's job, which saves a
-/// round trip.
-pub const MAX_INLINE_FILE_BYTES: u64 = 256 << 10;
-
 /// What a loader knows about its cluster, from its node's latest heartbeat.
 #[derive(Debug, Clone, Default)]
 pub struct LoaderContext {

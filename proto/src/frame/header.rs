@@ -12,8 +12,8 @@
 use arustio_types::{BlockKey, BlockSize, ContentId, ErrorKind, MountId};
 
 use super::{
-    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MIN_VERSION, VERSION, batch,
-    body,
+    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_INLINE_FILE_BYTES, MAX_PAYLOAD_LEN, MAX_TEXT_LEN,
+    MIN_VERSION, VERSION, batch, body,
 };
 
 /// Added to an error kind's code to form the wire code of `Status::Failed`. Lower codes are the
@@ -127,7 +127,7 @@ impl FrameOperation {
             Self::Read => MAX_PAYLOAD_LEN as usize,
             Self::Stat => MAX_EXTENTS * body::COUNT_LEN,
             Self::ReadMany => batch::MAX_RESPONSE_LEN,
-            Self::Load => MAX_LOAD_LEN + crate::loader::MAX_INLINE_FILE_BYTES as usize,
+            Self::Load => MAX_LOAD_LEN + MAX_INLINE_FILE_BYTES as usize,
             Self::Pass => body::PASS_RESPONSE_LEN,
             Self::Write | Self::Fill | Self::Remove | Self::Ping | Self::Release | Self::Cancel => {
                 0

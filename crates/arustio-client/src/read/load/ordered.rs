@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arustio_proto::loader::MAX_INLINE_FILE_BYTES;
+use arustio_proto::frame::MAX_INLINE_FILE_BYTES;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::block::CHUNK;
 use arustio_types::meta::FileStatus;
