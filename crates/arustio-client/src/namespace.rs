@@ -89,6 +89,22 @@ enum Presence {
     WasDirectory,
 }
 
+/// Which directories [`NamespaceOps::revalidate`] looks for in the store. Each takes a `LIST`.
+#[derive(Debug, Clone, Copy)]
+struct DirectoryChecks {
+    /// A directory that the namespace has at the path.
+    known: bool,
+    /// A new directory that hides the file that the namespace has at the path (U3).
+    hiding: bool,
+}
+
+impl DirectoryChecks {
+    const ALL: Self = Self {
+        known: true,
+        hiding: true,
+    };
+}
+
 /// The client's namespace operations: stat, list, mkdir, rename, delete, mount and usage.
 #[derive(Debug)]
 pub(crate) struct NamespaceOps {
@@ -410,7 +426,7 @@ impl NamespaceOps {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         let guards = &options.guards;
-        let source = match self.revalidate(from, guards, true).await? {
+        let source = match self.revalidate(from, guards, DirectoryChecks::ALL).await? {
             Presence::Present(status) => Some(status),
             Presence::WasDirectory | Presence::Missing => None,
         };
@@ -532,9 +548,13 @@ impl NamespaceOps {
         let mut file = None;
         let guards = &options.guards;
         if !options.arustio_only {
-            // With `keep_parent`, the command must remove the directory even if the store no longer
-            // has it. A sync would drop it without writing the parent's marker.
-            match self.revalidate(path, guards, !options.keep_parent).await? {
+            let checks = DirectoryChecks {
+                // With `keep_parent`, the command must remove the directory even if the store no
+                // longer has it. A sync would drop it without writing the parent's marker.
+                known: !options.keep_parent,
+                hiding: options.recursive,
+            };
+            match self.revalidate(path, guards, checks).await? {
                 Presence::WasDirectory => {
                     return Ok(DeleteSummary {
                         entries: 1,
@@ -590,7 +610,7 @@ impl NamespaceOps {
         if executed.is_err() {
             // Sync immediately, so that objects that the store did not delete reappear in the
             // namespace.
-            let _ = self.revalidate(path, &[], true).await;
+            let _ = self.revalidate(path, &[], DirectoryChecks::ALL).await;
         }
         executed.and(reported.map_err(FsError::after_change_applied))?;
         file.iter().for_each(|file| self.cache.mark_obsolete(file));
@@ -652,22 +672,23 @@ impl NamespaceOps {
     ///
     /// A missing path is not an error here. The delete or rename command rejects a missing path
     /// itself, unless an intent or effect is pending on that path.
-    ///
-    /// If the namespace has a directory at `path`, the store is checked only if `check_directory`
-    /// is set.
     async fn revalidate(
         &self,
         path: &FsPath,
         guards: &[Guard],
-        check_directory: bool,
+        checks: DirectoryChecks,
     ) -> Result<Presence> {
         let mut directory = None;
         match self.metadata.query_stat_guarded(path, guards).await {
-            Ok(QueryResponse::Status(status)) if status.is_dir() && !check_directory => {
+            Ok(QueryResponse::Status(status)) if status.is_dir() && !checks.known => {
                 return Ok(Presence::Present(Box::new(status)));
             }
             Ok(QueryResponse::Status(status)) => {
-                let outcome = self.ufs_sync.check_version(&status).await;
+                let outcome = if status.is_dir() || checks.hiding {
+                    self.ufs_sync.check_version(&status).await
+                } else {
+                    self.ufs_sync.check_object(&status).await
+                };
                 if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Unchanged {
                     return Ok(Presence::Present(Box::new(status)));
                 }

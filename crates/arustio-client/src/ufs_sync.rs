@@ -350,6 +350,18 @@ impl UfsSync {
         self.refresh_with(&status, true, HeaderCheck::Skip).await
     }
 
+    /// Checks the file `status` like [`check_version`](Self::check_version), but does not look for a
+    /// new directory that hides its object (U3). That saves a `LIST`.
+    pub(crate) async fn check_object(&self, status: &FileStatus) -> Result<SyncOutcome> {
+        let mut status = status.clone();
+        status.maybe_link = false;
+        let check = EntryCheck {
+            accepts_object: true,
+            ..EntryCheck::new(Duration::ZERO, HeaderCheck::Skip)
+        };
+        self.sync_known(&status, check).await
+    }
+
     /// Returns the inode of the directory at `parent`, which contains the entry `status`. Returns
     /// `None` if that directory no longer exists.
     async fn parent_inode(&self, status: &FileStatus, parent: &FsPath) -> Result<Option<InodeId>> {

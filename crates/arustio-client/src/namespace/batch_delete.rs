@@ -21,8 +21,8 @@ use arustio_ufs::{EntryKind, ObjectEntry, Support, UfsError};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
-use super::NamespaceOps;
 use super::markers::guard_of;
+use super::{DirectoryChecks, NamespaceOps};
 use crate::effects::{DeleteCheck, ObjectDeletion, StartedDelete};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOutcome, DeleteTarget};
@@ -573,7 +573,12 @@ impl MountBatch<'_> {
             }
             // Sync immediately, so that a marker that the store did not delete reappears.
             Err(error) if item.target.is_marker && !error.is_outage() => {
-                let _ = Box::pin(self.namespace.revalidate(&item.target.path, &[], true)).await;
+                let _ = Box::pin(self.namespace.revalidate(
+                    &item.target.path,
+                    &[],
+                    DirectoryChecks::ALL,
+                ))
+                .await;
             }
             Err(_) => {}
         }

@@ -12,7 +12,7 @@ use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath, UfsKey};
 use futures::TryStreamExt as _;
 
-use super::{NamespaceOps, SyncPolicy};
+use super::{DirectoryChecks, NamespaceOps, SyncPolicy};
 use crate::effects::MarkerAttributes;
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, ListOptions};
@@ -138,7 +138,7 @@ impl NamespaceOps {
         let executed = self.effects.execute(effects, deleted.session).await;
         if executed.is_err() {
             // Sync immediately, so that a marker that the store did not delete reappears.
-            let _ = self.revalidate(path, &[], true).await;
+            let _ = self.revalidate(path, &[], DirectoryChecks::ALL).await;
         }
         executed
     }

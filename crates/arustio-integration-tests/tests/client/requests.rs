@@ -45,6 +45,23 @@ async fn stat(fs: &Client, path: &str) {
     fs.stat(&p(path), StatOptions::default()).await.unwrap();
 }
 
+#[tokio::test]
+async fn l3_only_a_recursive_delete_removes_a_new_directory_that_hides_a_file() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let hourly_sync = PathConf {
+        sync_interval: Some(SyncInterval::Every(Duration::from_secs(3600))),
+        ..PathConf::default()
+    };
+    fs.set_conf(&p("/data"), hourly_sync, vec![]).await.unwrap();
+    for name in ["single", "tree"] {
+        fs.write_new(&format!("/data/{name}"), "x").await.unwrap();
+        cluster.put(&format!("{name}/child"), "x");
+    }
+    fs.rm("/data/single").await.unwrap();
+    fs.rm_r("/data/tree").await.unwrap();
+    assert_eq!(cluster.keys(), ["single/child", "tree"]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r6_store_requests_per_operation_match_the_documentation() {
     let (cluster, fs) = TestCluster::mounted().await;

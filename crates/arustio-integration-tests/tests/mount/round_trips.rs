@@ -53,6 +53,25 @@ fn m1_reading_a_small_file_costs_one_query_and_one_get() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn l3_removing_a_directory_does_not_cost_a_listing_per_file() {
+    const COUNT: u64 = 100;
+    isolated(|| {
+        let cluster = Cluster::start();
+        for number in 0..COUNT {
+            cluster.put(&format!("dir/{number}"), "x");
+        }
+        let mount = cluster.mount("mount");
+        cluster.s3.stats().reset();
+        fs::remove_dir_all(mount.path("dir")).unwrap();
+        let requests = cluster.s3.stats().snapshot();
+        assert!(requests.requests(S3Operation::DeleteObject) >= COUNT);
+        let listings = requests.requests(S3Operation::ListObjectsV2);
+        assert!(listings < COUNT / 5, "{listings}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn r12_reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
     const COUNT: u64 = 10;
     isolated(|| {
