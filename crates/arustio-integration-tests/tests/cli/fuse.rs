@@ -765,10 +765,13 @@ async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
     for key in first.chain(["d/z/1", "d/z/2", "d/z/3", "d/z/4", "few/f"].map(String::from)) {
         store.put(BUCKET, &key, format!("{key}\n"));
     }
-    // Make both moves hang in the store, so that they stay pending.
+    // Make both moves hang in the store, so that they stay pending. A copy that misses its deadline
+    // is repeated in parts.
     for key in ["e/a/0", "some/f"] {
-        let rule = FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject);
-        env.s3.faults().add(rule.key_prefix(key));
+        for operation in [S3Operation::CopyObject, S3Operation::CreateMultipartUpload] {
+            let rule = FaultRule::new(FaultAction::Hang).on(operation);
+            env.s3.faults().add(rule.key_prefix(key));
+        }
     }
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
