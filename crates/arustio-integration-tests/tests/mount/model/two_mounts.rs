@@ -400,7 +400,12 @@ impl<'a> Round<'a> {
         let _exclusive = lock.write();
         let start = self.tick();
         let mut bytes = Vec::new();
-        let file = self.open(mount, target, OFlags::RDONLY);
+        let mut file = self.open(mount, target, OFlags::RDONLY);
+        if file.as_ref().is_err_and(|error| is(error, Errno::STALE))
+            && self.may_need_two_retries(mount, target)
+        {
+            file = self.open(mount, target, OFlags::RDONLY);
+        }
         let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
             Ok(_) => vec![decode(&bytes)],
             Err(error) if is(&error, Errno::NOENT) => Vec::new(),
@@ -419,6 +424,17 @@ impl<'a> Round<'a> {
         };
         self.history.lock().reads.push(read);
         Ok(())
+    }
+
+    /// Returns whether an `open` can need two retries, of which the kernel makes only one. With
+    /// `names.ttl`, the kernel briefly keeps the entry of a file whose edit was rejected, which takes
+    /// one. The other mount's rename of the directory takes the second.
+    fn may_need_two_retries(&self, mount: usize, target: &Target) -> bool {
+        let history = self.history.lock();
+        let is_own = |it: &&Write| it.file == target.label() && it.actor == Actor::Mount(mount);
+        let last = history.writes.iter().rfind(is_own);
+        let was_rejected = last.is_some_and(|write| write.outcome == Outcome::Rejected);
+        self.run.config.names_ttl && target.dir != 0 && was_rejected
     }
 
     fn key(&self, target: &Target) -> String {
