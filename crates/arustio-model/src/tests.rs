@@ -19,12 +19,13 @@ use crate::{ModelConfig, ModelViolation, Scenario, SearchEnd, StoreProfile, expl
 const SMALL_SCENARIOS: &[Scenario] = &[Directory, Sequence, Rejection];
 
 /// The searches that a short run adds to the small scenarios, so that it has every operation and
-/// every kind of fault.
+/// every kind of fault, and a rename over a file with the same content.
 const SHORT_RUN: &[(Scenario, StoreProfile)] = &[
     (Core, Strict),
     (Multipart, StrictHashed),
     (Takeover, LaxHashed),
     (Swap, Lax),
+    (Swap, StrictHashed),
 ];
 
 /// The searches that an exhaustive run adds to the standard scenarios.

@@ -354,13 +354,17 @@ impl Executor<'_> {
             key: from, version, ..
         } = self.execution.effect;
         let source = next.objects[from];
+        let target = next.objects[to];
         let history = &mut next.history;
         if history.displaced == content && source.content == content {
             history.displaced = Token::NONE;
         }
         history.removed[from] = Token::NONE;
-        // The file that the rename would have replaced returns, and may have the same content.
-        let replaces_equal = self.destination().expected != Version::NONE && !content.is_unique();
+        // The file that the rename would have replaced returns, and may have the same content. The
+        // rename does not expect that file if an earlier undo has left its object without an entry.
+        let replaces =
+            self.destination().expected != Version::NONE || (target.exists() && target.is_external);
+        let replaces_equal = replaces && !content.is_unique();
         history.removed[to] = if replaces_equal { Token::NONE } else { content };
         history.acknowledged[from] = if source.version == version {
             content
