@@ -132,6 +132,7 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
             for (name, _) in batch {
                 fs::remove_file(mount.path(&name)).unwrap();
                 seen.push(name);
+                cluster.report_progress();
             }
             dir.seek(offset).unwrap();
         }

@@ -83,6 +83,7 @@ fn m10_listings_report_the_same_inode_numbers_as_stat() {
         for entry in entries.into_iter().map(Result::unwrap) {
             let stat = fs::metadata(entry.path()).unwrap();
             assert_eq!(entry.ino(), stat.ino(), "{entry:?}");
+            cluster.report_progress();
         }
     });
 }
