@@ -4,10 +4,11 @@ use arustio_client::{CreateOptions, FileSystem as _};
 use arustio_proto::meta::v1 as meta;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
+use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex};
 
-use crate::security::rpcs::hostile::RawClient;
+use crate::security::rpcs::hostile::{RawClient, proposal};
 
 /// The number of denied commands per case. The server's own jobs add only a few log entries.
 const DENIED_COMMANDS: u64 = 100;
@@ -111,4 +112,58 @@ async fn n13_large_commands_queries_and_batches_of_a_user_succeed() {
         .iter()
         .filter(|it| matches!(it, QueryResponse::Status(_)));
     assert_eq!(found.count(), 8);
+}
+
+/// The runtime has one thread, so the server starts every command of the batch before any completes.
+#[tokio::test]
+async fn n13_a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
+    const PAGES: u64 = 4;
+    let (cluster, root) = TestCluster::mounted().await;
+    let writer = cluster.add_user("ann", false, &[]).await;
+    cluster.grant("ann", "/data", Access::Write).await;
+    let admin = cluster.add_user("bob", true, &[]).await;
+    let system = cluster.client_config().credentials().unwrap();
+    let clients = [
+        ("writer", connect(&cluster, &writer)),
+        ("administrator", connect(&cluster, &admin)),
+        (
+            "system",
+            RawClient::new(&cluster.servers[0].address(), &system),
+        ),
+    ];
+    let dir = root.metadata("/data").await.unwrap();
+    let seen = LogIndex::new(applied_index(&connect(&cluster, &writer)).await);
+    let entry = |number| MergeEntry {
+        name: format!("{number:0200}"),
+        kind: MergeKind::Directory { marker: None },
+    };
+    for (caller, client) in clients {
+        let page = Command::Merge(Merge {
+            dir: p("/data"),
+            dir_inode: dir.inode,
+            mount: dir.mount.unwrap(),
+            seen,
+            range: KeyRange::all(),
+            entries: (0..100).map(entry).collect(),
+            restamp: false,
+            leaves: Vec::new(),
+        });
+        let session = client.open_session().await.unwrap();
+        let mut batch = proposal(session, 1, &page);
+        batch
+            .more
+            .extend((2..=PAGES).map(|sequence| proposal(session, sequence, &page)));
+        batch
+            .more
+            .push(proposal(session, PAGES + 1, &Command::KeepSession));
+
+        let response = client.send("meta.v1.MetadataService/Propose", batch).await;
+        let mut response: meta::ProposeResponse = response.unwrap();
+        assert_eq!(response.more.len() as u64, PAGES, "{caller}");
+        let small = response.more.pop().unwrap();
+        assert!(!small.rejected, "{caller}");
+        for queued in response.more {
+            assert!(small.position < queued.position, "{caller}");
+        }
+    }
 }

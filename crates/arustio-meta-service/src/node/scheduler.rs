@@ -3,6 +3,9 @@
 //! The cost of a request is unknown until it runs. So each command and query of a user first runs
 //! with the small work budget. If that is not enough, it waits for the user's earlier large requests,
 //! and runs again with the full budget. Other users never wait in these queues.
+//!
+//! Administrators and the system skip the small budget, but their long commands are queued too.
+//! Otherwise all concurrent pages of their syncs would be applied ahead of every other request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +14,7 @@ use arustio_meta::error::{StateMachineError, StoreError};
 use arustio_meta::namespace::{Namespace, WorkBudget};
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::{Consensus, MetadataStore as _, ReadOptions};
+use arustio_service::auth::audit::Privilege;
 use arustio_transport::fair_share::{UserKey, UserTable};
 use arustio_types::LogIndex;
 use arustio_types::meta::command::Principal;
@@ -71,6 +75,19 @@ impl WorkScheduler {
         let queue = self.queue(principal, Queue::LargeQueries);
         let _permit = queue.acquire().await;
         self.store.with_state(|state| state.read_large(read))
+    }
+
+    /// Returns whether a command of `encoded_bytes` must be passed to [`Self::propose`].
+    pub(crate) fn schedules(
+        principal: &Principal,
+        privilege: Privilege,
+        encoded_bytes: usize,
+    ) -> bool {
+        if privilege == Privilege::Admin {
+            encoded_bytes > MAX_SMALL_COMMAND_BYTES
+        } else {
+            principal.user_name().is_some()
+        }
     }
 
     /// Checks the grants for a user's command of `encoded_bytes`, and proposes it if it needs a log entry.

@@ -49,6 +49,7 @@ use super::user_limits::batch_permit;
 use super::{decode_required, handle_request, map_store_result, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
+use crate::node::scheduler::WorkScheduler;
 
 /// The size of a batch's outcomes after which the others are omitted. The client retries those
 /// commands, and gets their recorded outcomes.
@@ -313,7 +314,7 @@ impl MetadataNode {
             Command::Unlock { key, .. } => Some(*key),
             _ => None,
         };
-        let proposed = if privilege < Privilege::Admin && context.principal.user_name().is_some() {
+        let proposed = if WorkScheduler::schedules(&context.principal, privilege, encoded_bytes) {
             self.scheduler
                 .propose(context, command, encoded_bytes)
                 .await

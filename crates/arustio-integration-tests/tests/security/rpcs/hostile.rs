@@ -78,20 +78,7 @@ impl RawClient {
         sequence: u64,
         command: &Command,
     ) -> Result<Outcome, Failure> {
-        let context = RequestContext {
-            id: RequestId {
-                session,
-                sequence,
-                first_unacked: 0,
-            },
-            deadline: HANG_TIMEOUT,
-            ..RequestContext::default()
-        };
-        let request = meta::ProposeRequest {
-            context: Some((&context).into()),
-            command: convert::encode_command_with_secrets(command).into(),
-            more: Vec::new(),
-        };
+        let request = proposal(session, sequence, command);
         let response: meta::ProposeResponse = self
             .send("meta.v1.MetadataService/Propose", request)
             .await?;
@@ -118,6 +105,28 @@ impl RawClient {
             Outcome::NodeRegistered(id) => id.get(),
             other => panic!("{other:?}"),
         }
+    }
+}
+
+/// Returns a request for `command` that states the identity of the system.
+pub(crate) fn proposal(
+    session: SessionId,
+    sequence: u64,
+    command: &Command,
+) -> meta::ProposeRequest {
+    let context = RequestContext {
+        id: RequestId {
+            session,
+            sequence,
+            first_unacked: 0,
+        },
+        deadline: HANG_TIMEOUT,
+        ..RequestContext::default()
+    };
+    meta::ProposeRequest {
+        context: Some((&context).into()),
+        command: convert::encode_command_with_secrets(command).into(),
+        more: Vec::new(),
     }
 }
 
