@@ -185,3 +185,9 @@ pub struct RequestId {
     /// server can discard the recorded outcomes of all earlier requests.
     pub first_unacked: u64,
 }
+
+impl RequestId {
+    /// The maximum number of unacknowledged requests per session, and so of its stored outcomes. The
+    /// server rejects a request whose `sequence` is at least this far ahead of `first_unacked`.
+    pub const MAX_UNACKED: u64 = 4_096;
+}

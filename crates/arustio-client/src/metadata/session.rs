@@ -13,10 +13,12 @@
 //! - A follow-up command for an intent is sent only under the session that holds the intent.
 //! - The outcome of a request under an expired session is *unknown*, unless the request was sent
 //!   only once and got a response. In that case it was certainly not applied.
+//! - Requests stay within a sliding window of [`RequestId::MAX_UNACKED`] sequence numbers, which starts
+//!   at the oldest one in flight. Renewals have their own part of it, so commands cannot block them.
 
 mod locks;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, WallClock};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, watch};
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::status_cache::StatusCache;
@@ -42,6 +44,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay before a session with file locks retries a failed renewal.
 const RENEWAL_BACKOFF: Duration = Duration::from_secs(1);
+/// The number of slots in the request window that only renewals can use.
+const RENEWAL_SLOTS: usize = 512;
+/// The number of slots for other commands. The last slot is for closing the session.
+const COMMAND_SLOTS: usize = RequestId::MAX_UNACKED as usize - RENEWAL_SLOTS - 1;
 
 /// The dependencies and settings of [`Sessions`].
 #[derive(Debug)]
@@ -70,6 +76,8 @@ struct Inner {
     /// Held while a session is being opened, so that concurrent callers do not each open one.
     opening: Arc<tokio::sync::Mutex<()>>,
     current: Mutex<Option<CurrentSession>>,
+    command_slots: Arc<Semaphore>,
+    renewal_slots: Arc<Semaphore>,
     /// Signaled whenever a command fails without a result from the metadata service, for example
     /// after a timeout.
     failed_commands: watch::Sender<()>,
@@ -118,6 +126,8 @@ impl SentRequest {
 struct RequestTracker {
     last: u64,
     in_flight: BTreeSet<u64>,
+    /// The window slots of the unacknowledged requests, in the order of their sequence numbers.
+    slots: VecDeque<(u64, OwnedSemaphorePermit)>,
 }
 
 impl RequestTracker {
@@ -131,8 +141,20 @@ impl RequestTracker {
         }
     }
 
+    /// Starts a request that holds `slot` until it and all earlier requests have finished.
+    fn begin_in_slot(&mut self, session: SessionId, slot: OwnedSemaphorePermit) -> RequestId {
+        let id = self.begin(session);
+        self.slots.push_back((id.sequence, slot));
+        id
+    }
+
     fn end(&mut self, sequence: u64) {
         self.in_flight.remove(&sequence);
+        let first_unacked = self.first_unacked();
+        let acknowledged = self
+            .slots
+            .partition_point(|(held, _)| *held < first_unacked);
+        self.slots.drain(..acknowledged);
     }
 
     fn first_unacked(&self) -> u64 {
@@ -164,6 +186,8 @@ impl Sessions {
             config,
             opening: Arc::default(),
             current: Mutex::new(None),
+            command_slots: Arc::new(Semaphore::new(COMMAND_SLOTS)),
+            renewal_slots: Arc::new(Semaphore::new(RENEWAL_SLOTS)),
             failed_commands: watch::Sender::new(()),
             lock_commands: locks::InDoubtCommands::default(),
         }))
@@ -387,10 +411,15 @@ impl Sessions {
         command: &'a Command,
     ) -> BoxFuture<'a, Result<CommandReply>> {
         Box::pin(async move {
+            let report_failure = |_: &FsError| self.0.failed_commands.send_replace(());
+            let slot = self
+                .window_slot(command)
+                .await
+                .inspect_err(report_failure)?;
             let id = match &mut *self.0.current.lock() {
                 Some(current) if current.id == session => {
                     current.uses_locks |= matches!(command, Command::Lock(_));
-                    current.requests.begin(session)
+                    current.requests.begin_in_slot(session, slot)
                 }
                 _ => return Err(lease_expired()),
             };
@@ -399,8 +428,25 @@ impl Sessions {
             let mut invalidation = self.0.config.statuses.invalidate_after(command);
             let reply = self.0.config.metadata.propose(&context, command).await;
             let reply = reply.inspect(|reply| invalidation.set_outcome(&reply.outcome));
-            reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
+            reply.inspect_err(report_failure)
         })
+    }
+
+    /// Waits for a free slot in the request window, for up to the request timeout. Cancel safe.
+    async fn window_slot(&self, command: &Command) -> Result<OwnedSemaphorePermit> {
+        let slots = match command {
+            Command::KeepSession => &self.0.renewal_slots,
+            _ => &self.0.command_slots,
+        };
+        let acquire = Arc::clone(slots).acquire_owned();
+        match tokio::time::timeout(self.0.config.request_timeout, acquire).await {
+            Ok(Ok(slot)) => Ok(slot),
+            _ => Err(FsError::new(
+                ErrorKind::Unavailable,
+                "the request was not sent, because the metadata service has not responded to this \
+                 client's earlier ones; retry later or reduce concurrency",
+            )),
+        }
     }
 
     /// Returns how long this client treats the session's lease as valid. The duration is shortened

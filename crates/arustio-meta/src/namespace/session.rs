@@ -37,8 +37,6 @@ const MAX_USER_TTL_MILLIS: u64 = 15 * 60 * 1_000;
 /// The maximum number of sessions of one user. A closed session counts until its lease ends, so with
 /// the default TTL this allows more than 300 short-lived clients per second.
 const MAX_SESSIONS_PER_USER: u64 = 20_000;
-/// The maximum number of unacknowledged requests per session, and so of its stored outcomes.
-const MAX_UNACKED: u64 = 4_096;
 /// The size of a user's stored outcomes at which its commands are rejected. A client acknowledges
 /// outcomes with its next request, so this allows 3 KiB per session at the session limit.
 const MAX_OUTCOME_BYTES_PER_USER: u64 = 64 << 20;
@@ -98,10 +96,13 @@ pub(crate) fn admit(
         session.first_unacked = first_unacked;
         txn.put(Family::Sessions, key::session(id.session), &session);
     }
-    if id.sequence - session.first_unacked >= MAX_UNACKED {
+    if id.sequence - session.first_unacked >= RequestId::MAX_UNACKED {
         return respond(Outcome::Rejected(Rejection::new(
             ErrorKind::Unavailable,
-            format!("this session has {MAX_UNACKED} unacknowledged requests; retry later"),
+            format!(
+                "this session has {} unacknowledged requests; retry later",
+                RequestId::MAX_UNACKED
+            ),
         )));
     }
     if is_outcome_limit_reached(txn, &session.owner)? {
@@ -283,7 +284,7 @@ fn update_outcome_bytes(
 
 /// Deletes a session's outcomes with sequence numbers in `from..to`, and returns their size.
 ///
-/// There are at most [`MAX_UNACKED`] of them. Usually there are only one or two, which are deleted
+/// At most [`RequestId::MAX_UNACKED`] exist. Usually there are only one or two, which are deleted
 /// without a scan.
 fn delete_acknowledged(txn: &mut Txn<'_>, id: SessionId, from: u64, to: u64) -> Read<u64> {
     if to - from > MAX_DELETES_WITHOUT_SCAN {

@@ -25,6 +25,8 @@ struct Lease {
     is_expired: bool,
     /// When the lease of another session, which has locked every file, ends.
     locked_until: Duration,
+    /// How long the next command takes.
+    next_delay: Option<Duration>,
     log: Vec<Command>,
 }
 
@@ -66,7 +68,16 @@ impl MetadataClient for FakeService {
         Ok(ClusterIdentity::default())
     }
 
-    async fn propose(&self, _: &RequestContext, command: &Command) -> Result<CommandReply> {
+    async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
+        let id = context.id;
+        assert!(
+            id.sequence - id.first_unacked < RequestId::MAX_UNACKED,
+            "{id:?}"
+        );
+        let delay = self.lease.lock().next_delay.take();
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
         let mut lease = self.lease.lock();
         if lease.unreachable {
             return Err(FsError::new(ErrorKind::Unavailable, "unreachable"));
@@ -235,6 +246,47 @@ fn n2_first_unacked_advances_only_past_finished_requests() {
     assert_eq!(requests.first_unacked(), 3);
     requests.end(3);
     assert_eq!(requests.begin(session).first_unacked, 4);
+}
+
+fn any_command() -> Command {
+    Command::Unmount {
+        path: FsPath::root(),
+        force: false,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn n2_commands_wait_while_a_slow_one_holds_back_the_window() {
+    let Fixture { service, sessions } = fixture(Duration::ZERO);
+    let session = sessions.open().await.unwrap();
+    service.lease.lock().next_delay = Some(Duration::from_secs(25));
+    let commands = (0..3 * RequestId::MAX_UNACKED).map(|_| sessions.propose(any_command()));
+    for result in futures::future::join_all(commands).await {
+        assert_eq!(result.unwrap(), (Outcome::Done, session));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn n2_a_full_window_fails_commands_unsent_and_keeps_the_lease() {
+    let Fixture { service, sessions } = fixture(Duration::ZERO);
+    let session = sessions.open().await.unwrap();
+    service.lease.lock().next_delay = Some(Duration::from_secs(1));
+    let mut unpolled = Box::pin(sessions.propose(any_command()));
+    assert!(futures::poll!(&mut unpolled).is_pending());
+    for _ in 1..COMMAND_SLOTS {
+        sessions.propose(any_command()).await.unwrap();
+    }
+    service.lease.lock().log.clear();
+
+    let error = sessions.propose(any_command()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    assert_eq!(service.lease.lock().log, [Command::KeepSession]);
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    assert_eq!(sessions.lease_state(session), LeaseState::Valid);
+
+    drop(unpolled);
+    let proposed = sessions.propose(any_command()).await;
+    assert_eq!(proposed.unwrap(), (Outcome::Done, session));
 }
 
 const FILE: LockKey = LockKey {
