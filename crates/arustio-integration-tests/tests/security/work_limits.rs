@@ -1,6 +1,7 @@
 //! What one user can add to the Raft log, and requests that exceed the small work budget (N13).
 
 use arustio_client::{CreateOptions, FileSystem as _};
+use arustio_proto::convert::decode_outcome;
 use arustio_proto::meta::v1 as meta;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
@@ -161,8 +162,10 @@ async fn n13_a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
         let mut response: meta::ProposeResponse = response.unwrap();
         assert_eq!(response.more.len() as u64, PAGES, "{caller}");
         let small = response.more.pop().unwrap();
-        assert!(!small.rejected, "{caller}");
+        assert_eq!(decode_outcome(&small.outcome).unwrap(), Outcome::Done);
         for queued in response.more {
+            let outcome = decode_outcome(&queued.outcome).unwrap();
+            assert!(matches!(outcome, Outcome::Merged(_)), "{outcome:?}");
             assert!(small.position < queued.position, "{caller}");
         }
     }

@@ -6,6 +6,7 @@
 //!
 //! Administrators and the system skip the small budget, but their long commands are queued too.
 //! Otherwise all concurrent pages of their syncs would be applied ahead of every other request.
+//! The syncs that servers run for readers share one queue.
 
 use std::sync::Arc;
 use std::time::Duration;
