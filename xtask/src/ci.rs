@@ -1,5 +1,5 @@
-//! `cargo xtask ci`: runs the lints and every functional suite, and with `--full` the slow checks
-//! too (ADR 0078).
+//! `cargo xtask ci`: runs the lints, the Rust tests and the short suites, and with `--full` the slow
+//! checks too (ADR 0078, ADR 0127).
 //!
 //! Each step runs in its own process and writes to its own log, so that steps can overlap. A stage
 //! runs all its steps, and the run stops after the first stage with a failure. A step that this
@@ -18,14 +18,14 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use self::steps::{ADVISORIES, BUILD, FULL, Lane, STAGES, Stage, Step};
+use self::steps::{ADVISORIES, BUILD, FULL_STAGES, Lane, STAGES, Stage, Step};
 use crate::shell::{BuildEnv, Cmd, Exit, human_time, is_ci};
 use crate::{files, setup, workspace};
 
-/// Run the lints and every functional suite.
+/// Run the lints, the Rust tests and the short suites.
 #[derive(Debug, Args)]
 pub(crate) struct Ci {
-    /// Also run the slow checks, which take hours: the steps from `exhaustive` on
+    /// Also run the slow checks, which take hours: the steps from `python` on
     #[arg(long, conflicts_with = "step")]
     full: bool,
     /// Run only this step
@@ -39,7 +39,8 @@ pub(crate) struct Ci {
 impl Ci {
     pub(crate) fn run(&self) -> Result<()> {
         let Some(name) = &self.step else {
-            return run_stages(STAGES.iter().chain(self.full.then_some(&FULL)));
+            let added: &[Stage] = if self.full { &FULL_STAGES } else { &[] };
+            return run_stages(STAGES.iter().chain(added));
         };
         let found = all_steps().find(|(_, step)| step.name == name);
         let (stage, step) = found.with_context(|| format!("there is no step {name}"))?;
@@ -51,7 +52,7 @@ impl Ci {
 }
 
 fn all_steps() -> impl Iterator<Item = (&'static Stage, &'static Step)> {
-    STAGES.iter().chain([&FULL]).flat_map(|stage| {
+    STAGES.iter().chain(&FULL_STAGES).flat_map(|stage| {
         let steps = stage.lanes.iter().flat_map(|lane| lane.steps);
         steps.map(move |step| (stage, step))
     })

@@ -145,7 +145,7 @@ pub(crate) fn install_available() {
 }
 
 /// Returns the path of MinIO, and installs it from conda-forge if it is missing.
-fn install_minio() -> Result<PathBuf> {
+pub(crate) fn install_minio() -> Result<PathBuf> {
     let prefix = files::cache_dir()?.join("minio");
     let path = find_program("minio").unwrap_or_else(|| prefix.join("bin/minio"));
     if !path.exists() {

@@ -57,7 +57,7 @@ enum Command {
     Demo(Forwarded),
     /// Run the Rust tests, or another suite
     Test(suite::Test),
-    /// Run the lints and every functional suite, or one CI step
+    /// Run the lints, the Rust tests and the short suites, or one CI step
     Ci(ci::Ci),
     /// Check module structure, file sizes, trait contracts, guarantee coverage, paths and wording
     Tidy,

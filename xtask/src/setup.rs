@@ -253,7 +253,7 @@ impl Setup {
 }
 
 /// Installs what the Rust tests need, as far as this user can.
-pub(crate) fn install_test_tools() -> Result<()> {
+fn install_test_tools() -> Result<()> {
     if is_root() {
         install_missing(Need::Tests)?;
     }

@@ -11,7 +11,7 @@ use crate::programs::{self, DEMO, E2E, Forwarded};
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, is_root};
 use crate::suite::{self, stores};
-use crate::{layers, outside, tidy, workspace};
+use crate::{emulators, layers, outside, python, tidy, workspace};
 
 /// The step that compiles what the later stages run.
 pub(super) const BUILD: Step = Step::new("build", build_tests);
@@ -47,7 +47,9 @@ pub(super) struct Stage {
 }
 
 /// The stages of every run.
-pub(super) const STAGES: [Stage; 4] = [LINTS, COMPILE, RUST_SUITES, OTHER_SUITES];
+pub(super) const STAGES: [Stage; 4] = [LINTS, COMPILE, RUST_SUITES, SHORT_SUITES];
+/// The stages that `--full` adds.
+pub(super) const FULL_STAGES: [Stage; 2] = [LONG_SUITES, SLOW_CHECKS];
 
 const LINTS: Stage = Stage {
     needs_build: false,
@@ -89,33 +91,26 @@ const RUST_SUITES: Stage = Stage {
     lanes: &[
         Lane {
             niceness: 0,
-            steps: &[
-                Step::new("rust", || xtask("test --no-fail-fast").exec()),
-                Step::new("stores", || xtask("test stores").exec()),
-            ],
+            steps: &[Step::new("rust", || xtask("test --no-fail-fast").exec())],
         },
-        // rustdoc locks the build directory, so it must not start before the Rust tests have.
         Lane {
             niceness: 19,
             steps: &[
                 Step::new("examples", examples),
                 Step::new("sim", short_sim),
-                Step::new("rustdoc", rustdoc),
+                Step::new("python-lint", python::lint),
             ],
         },
     ],
 };
 
 /// These suites wait for other processes much of the time, so two of them run concurrently.
-const OTHER_SUITES: Stage = Stage {
+const SHORT_SUITES: Stage = Stage {
     needs_build: true,
     lanes: &[
         Lane {
             niceness: 0,
             steps: &[
-                Step::new("python", || pytest("python")),
-                // It builds the wheel too, so it must not run concurrently with `python`.
-                Step::new("differential", || pytest("differential")),
                 Step::new("console", || pytest("console")),
                 Step::new("chart", || xtask("test chart").exec()),
                 Step::new("csi", || pytest("csi")),
@@ -127,18 +122,37 @@ const OTHER_SUITES: Stage = Stage {
                 Step::new("monitoring", || pytest("monitoring")),
                 Step::new("s3", || pytest("s3")),
                 Step::new("demo", || small_run(DEMO)?.exec()),
-                Step::new("e2e", e2e),
             ],
         },
     ],
 };
 
-/// The stage that `--full` adds. Each of its steps needs the whole machine.
-pub(super) const FULL: Stage = Stage {
+/// Each of these steps compiles the client again, which is too slow for every run (ADR 0127).
+const LONG_SUITES: Stage = Stage {
+    needs_build: true,
+    lanes: &[
+        Lane {
+            niceness: 0,
+            steps: &[
+                Step::new("python", || pytest("python")),
+                // It builds the wheel too, so it must not run concurrently with `python`.
+                Step::new("differential", || pytest("differential")),
+            ],
+        },
+        Lane {
+            niceness: 0,
+            steps: &[Step::new("e2e", e2e), Step::new("rustdoc", rustdoc)],
+        },
+    ],
+};
+
+/// Each of these steps needs the whole machine.
+const SLOW_CHECKS: Stage = Stage {
     needs_build: false,
     lanes: &[Lane {
         niceness: 0,
         steps: &[
+            Step::new("stores", || xtask("test stores").exec()),
             Step::new("exhaustive", exhaustive),
             Step::new("all-stores", || {
                 xtask("test stores --all").arg(stores::FULL_TESTS).exec()
@@ -166,13 +180,14 @@ pub(super) const FULL: Stage = Stage {
     }],
 };
 
-/// Installs the system packages of all suites, because two lanes cannot run apt concurrently.
+/// Installs the system packages of all suites and MinIO, which concurrent tests would race to install.
 fn install_tools() -> Result<()> {
     if is_root() {
         setup::install_missing(Need::Python)?;
         setup::install_missing(Need::Browser)?;
+        setup::install_missing(Need::Tests)?;
     }
-    setup::install_test_tools()
+    emulators::install_minio().map(drop)
 }
 
 fn clippy() -> Result<()> {

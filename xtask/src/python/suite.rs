@@ -89,6 +89,14 @@ impl TestPython {
     }
 }
 
+/// Runs the lints that need no wheel. They also show that the module compiles with the current client.
+pub(crate) fn lint() -> Result<()> {
+    let dirs = Dirs::new()?;
+    let tools = Environment::with_requirements(&dirs, "test")?;
+    check_style(&dirs, &tools)?;
+    clippy(&dirs, &tools)?.print_and_run()
+}
+
 /// Runs rustfmt and ruff.
 fn check_style(dirs: &Dirs, tools: &Environment) -> Result<()> {
     Cmd::cargo("fmt --check --manifest-path")
