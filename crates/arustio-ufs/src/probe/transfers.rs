@@ -55,7 +55,7 @@ impl Scratch<'_> {
         let mut options = UfsUploadOptions::new(self.write_id(), self.deadline);
         options.mode = Some(WriteMode::CreateOnly);
         let upload = self.ufs.begin_upload(&key, options).await?;
-        let first: Bytes = (0..PART_BYTES).map(|_| b'a').collect();
+        let first = Bytes::from(vec![b'a'; PART_BYTES as usize]);
         let options = CompleteOptions::new(WriteMode::CreateOnly, self.deadline);
         let written = self.finish_upload(&*upload, vec![first.into(), "bc".into()], options);
         let range = PART_BYTES - 1..PART_BYTES + 1;
