@@ -377,8 +377,11 @@ impl MetadataClient for RemoteMetadata {
     }
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
+        // A batch is as slow as its slowest command, and a late renewal costs the session its lease.
+        let is_renewal = matches!(command, Command::KeepSession);
         let command = bytes::Bytes::from(encode_command_with_secrets(command));
-        let unbatched = context.id.sequence == 0 || command.len() > MAX_BATCHED_COMMAND_BYTES;
+        let unbatched =
+            is_renewal || context.id.sequence == 0 || command.len() > MAX_BATCHED_COMMAND_BYTES;
         let proposal = Proposal {
             request: wire::ProposeRequest {
                 context: Some(context.into()),

@@ -17,7 +17,7 @@ use arustio_transport::tls::Trust;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Consistency, Query, RequestContext};
 use arustio_types::token::{CaFingerprint, METADATA_NAME};
-use arustio_types::{RequestId, SessionId};
+use arustio_types::{FsPath, RequestId, SessionId};
 use tokio::time::timeout;
 
 use fake::{
@@ -39,7 +39,15 @@ async fn propose_within(
     sequence: u64,
     deadline: Duration,
 ) -> Result<CommandReply> {
-    let context = RequestContext {
+    let command = Command::Unmount {
+        path: FsPath::root(),
+        force: false,
+    };
+    remote.propose(&context(sequence, deadline), &command).await
+}
+
+fn context(sequence: u64, deadline: Duration) -> RequestContext {
+    RequestContext {
         id: RequestId {
             session: SessionId::new(1),
             sequence,
@@ -47,8 +55,7 @@ async fn propose_within(
         },
         deadline,
         ..RequestContext::default()
-    };
-    remote.propose(&context, &Command::KeepSession).await
+    }
 }
 
 async fn read(remote: &RemoteMetadata, consistency: Consistency) {
@@ -182,6 +189,21 @@ async fn n2_batched_commands_are_each_applied_once() {
         let arrived = cluster.log.lock().proposals_received;
         assert!(batch_limit < 100 || arrived < 10, "{arrived} requests");
     }
+}
+
+#[tokio::test]
+async fn a_renewal_is_never_part_of_a_batch() {
+    let cluster = FakeCluster::start(1).await;
+    cluster.elect(0);
+    cluster.log.lock().batch_limit = 100;
+    let remote = client(cluster.addresses());
+    let renewals = (1..=40).map(async |sequence| {
+        let context = context(sequence, LONG_TIMEOUT);
+        remote.propose(&context, &Command::KeepSession).await
+    });
+    futures::future::try_join_all(renewals).await.unwrap();
+    let arrived = cluster.log.lock().proposals_received;
+    assert!(arrived >= 40, "{arrived} requests");
 }
 
 #[tokio::test]
