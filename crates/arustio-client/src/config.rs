@@ -57,7 +57,9 @@ pub struct ClientConfig {
     /// Default: 2.5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub connect_timeout: Duration,
-    /// The timeout for a request to the metadata service, including retries. Default: 30 s.
+    /// The timeout for a request to the metadata service, including retries. A command that is
+    /// queued behind thousands of others first waits for as long as those get responses.
+    /// Default: 30 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub request_timeout: Duration,
     /// How long the client's session, and with it all of its leases, stays valid without being

@@ -35,6 +35,7 @@ use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpecte
 use crate::error::{FsError, Result};
 use crate::fs::LeaseHolder;
 use crate::fs::fuse_support::LeaseState;
+use crate::runtime::cancellation::Proposal;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
 
@@ -78,6 +79,8 @@ struct Inner {
     current: Mutex<Option<CurrentSession>>,
     command_slots: Arc<Semaphore>,
     renewal_slots: Arc<Semaphore>,
+    /// When the service last responded to a command other than a renewal.
+    last_response: Mutex<Instant>,
     /// Signaled whenever a command fails without a result from the metadata service, for example
     /// after a timeout.
     failed_commands: watch::Sender<()>,
@@ -162,6 +165,12 @@ impl RequestTracker {
     }
 }
 
+/// A slot in the request window, and the session under which to send a command in it.
+struct Reservation {
+    slot: OwnedSemaphorePermit,
+    session: SessionId,
+}
+
 /// A guard that marks a request as finished when the guard is dropped. A canceled request also
 /// counts as finished, because it is never retried.
 struct InFlightRequestGuard<'a> {
@@ -188,6 +197,7 @@ impl Sessions {
             current: Mutex::new(None),
             command_slots: Arc::new(Semaphore::new(COMMAND_SLOTS)),
             renewal_slots: Arc::new(Semaphore::new(RENEWAL_SLOTS)),
+            last_response: Mutex::new(Instant::now()),
             failed_commands: watch::Sender::new(()),
             lock_commands: locks::InDoubtCommands::default(),
         }))
@@ -196,12 +206,43 @@ impl Sessions {
     /// Proposes a command under the current session, opening one if necessary. Returns the outcome
     /// and the session, which owns any intent or effect that the command recorded.
     pub(crate) async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
+        self.propose_reserved(self.reserve().await?, &command).await
+    }
+
+    /// Proposes a command of a change that the caller can cancel (F1). Until the command is sent,
+    /// that stops the change. Afterward, the change continues if the command is accepted.
+    pub(crate) async fn propose_change(&self, command: Command) -> Result<(Outcome, SessionId)> {
+        let reservation = self.reserve().await?;
+        let proposal = Proposal::begin()?;
+        let (outcome, session) = self.propose_reserved(reservation, &command).await?;
+        match outcome {
+            Outcome::NeedsSync { .. } | Outcome::Pending(_) | Outcome::Rejected(_) => {
+                proposal.rejected()?;
+            }
+            _ => proposal.accepted(),
+        }
+        Ok((outcome, session))
+    }
+
+    /// Waits until a command can be sent. Cancel safe.
+    async fn reserve(&self) -> Result<Reservation> {
+        // The session can expire during the wait for a slot, so it is chosen afterward.
+        let slot = self.window_slot(&self.0.command_slots).await?;
+        let session = self.open().await?;
+        Ok(Reservation { slot, session })
+    }
+
+    async fn propose_reserved(
+        &self,
+        mut reservation: Reservation,
+        command: &Command,
+    ) -> Result<(Outcome, SessionId)> {
         let mut reopened = false;
         loop {
-            let session = self.open().await?;
+            let session = reservation.session;
             let CommandReply {
                 outcome, attempts, ..
-            } = self.send(session, &command).await?;
+            } = self.send(reservation, command).await?;
             if outcome != Outcome::SessionExpired {
                 return Ok((outcome, session));
             }
@@ -210,13 +251,15 @@ impl Sessions {
                 return Err(session_expired());
             }
             reopened = true;
+            reservation = self.reserve().await?;
         }
     }
 
     /// Proposes a follow-up command for an intent or effect under `session`, which owns it. Fails
     /// with `Unknown` if that session has expired.
     pub(crate) async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome> {
-        let proposed = self.send(session, &command).await?;
+        let slot = self.window_slot(&self.0.command_slots).await?;
+        let proposed = self.send(Reservation { slot, session }, &command).await?;
         if proposed.outcome == Outcome::SessionExpired {
             self.discard(session);
             return Err(session_expired());
@@ -390,8 +433,10 @@ impl Sessions {
     }
 
     async fn renew(&self, session: SessionId) -> Result<()> {
+        let slot = self.window_slot(&self.0.renewal_slots).await?;
+        let reservation = Reservation { slot, session };
         let sent_at = Instant::now();
-        let proposed = self.send(session, &Command::KeepSession).await?;
+        let proposed = self.send(reservation, &Command::KeepSession).await?;
         if proposed.outcome != Outcome::Done {
             self.discard(session);
             return Err(session_expired());
@@ -407,15 +452,10 @@ impl Sessions {
 
     fn send<'a>(
         &'a self,
-        session: SessionId,
+        Reservation { slot, session }: Reservation,
         command: &'a Command,
     ) -> BoxFuture<'a, Result<CommandReply>> {
         Box::pin(async move {
-            let report_failure = |_: &FsError| self.0.failed_commands.send_replace(());
-            let slot = self
-                .window_slot(command)
-                .await
-                .inspect_err(report_failure)?;
             let id = match &mut *self.0.current.lock() {
                 Some(current) if current.id == session => {
                     current.uses_locks |= matches!(command, Command::Lock(_));
@@ -427,26 +467,37 @@ impl Sessions {
             let context = self.0.context(id);
             let mut invalidation = self.0.config.statuses.invalidate_after(command);
             let reply = self.0.config.metadata.propose(&context, command).await;
-            let reply = reply.inspect(|reply| invalidation.set_outcome(&reply.outcome));
-            reply.inspect_err(report_failure)
+            let reply = reply.inspect_err(|_| self.0.failed_commands.send_replace(()))?;
+            invalidation.set_outcome(&reply.outcome);
+            if !matches!(command, Command::KeepSession) {
+                *self.0.last_response.lock() = Instant::now();
+            }
+            Ok(reply)
         })
     }
 
-    /// Waits for a free slot in the request window, for up to the request timeout. Cancel safe.
-    async fn window_slot(&self, command: &Command) -> Result<OwnedSemaphorePermit> {
-        let slots = match command {
-            Command::KeepSession => &self.0.renewal_slots,
-            _ => &self.0.command_slots,
-        };
-        let acquire = Arc::clone(slots).acquire_owned();
-        match tokio::time::timeout(self.0.config.request_timeout, acquire).await {
-            Ok(Ok(slot)) => Ok(slot),
-            _ => Err(FsError::new(
-                ErrorKind::Unavailable,
-                "the request was not sent, because the metadata service has not responded to this \
-                 client's earlier ones; retry later or reduce concurrency",
-            )),
+    /// Waits for one of `slots`. Fails once no command has had a response for the request timeout.
+    /// Cancel safe.
+    async fn window_slot(&self, slots: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
+        let timeout = self.0.config.request_timeout;
+        // Reusing this future keeps the caller's place in the queue.
+        let mut acquire = std::pin::pin!(Arc::clone(slots).acquire_owned());
+        let mut time_left = timeout;
+        while !time_left.is_zero() {
+            match tokio::time::timeout(time_left, &mut acquire).await {
+                Ok(Ok(slot)) => return Ok(slot),
+                Ok(Err(_closed)) => break,
+                Err(_elapsed) => {
+                    time_left = timeout.saturating_sub(self.0.last_response.lock().elapsed());
+                }
+            }
         }
+        self.0.failed_commands.send_replace(());
+        Err(FsError::new(
+            ErrorKind::Unavailable,
+            "the request was not sent, because the metadata service has not responded to this \
+             client's earlier ones; retry later or reduce concurrency",
+        ))
     }
 
     /// Returns how long this client treats the session's lease as valid. The duration is shortened

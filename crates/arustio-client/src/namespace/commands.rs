@@ -20,7 +20,6 @@ use crate::effects::wait::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::runtime::cancellation::Proposal;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
@@ -102,22 +101,6 @@ impl CommandRunner {
             .await
     }
 
-    /// Sends one attempt of a command. If the call is canceled while the attempt is in flight, it
-    /// continues only if the command is accepted (F1).
-    async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
-        // Opening a session is not part of the proposal.
-        self.sessions.open().await?;
-        let proposal = Proposal::begin()?;
-        let (outcome, session) = self.sessions.propose(command).await?;
-        match outcome {
-            Outcome::NeedsSync { .. } | Outcome::Pending(_) | Outcome::Rejected(_) => {
-                proposal.rejected()?;
-            }
-            _ => proposal.accepted(),
-        }
-        Ok((outcome, session))
-    }
-
     /// Fails if `dir` has a key that is not a valid path, and is at or under the path in `whole_dir`.
     async fn reject_unusable_keys(
         &self,
@@ -158,7 +141,7 @@ impl CommandRunner {
                     _ => None,
                 };
                 let whole_dir = required_whole_dir(&command);
-                let (outcome, session) = self.propose(command).await?;
+                let (outcome, session) = self.sessions.propose_change(command).await?;
                 match outcome {
                     Outcome::NeedsSync { dir, name } => {
                         proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;

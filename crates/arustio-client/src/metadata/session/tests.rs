@@ -27,6 +27,8 @@ struct Lease {
     locked_until: Duration,
     /// How long the next command takes.
     next_delay: Option<Duration>,
+    /// How long every other command takes.
+    delay: Option<Duration>,
     log: Vec<Command>,
 }
 
@@ -75,6 +77,7 @@ impl MetadataClient for FakeService {
             "{id:?}"
         );
         let delay = self.lease.lock().next_delay.take();
+        let delay = delay.or(self.lease.lock().delay);
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
@@ -267,9 +270,18 @@ async fn n2_commands_wait_while_a_slow_one_holds_back_the_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n2_a_full_window_fails_commands_unsent_and_keeps_the_lease() {
+async fn n2_a_burst_can_take_longer_than_the_request_timeout() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     let session = sessions.open().await.unwrap();
+    service.lease.lock().delay = Some(Duration::from_secs(12));
+    let commands = (0..4 * COMMAND_SLOTS).map(|_| sessions.propose(any_command()));
+    for result in futures::future::join_all(commands).await {
+        assert_eq!(result.unwrap(), (Outcome::Done, session));
+    }
+}
+
+/// Fills the request window, and returns the unpolled command that holds it back.
+async fn fill_window<'a>(service: &FakeService, sessions: &'a Sessions) -> impl Sized + use<'a> {
     service.lease.lock().next_delay = Some(Duration::from_secs(1));
     let mut unpolled = Box::pin(sessions.propose(any_command()));
     assert!(futures::poll!(&mut unpolled).is_pending());
@@ -277,6 +289,46 @@ async fn n2_a_full_window_fails_commands_unsent_and_keeps_the_lease() {
         sessions.propose(any_command()).await.unwrap();
     }
     service.lease.lock().log.clear();
+    unpolled
+}
+
+#[tokio::test(start_paused = true)]
+async fn f1_a_change_that_is_canceled_while_the_window_is_full_is_never_sent() {
+    let Fixture { service, sessions } = fixture(Duration::ZERO);
+    sessions.open().await.unwrap();
+    let unpolled = fill_window(&service, &sessions).await;
+    let proposer = sessions.clone();
+    let work = Box::pin(async move { proposer.propose_change(any_command()).await });
+    let change = sessions.0.config.tasks.change(&[], work);
+    let canceled = tokio::time::timeout(Duration::from_secs(1), change).await;
+    assert!(canceled.is_err());
+
+    drop(unpolled);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(service.lease.lock().log, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn n2_a_waiting_command_is_sent_under_a_new_session_if_the_old_one_ends() {
+    let Fixture { service, sessions } = fixture(Duration::ZERO);
+    let old = sessions.open().await.unwrap();
+    let _unpolled = fill_window(&service, &sessions).await;
+    let mut waiting = Box::pin(sessions.propose(any_command()));
+    assert!(futures::poll!(&mut waiting).is_pending());
+
+    service.lease.lock().is_expired = true;
+    sessions.renew(old).await.unwrap_err();
+    service.lease.lock().is_expired = false;
+    let (outcome, new) = waiting.await.unwrap();
+    assert_eq!(outcome, Outcome::Done);
+    assert_ne!(new, old);
+}
+
+#[tokio::test(start_paused = true)]
+async fn n2_a_full_window_fails_commands_unsent_and_keeps_the_lease() {
+    let Fixture { service, sessions } = fixture(Duration::ZERO);
+    let session = sessions.open().await.unwrap();
+    let unpolled = fill_window(&service, &sessions).await;
 
     let error = sessions.propose(any_command()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
