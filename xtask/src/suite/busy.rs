@@ -1,9 +1,10 @@
 //! `cargo xtask test busy`: runs the integration tests once under heavy CPU and disk load.
 //!
 //! No test may depend on the speed of the machine. The tests at risk are those that start servers
-//! or processes and wait for them, which are the integration tests. Every target in a `tests/`
-//! directory is run, so new ones are included automatically. Unit tests control their clocks and
-//! are skipped, as are the namespace rule tests, which only compute.
+//! or processes and wait for them, which are the integration tests. It selects every target in a
+//! `tests/` directory that `cargo test` runs by default, so new ones are included automatically.
+//! Unit tests control their clocks and are skipped, as are the namespace rule tests, which only
+//! compute.
 //!
 //! `stress-ng` generates the load, with more CPU workers than cores and constant disk syncs. It
 //! exits after [`MAX_STRESS_DURATION`] even if this process dies. Any remaining tests then run
@@ -50,7 +51,8 @@ fn targets(metadata: &Metadata) -> BTreeSet<String> {
     let targets = metadata
         .packages
         .iter()
-        .flat_map(|package| workspace::targets(package, TargetKind::Test));
+        .flat_map(|package| workspace::targets(package, TargetKind::Test))
+        .filter(|target| target.test);
     let names = targets.map(|target| target.name.clone());
     names.filter(|name| name != SKIPPED_TARGET).collect()
 }
@@ -91,5 +93,18 @@ impl Drop for StressProcess {
             let _ = self.0.kill();
         }
         let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::stores;
+
+    #[test]
+    fn the_tests_that_need_emulators_are_not_selected() {
+        let targets = targets(&workspace::members().unwrap());
+        assert!(targets.contains("library"), "{targets:?}");
+        assert!(!targets.contains(stores::TEST_TARGET), "{targets:?}");
     }
 }
