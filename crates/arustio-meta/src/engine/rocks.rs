@@ -300,11 +300,12 @@ impl KvEngine for RocksEngine {
                 Direction::Forward => pairs.seek(scan.start),
                 Direction::Backward => pairs.seek_to_last(),
             }
-            for _ in 0..scan.limit {
+            for count in 1..=scan.limit {
                 let Some((key, value)) = pairs.item() else {
                     break;
                 };
-                if visit(key, value).is_break() {
+                // Advancing past the last key would step over all tombstones that follow it.
+                if visit(key, value).is_break() || count == scan.limit {
                     return Ok(());
                 }
                 match scan.direction {

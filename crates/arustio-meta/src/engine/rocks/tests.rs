@@ -1,5 +1,7 @@
 //! Tests specific to the RocksDB engine: directories, locking, corruption and formats.
 
+use std::ops::ControlFlow;
+
 use rocksdb::perf::{PerfContext, PerfMetric};
 
 use super::*;
@@ -429,4 +431,27 @@ fn lookups_on_a_runtime_find_keys_in_closed_files_and_evicted_partitions() {
             }
         }
     }));
+}
+
+#[test]
+fn a_scan_does_not_step_over_the_tombstones_after_its_last_key() {
+    let scratch = tempfile::tempdir().unwrap();
+    let engine = open(EngineKind::State, scratch.path()).unwrap();
+    let mut batch = Batch::new();
+    batch.put(Family::Dentries, "a", "1");
+    batch.delete(Family::Dentries, "b");
+    engine.write(batch, Durability::Buffered).unwrap();
+    let skipped = |limit| {
+        let mut counters = PerfContext::default();
+        counters.reset();
+        // A scan disables the counters when it starts.
+        let mut visit = |_: &[u8], _: &[u8]| {
+            set_perf_stats(PerfStatsLevel::EnableCount);
+            ControlFlow::Continue(())
+        };
+        let scan = Scan::range(b"", None).limit(limit);
+        engine.scan(Family::Dentries, scan, &mut visit).unwrap();
+        counters.metric(PerfMetric::InternalDeleteSkippedCount)
+    };
+    assert_eq!([skipped(1), skipped(2)], [0, 1]);
 }
