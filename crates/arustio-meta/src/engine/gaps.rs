@@ -7,8 +7,11 @@
 //! memory, and a scan that starts inside one skips to its end. Ranges are discovered by scans, kept
 //! accurate by every write, and never persisted. They do not affect the results of reads.
 //!
-//! There is at most one empty range between two keys, so there are hardly more ranges than keys. No
-//! range is added beyond a fixed limit.
+//! Directory entries have the same problem. While a large directory is deleted in order, the search
+//! for its first entry has to step over all entries that were deleted before.
+//!
+//! There is at most one empty range between two keys, so there are hardly more ranges than keys. A
+//! full cache evicts all ranges of the column family that has the most.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -24,7 +27,7 @@ use super::{
 /// Maximum number of key ranges that are cached as known to be empty, which amounts to a few MiB.
 const MAX_RANGES: usize = 1 << 15;
 /// A key greater than every key in the tracked column families, whose keys all start with a small
-/// tag byte.
+/// tag byte or an inode ID.
 const END_KEY: &[u8] = &[0xff];
 
 /// Returns whether `family` holds short-lived records and therefore accumulates tombstones.
@@ -33,6 +36,11 @@ const fn is_high_churn(family: Family) -> bool {
         family,
         Family::Intents | Family::Effects | Family::Sessions | Family::Jobs
     )
+}
+
+/// Returns whether the empty ranges of `family` are cached.
+const fn is_tracked(family: Family) -> bool {
+    is_high_churn(family) || matches!(family, Family::Dentries)
 }
 
 /// Wraps an engine and skips known empty key ranges when scanning.
@@ -50,12 +58,13 @@ impl GapCachingEngine {
         }
     }
 
-    /// Returns the first key at or after `start` in the whole column family, or `END_KEY` if there
-    /// is none.
-    fn next_key(&self, family: Family, start: &[u8]) -> Result<Vec<u8>, EngineError> {
+    /// Returns the end of the empty range at `start`: the next key, the start of the next cached
+    /// range, or `END_KEY` if there is neither.
+    fn gap_end(&self, family: Family, start: &[u8]) -> Result<Vec<u8>, EngineError> {
         let start = self.empty_ranges.lock().skip_gap(family, start);
-        let mut next = END_KEY.to_vec();
-        let scan = Scan::range(&start, None).limit(1);
+        let end = self.empty_ranges.lock().next_start(family, &start);
+        let mut next = end.clone();
+        let scan = Scan::range(&start, Some(&end)).limit(1);
         self.inner.scan(family, scan, &mut |key, _| {
             next = key.to_vec();
             ControlFlow::Break(())
@@ -88,6 +97,26 @@ impl EmptyRanges {
             .map_or_else(|| start.to_vec(), |(_, end)| end)
     }
 
+    /// Returns the start of the first empty range at or after `key`, or `END_KEY` if there is none.
+    fn next_start(&self, family: Family, key: &[u8]) -> Vec<u8> {
+        match self.ranges.range((family, key.to_vec())..).next() {
+            Some(((range_family, start), _)) if *range_family == family => start.clone(),
+            _ => END_KEY.to_vec(),
+        }
+    }
+
+    /// Evicts the ranges of the column family that has the most. Every new key splits a range, so
+    /// one family can fill the cache with ranges that no scan needs.
+    fn evict(&mut self) {
+        let mut counts = BTreeMap::<Family, usize>::new();
+        for (family, _) in self.ranges.keys() {
+            *counts.entry(*family).or_default() += 1;
+        }
+        if let Some((largest, _)) = counts.into_iter().max_by_key(|(_, count)| *count) {
+            self.ranges.retain(|(family, _), _| *family != largest);
+        }
+    }
+
     fn insert_range(&mut self, family: Family, start: &[u8], end: &[u8]) {
         let mut start = start.to_vec();
         let mut end = end.to_vec();
@@ -104,7 +133,15 @@ impl EmptyRanges {
         for at in merged {
             end = self.ranges.remove(&at).unwrap_or_default().max(end);
         }
-        if start < end && self.ranges.len() < MAX_RANGES {
+        self.insert_disjoint(family, start, end);
+    }
+
+    /// Adds a range that neither overlaps nor touches a cached one.
+    fn insert_disjoint(&mut self, family: Family, start: Vec<u8>, end: Vec<u8>) {
+        if start < end {
+            if self.ranges.len() >= MAX_RANGES {
+                self.evict();
+            }
             self.ranges.insert((family, start), end);
         }
     }
@@ -119,9 +156,7 @@ impl EmptyRanges {
         };
         self.ranges.remove(&(family, start.clone()));
         self.insert_range(family, &successor(key), &end);
-        if start.as_slice() < key && self.ranges.len() < MAX_RANGES {
-            self.ranges.insert((family, start), key.to_vec());
-        }
+        self.insert_disjoint(family, start, key.to_vec());
     }
 
     /// Records that `key` was deleted, by joining it to the adjacent key ranges that are known to
@@ -164,7 +199,7 @@ impl KvEngine for GapCachingEngine {
         scan: Scan<'_>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
-        if !is_high_churn(family) || scan.direction == Direction::Backward || scan.is_empty() {
+        if !is_tracked(family) || scan.direction == Direction::Backward || scan.is_empty() {
             return self.inner.scan(family, scan, visit);
         }
         let (writes, start) = {
@@ -187,7 +222,9 @@ impl KvEngine for GapCachingEngine {
         }
         let first = match (first, scan.end) {
             (Some(first), _) => first,
-            (None, Some(end)) if start.as_slice() < end => self.next_key(family, end)?,
+            // A sync is about to fill most empty directories, and each entry would split the range.
+            (None, _) if !is_high_churn(family) => return Ok(()),
+            (None, Some(end)) if start.as_slice() < end => self.gap_end(family, end)?,
             (None, Some(_)) => return Ok(()),
             (None, None) => END_KEY.to_vec(),
         };
@@ -203,7 +240,7 @@ impl KvEngine for GapCachingEngine {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
-        let tracked_ops = batch.ops().iter().filter(|op| is_high_churn(op.family()));
+        let tracked_ops = batch.ops().iter().filter(|op| is_tracked(op.family()));
         let tracked_ops: Vec<Op> = tracked_ops.cloned().collect();
         {
             let mut empty_ranges = self.empty_ranges.lock();
@@ -284,19 +321,47 @@ mod tests {
         ]
     }
 
+    #[test]
+    fn a_column_family_that_fills_the_cache_does_not_displace_the_others() {
+        let mut cache = EmptyRanges::default();
+        cache.insert_range(Family::Effects, b"", END_KEY);
+        for number in 0..2 * MAX_RANGES {
+            let key = number.to_be_bytes();
+            cache.insert_range(Family::Jobs, &key, &successor(&key));
+            cache.on_put(Family::Effects, &key);
+            assert!(cache.ranges.len() <= MAX_RANGES);
+            cache.on_delete(Family::Effects, &key);
+            assert_eq!(cache.skip_gap(Family::Effects, b""), END_KEY, "{number}");
+        }
+    }
+
+    #[test]
+    fn the_search_for_the_end_of_a_gap_stops_at_a_cached_range() {
+        let gaps = GapCachingEngine::new(Arc::new(MemEngine::new(EngineKind::State)));
+        gaps.scan_to_vec(Family::Jobs, Scan::range(b"m", None))
+            .unwrap();
+        assert_eq!(gaps.gap_end(Family::Jobs, b"a").unwrap(), b"m");
+        assert_eq!(gaps.gap_end(Family::Effects, b"a").unwrap(), END_KEY);
+    }
+
     proptest! {
         /// Compares scans with those of the wrapped engine, and checks that no range cached as
         /// empty contains a key.
         #[test]
-        fn scans_match_the_underlying_engine(steps in prop::collection::vec(step(), 1..60)) {
+        fn scans_match_the_underlying_engine(
+            steps in prop::collection::vec(
+                (prop_oneof![Just(Family::Dentries), Just(Family::Jobs)], step()),
+                1..120,
+            ),
+        ) {
             let plain = Arc::new(MemEngine::new(EngineKind::State));
             let gaps = GapCachingEngine::new(Arc::<MemEngine>::clone(&plain));
-            for step in steps {
+            for (family, step) in steps {
                 match step {
                     Step::Write(changes) => {
                         let mut batch = Batch::new();
                         for (key, present) in changes {
-                            batch.set(Family::Jobs, vec![key], present.then(Vec::new));
+                            batch.set(family, vec![key], present.then(Vec::new));
                         }
                         gaps.write(batch, Durability::Buffered).unwrap();
                     }
@@ -305,8 +370,8 @@ mod tests {
                         let end = end.map(|end| [end]);
                         let end = end.as_ref().map(|end| &end[..]);
                         let scan = Scan::range(&start, end).limit(limit);
-                        let found = gaps.scan_to_vec(Family::Jobs, scan).unwrap();
-                        prop_assert_eq!(found, plain.scan_to_vec(Family::Jobs, scan).unwrap());
+                        let found = gaps.scan_to_vec(family, scan).unwrap();
+                        prop_assert_eq!(found, plain.scan_to_vec(family, scan).unwrap());
                     }
                 }
                 for ((family, start), end) in &gaps.empty_ranges.lock().ranges {

@@ -91,6 +91,20 @@ fn p4_tree_removal_cost_is_linear_in_the_number_of_objects() {
     });
 }
 
+/// The S3 endpoint checks after each `DeleteObject` whether the directory has become empty.
+#[test]
+fn removed_entries_do_not_slow_down_finding_the_first_entry() {
+    assert_linear_cost(|files| {
+        let (mut world, reads) = mounted(files);
+        for index in 0..files / 10 {
+            world.run_unchecked(&format!("c1 rm /data/d/f{index:06}"));
+            let first = world.run_unchecked("ls /data/d limit=1");
+            assert!(first.contains(&format!("f{:06}", index + 1)), "{first}");
+        }
+        reads.take()
+    });
+}
+
 /// Asserts that the scripted command `line` reads about as many keys after 1,500 calls of `churn`
 /// as after 10.
 fn assert_cost_unaffected(line: &str, churn: impl Fn(&mut World, usize)) {
