@@ -11,7 +11,7 @@
 //! for its first entry has to step over all entries that were deleted before.
 //!
 //! There is at most one empty range between two keys, so there are hardly more ranges than keys. A
-//! full cache evicts all ranges of the column family that has the most.
+//! full cache evicts all ranges of the column family that uses the most memory.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -24,23 +24,21 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// Maximum number of key ranges that are cached as known to be empty, which amounts to a few MiB.
-const MAX_RANGES: usize = 1 << 15;
+/// The memory limit of the cached ranges, in bytes. A limit on their number would not suffice,
+/// because a range can start at a client's cursor.
+const MAX_BYTES: usize = 4 << 20;
+/// The approximate memory of a cached range without its keys, in bytes.
+const RANGE_OVERHEAD: usize = 128;
 /// A key greater than every key in the tracked column families, whose keys all start with a small
 /// tag byte or an inode ID.
 const END_KEY: &[u8] = &[0xff];
 
-/// Returns whether `family` holds short-lived records and therefore accumulates tombstones.
-const fn is_high_churn(family: Family) -> bool {
+/// Returns whether scans of `family` meet many tombstones, so that its empty ranges are cached.
+const fn is_tracked(family: Family) -> bool {
     matches!(
         family,
-        Family::Intents | Family::Effects | Family::Sessions | Family::Jobs
+        Family::Dentries | Family::Intents | Family::Effects | Family::Sessions | Family::Jobs
     )
-}
-
-/// Returns whether the empty ranges of `family` are cached.
-const fn is_tracked(family: Family) -> bool {
-    is_high_churn(family) || matches!(family, Family::Dentries)
 }
 
 /// Wraps an engine and skips known empty key ranges when scanning.
@@ -78,6 +76,8 @@ impl GapCachingEngine {
 struct EmptyRanges {
     /// Maps the column family and inclusive start of each empty range to its exclusive end.
     ranges: BTreeMap<(Family, Vec<u8>), Vec<u8>>,
+    /// The sum of [`range_bytes`] over `ranges`.
+    bytes: usize,
     /// A sequence counter that is incremented before and after each write, so it is odd during one.
     writes: u64,
 }
@@ -105,16 +105,24 @@ impl EmptyRanges {
         }
     }
 
-    /// Evicts the ranges of the column family that has the most. Every new key splits a range, so
-    /// one family can fill the cache with ranges that no scan needs.
+    /// Evicts the ranges of the column family that uses the most memory. Every new key splits a
+    /// range, so one family can fill the cache with ranges that no scan needs.
     fn evict(&mut self) {
-        let mut counts = BTreeMap::<Family, usize>::new();
-        for (family, _) in self.ranges.keys() {
-            *counts.entry(*family).or_default() += 1;
+        let mut usage = BTreeMap::<Family, usize>::new();
+        for ((family, start), end) in &self.ranges {
+            *usage.entry(*family).or_default() += range_bytes(start, end);
         }
-        if let Some((largest, _)) = counts.into_iter().max_by_key(|(_, count)| *count) {
+        if let Some((largest, bytes)) = usage.into_iter().max_by_key(|(_, bytes)| *bytes) {
             self.ranges.retain(|(family, _), _| *family != largest);
+            self.bytes -= bytes;
         }
+    }
+
+    /// Removes the range that starts at `at`, and returns its end.
+    fn remove(&mut self, at: &(Family, Vec<u8>)) -> Option<Vec<u8>> {
+        let ((_, start), end) = self.ranges.remove_entry(at)?;
+        self.bytes -= range_bytes(&start, &end);
+        Some(end)
     }
 
     fn insert_range(&mut self, family: Family, start: &[u8], end: &[u8]) {
@@ -131,7 +139,7 @@ impl EmptyRanges {
             .map(|(at, _)| at.clone())
             .collect();
         for at in merged {
-            end = self.ranges.remove(&at).unwrap_or_default().max(end);
+            end = self.remove(&at).unwrap_or_default().max(end);
         }
         self.insert_disjoint(family, start, end);
     }
@@ -139,10 +147,11 @@ impl EmptyRanges {
     /// Adds a range that neither overlaps nor touches a cached one.
     fn insert_disjoint(&mut self, family: Family, start: Vec<u8>, end: Vec<u8>) {
         if start < end {
-            if self.ranges.len() >= MAX_RANGES {
-                self.evict();
-            }
+            self.bytes += range_bytes(&start, &end);
             self.ranges.insert((family, start), end);
+        }
+        if self.bytes > MAX_BYTES {
+            self.evict();
         }
     }
 
@@ -154,7 +163,7 @@ impl EmptyRanges {
         else {
             return;
         };
-        self.ranges.remove(&(family, start.clone()));
+        self.remove(&(family, start.clone()));
         self.insert_range(family, &successor(key), &end);
         self.insert_disjoint(family, start, key.to_vec());
     }
@@ -168,6 +177,11 @@ impl EmptyRanges {
             self.insert_range(family, key, &next);
         }
     }
+}
+
+/// Returns the approximate memory of a cached range, in bytes.
+fn range_bytes(start: &[u8], end: &[u8]) -> usize {
+    RANGE_OVERHEAD + start.len() + end.len()
 }
 
 /// Returns the smallest key greater than `key`.
@@ -222,8 +236,8 @@ impl KvEngine for GapCachingEngine {
         }
         let first = match (first, scan.end) {
             (Some(first), _) => first,
-            // A sync is about to fill most empty directories, and each entry would split the range.
-            (None, _) if !is_high_churn(family) => return Ok(()),
+            // Listing one directory must not step over the tombstones of the next.
+            (None, Some(end)) if family == Family::Dentries => end.to_vec(),
             (None, Some(end)) if start.as_slice() < end => self.gap_end(family, end)?,
             (None, Some(_)) => return Ok(()),
             (None, None) => END_KEY.to_vec(),
@@ -325,11 +339,11 @@ mod tests {
     fn a_column_family_that_fills_the_cache_does_not_displace_the_others() {
         let mut cache = EmptyRanges::default();
         cache.insert_range(Family::Effects, b"", END_KEY);
-        for number in 0..2 * MAX_RANGES {
+        for number in 0..2 * MAX_BYTES / RANGE_OVERHEAD {
             let key = number.to_be_bytes();
             cache.insert_range(Family::Jobs, &key, &successor(&key));
             cache.on_put(Family::Effects, &key);
-            assert!(cache.ranges.len() <= MAX_RANGES);
+            assert!(cache.bytes <= MAX_BYTES);
             cache.on_delete(Family::Effects, &key);
             assert_eq!(cache.skip_gap(Family::Effects, b""), END_KEY, "{number}");
         }
@@ -342,6 +356,23 @@ mod tests {
             .unwrap();
         assert_eq!(gaps.gap_end(Family::Jobs, b"a").unwrap(), b"m");
         assert_eq!(gaps.gap_end(Family::Effects, b"a").unwrap(), END_KEY);
+    }
+
+    /// A client chooses the cursor at which a listing starts.
+    #[test]
+    fn long_cursors_do_not_enlarge_the_cache() {
+        let gaps = GapCachingEngine::new(Arc::new(MemEngine::new(EngineKind::State)));
+        for name in 0..250 {
+            let mut batch = Batch::new();
+            batch.put(Family::Dentries, vec![name + 1], "");
+            gaps.write(batch, Durability::Buffered).unwrap();
+            let cursor = vec![name; 64 << 10];
+            let scan = Scan::range(&cursor, None);
+            assert_eq!(gaps.scan_to_vec(Family::Dentries, scan).unwrap().len(), 1);
+        }
+        let cache = gaps.empty_ranges.lock();
+        let retained: usize = cache.ranges.keys().map(|(_, start)| start.len()).sum();
+        assert!(retained <= MAX_BYTES, "{retained} bytes");
     }
 
     proptest! {
@@ -374,7 +405,10 @@ mod tests {
                         prop_assert_eq!(found, plain.scan_to_vec(family, scan).unwrap());
                     }
                 }
-                for ((family, start), end) in &gaps.empty_ranges.lock().ranges {
+                let cache = gaps.empty_ranges.lock();
+                let sizes = cache.ranges.iter().map(|((_, start), end)| range_bytes(start, end));
+                prop_assert_eq!(cache.bytes, sizes.sum::<usize>());
+                for ((family, start), end) in &cache.ranges {
                     let held = plain.scan_to_vec(*family, Scan::range(start, Some(end))).unwrap();
                     prop_assert!(held.is_empty(), "the cached range {start:?} to {end:?} contains {held:?}");
                 }

@@ -168,6 +168,14 @@ fn completed_operations_do_not_slow_down_scans_for_pending_ones() {
 }
 
 #[test]
+fn removed_entries_do_not_slow_down_listing_an_empty_directory() {
+    assert_cost_unaffected("ls /spool limit=1", |world, index| {
+        world.run_unchecked(&format!("c1 mkdir /spool/{index} parents"));
+        world.run_unchecked(&format!("c1 rm /spool/{index} r"));
+    });
+}
+
+#[test]
 fn deleted_trees_do_not_slow_down_later_commands() {
     assert_cost_unaffected("c1 keep", |world, index| {
         world.run_unchecked(&format!("c1 mkdir /gone{index}/in parents"));
