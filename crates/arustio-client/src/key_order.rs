@@ -45,6 +45,9 @@ pub struct KeyQuery<'a> {
     pub elapsed: Duration,
     /// Whether to omit directory markers, which can take a store request to find.
     pub skip_markers: bool,
+    /// Whether the caller stops after one page, so that reading ahead in the store is likely to be
+    /// wasted.
+    pub is_paged: bool,
 }
 
 impl KeyQuery<'_> {
@@ -89,24 +92,20 @@ struct OpenDir {
 }
 
 impl OpenDir {
-    /// Opens the directory `status` for the entries whose names have the prefix in `hint` and that
-    /// are, or may contain, keys after `after`. Both are relative to the directory. Metadata that
-    /// was fresh at `started` is not synced again.
+    /// Opens the directory `status` for the entries whose names have the prefix in `options` and
+    /// that are, or may contain, keys after `after`. Both are relative to the directory. Metadata
+    /// that was fresh at `started` is not synced again.
     async fn open(
         client: Client,
         started: Instant,
         key: String,
         status: FileStatus,
-        hint: ListingHint,
+        mut options: ListOptions,
         after: String,
         skip_markers: bool,
     ) -> Result<Self> {
         let path = status.path.clone();
-        let name_prefix = hint.name_prefix.clone();
-        let mut options = ListOptions {
-            hint,
-            ..ListOptions::new()
-        };
+        let name_prefix = options.hint.name_prefix.clone();
         // A longer prefix matches no name.
         options
             .hint
@@ -134,7 +133,7 @@ impl OpenDir {
             .fuse();
         let first: Vec<_> = rest.by_ref().take(FIRST_ENTRIES).try_collect().await?;
         let marker = if may_return_marker {
-            find_marker(&client, status, first.len() < FIRST_ENTRIES).await?
+            find_marker(&client, status).await?
         } else {
             None
         };
@@ -231,7 +230,7 @@ impl<'a> KeyWalk<'a> {
                     walk.started,
                     key.to_owned(),
                     status,
-                    walk.hint(name_prefix),
+                    walk.list_options(name_prefix),
                     after,
                     query.skip_markers,
                 );
@@ -316,13 +315,19 @@ impl<'a> KeyWalk<'a> {
         Ok(())
     }
 
-    /// Returns the context of a listing of the names that start with `name_prefix`.
-    fn hint(&self, name_prefix: &str) -> ListingHint {
+    /// Returns the options for a listing of the names that start with `name_prefix`.
+    fn list_options(&self, name_prefix: &str) -> ListOptions {
         let top = self.roots.first().filter(|_| self.query.delimiter != "/");
-        ListingHint {
+        let hint = ListingHint {
             walk_depth: top.map(|top| top.path.depth()),
             name_prefix: name_prefix.to_owned(),
             ..ListingHint::default()
+        };
+        ListOptions {
+            hint,
+            // Later directories are prefetched, which helps the next page only if their syncs end.
+            on_demand: self.query.is_paged && self.finished_dirs == 0,
+            ..ListOptions::new()
         }
     }
 
@@ -365,7 +370,7 @@ impl<'a> KeyWalk<'a> {
             self.started,
             entry.key.clone(),
             entry.status.clone(),
-            self.hint(""),
+            self.list_options(""),
             after,
             self.query.skip_markers,
         );
@@ -400,7 +405,8 @@ impl<'a> KeyWalk<'a> {
 /// this, every page of a large directory would list the store from the start again. The sync
 /// continues if the request is canceled, so that a client that times out succeeds on a retry. It
 /// ends when the client is closed.
-async fn load(client: &Client, dir: &FsPath, options: ListOptions) -> Result<()> {
+async fn load(client: &Client, dir: &FsPath, mut options: ListOptions) -> Result<()> {
+    options.on_demand = false;
     let last_name = char::MAX.to_string();
     let entries = client.list(dir, options.start_after(last_name));
     let (sender, synced) = oneshot::channel();
@@ -416,16 +422,11 @@ async fn load(client: &Client, dir: &FsPath, options: ListOptions) -> Result<()>
     synced.await.unwrap_or_else(|_| Err(closed()))
 }
 
-/// Returns the status of `dir` if it has a marker. The namespace learns of a marker only at the end
-/// of a listing of the directory, and `is_listed` is whether the caller has read one to its end.
-async fn find_marker(
-    client: &Client,
-    mut dir: FileStatus,
-    is_listed: bool,
-) -> Result<Option<FileStatus>> {
+/// Returns the status of `dir` if it has a marker. The caller must have read the start of a listing
+/// of the directory, from which the namespace learns of a marker.
+async fn find_marker(client: &Client, mut dir: FileStatus) -> Result<Option<FileStatus>> {
     if dir.source.is_none() {
-        let options = StatOptions::new().refresh(!is_listed && !dir.loaded);
-        dir = client.stat(&dir.path, options).await?;
+        dir = client.stat(&dir.path, StatOptions::new()).await?;
     }
     Ok(client.has_marker(&dir).await?.then_some(dir))
 }

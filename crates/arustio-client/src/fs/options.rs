@@ -267,6 +267,8 @@ pub struct ListOptions {
     /// directory must also keep its id.
     pub guards: Vec<Guard>,
     pub(crate) hint: ListingHint,
+    /// Fetches each of the first store pages only after the consumer has read all earlier entries.
+    pub(crate) on_demand: bool,
 }
 
 setters!(ListOptions {

@@ -80,6 +80,7 @@ impl NamespaceOps {
             let mut lister = Lister {
                 start_after: options.start_after,
                 seek_in_store: options.seek_in_store,
+                on_demand: options.on_demand,
                 guards: options.guards,
                 namespace: &namespace,
                 started: Instant::now(),
@@ -136,6 +137,8 @@ struct Lister<'a> {
     start_after: Option<String>,
     /// Whether the store listing may also start there ([`ListOptions::seek_in_store`]).
     seek_in_store: bool,
+    /// See [`ListOptions::on_demand`].
+    on_demand: bool,
     /// Paths that must still resolve to given file ids. They are sent with the request for every
     /// page.
     guards: Vec<Guard>,
@@ -429,12 +432,14 @@ impl<'a> Lister<'a> {
         };
         let mut walk = DirWalk::begin(ufs_sync, target_dir, scope).await?;
         walk.ticket = lock.ticket();
+        walk.prefetches = !self.on_demand;
         if self.seek_in_store
             && let Some(name) = &self.start_after
         {
             walk.seek_after(name);
         }
         walk.next().await?;
+        walk.merge_marker().await?;
         Ok(Some((walk, lock)))
     }
 
@@ -495,6 +500,9 @@ impl<'a> Lister<'a> {
                         *done_below = below;
                     }
                     return Ok(Some(entries));
+                }
+                if self.on_demand {
+                    self.wait_for_demand().await?;
                 }
                 if walk.next().await?.is_none() {
                     break;
@@ -565,6 +573,15 @@ impl<'a> Lister<'a> {
             *after = Some(entry.name.to_owned());
         }
         Ok((page.entries, is_last))
+    }
+
+    /// Waits until the consumer has read all entries that were sent, and has asked for another.
+    async fn wait_for_demand(&self) -> Result<()> {
+        // The last of these empty batches fits into the channel only after the first was received.
+        for _ in 0..=CHANNEL_CAPACITY {
+            self.send_entries(Vec::new()).await?;
+        }
+        Ok(())
     }
 
     async fn send_entries(&self, batch: Vec<FileStatus>) -> Result<()> {

@@ -34,7 +34,7 @@ use arustio_ufs::probe::PROBE_NAME_PREFIX;
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -50,6 +50,9 @@ use crate::mounts::OpenedMount;
 
 /// The number of store pages that are prefetched.
 const PREFETCH_PAGES: usize = 2;
+/// The number of pages that a walk without prefetching fetches on demand. A caller that needs this
+/// many is likely to need the rest, so those are prefetched.
+const ON_DEMAND_PAGES: usize = 3;
 /// The maximum duration of one uninterrupted store listing. The listing uses a Raft log index, read
 /// at its start, to avoid overwriting newer namespace changes. After this duration, it reads a new
 /// index and restarts from its current key.
@@ -113,6 +116,8 @@ pub(crate) struct DirWalk<'a> {
     name_prefix: String,
     /// The number of pages after which the caller stops, so that no more are prefetched.
     pub(super) max_fetches: usize,
+    /// Whether the first [`ON_DEMAND_PAGES`] pages are prefetched too. Set it before the first page.
+    pub(crate) prefetches: bool,
     /// When the work on the last page started.
     page_started: Instant,
 }
@@ -123,25 +128,36 @@ pub(crate) struct DirWalk<'a> {
 struct Stage {
     /// Each page with the time at which it was requested.
     pages: mpsc::Receiver<(Instant, arustio_ufs::Result<ListPage>)>,
+    /// Notified when the walk needs a page.
+    demand: Arc<Notify>,
     _fetch: AbortOnDropHandle<()>,
 }
 
 impl Stage {
-    /// Starts prefetching pages, up to the first one that extends past the directory `last_dir`.
+    /// Starts fetching pages, up to the first one that extends past the directory `last_dir`.
     fn begin(
         mounted: &OpenedMount,
         options: UfsListOptions,
         last_dir: Option<UfsKey>,
         max_pages: usize,
+        prefetches: bool,
     ) -> Self {
         let mut requested_at = Instant::now();
         let mut listing = mounted.ufs.list(options);
         let (sender, pages) = mpsc::channel(PREFETCH_PAGES);
+        let demand = Arc::new(Notify::new());
+        let awaited_demand = (!prefetches).then(|| Arc::clone(&demand));
         let fetch = tokio::spawn(async move {
             let mut fetched = 0;
-            while fetched < max_pages
-                && let Some(page) = listing.next().await
-            {
+            while fetched < max_pages {
+                if let Some(demand) = &awaited_demand
+                    && fetched < ON_DEMAND_PAGES
+                {
+                    demand.notified().await;
+                }
+                let Some(page) = listing.next().await else {
+                    return;
+                };
                 fetched += usize::from(page.as_ref().is_ok_and(|page| page.key_count() > 0));
                 let end = page.as_ref().ok().and_then(|page| page.entries.last());
                 let is_past_end = end
@@ -155,6 +171,7 @@ impl Stage {
         });
         Self {
             pages,
+            demand,
             _fetch: AbortOnDropHandle::new(fetch),
         }
     }
@@ -267,6 +284,7 @@ impl<'a> DirWalk<'a> {
             scan: None,
             name_prefix: String::new(),
             max_fetches: usize::MAX,
+            prefetches: true,
             page_started: Instant::now(),
         }
     }
@@ -309,6 +327,15 @@ impl<'a> DirWalk<'a> {
             self.failed = false;
             Ok(covered)
         })
+    }
+
+    /// Records the marker of the outermost directory without waiting for the end of the walk. A marker
+    /// is the first key of its directory, so call this after the first page.
+    pub(crate) async fn merge_marker(&mut self) -> Result<()> {
+        match self.open.first_mut() {
+            Some(dir) if !dir.replaced => dir.merge_marker(self.sync).await,
+            _ => Ok(()),
+        }
     }
 
     /// Discards the prefetched pages and restarts the listing, if another client took over the sync
@@ -406,9 +433,11 @@ impl<'a> DirWalk<'a> {
                 options,
                 self.last_dir.clone(),
                 self.max_fetches,
+                self.prefetches,
             )
         };
         let stage = self.stage.get_or_insert_with(begin);
+        stage.demand.notify_one();
         let _phase = crate::telemetry::timing::store();
         let Some((requested_at, page)) = stage.pages.recv().await else {
             return Ok(None);

@@ -322,7 +322,7 @@ impl OpenDir {
     /// in the namespace, which needs the marker to delete the directory. This takes a separate
     /// update of the parent directory, because the store lists the marker inside the directory
     /// itself.
-    async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
+    pub(super) async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
         let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.target.status) else {
             return Ok(());
         };

@@ -300,6 +300,35 @@ async fn s5_paging_through_a_cold_directory_lists_the_store_a_constant_number_of
     }
 }
 
+/// Hadoop and s3fs list one or two keys to find out whether a prefix exists.
+#[tokio::test]
+async fn s5_a_first_page_does_not_read_ahead_in_the_store() {
+    let fixture = Fixture::start().await;
+    for number in 0..6000 {
+        fixture.cluster.put(&format!("large/d/f{number:04}"), "");
+    }
+    set_sync_interval(&fixture, SyncInterval::Every(Duration::from_secs(86_400))).await;
+    // A full page needs one more key, to find out whether it is the last.
+    for (max_keys, store_pages) in [(1, 1), (1000, 2)] {
+        let list = async || {
+            let request = fixture.request("GET", "/large");
+            let request = request.query("prefix", "d/").query("delimiter", "/");
+            let request = request.query("max-keys", &max_keys.to_string());
+            let keys = request.send().await.success().elements("Key");
+            assert_eq!(keys.len(), max_keys);
+        };
+        // The first request also looks up the directory.
+        list().await;
+        fixture.cluster.s3.stats().reset();
+        for _ in 0..3 {
+            list().await;
+        }
+        let stats = fixture.cluster.s3.stats().snapshot();
+        let lists = stats.requests(S3Operation::ListObjectsV2);
+        assert!(lists <= 3 * store_pages, "{max_keys} keys: {lists} LISTs");
+    }
+}
+
 #[tokio::test]
 async fn s5_the_marker_of_a_large_cold_directory_is_its_first_key() {
     let fixture = Fixture::start().await;

@@ -106,6 +106,10 @@ impl Page {
         let account = &context.account;
         let cached_reads = &context.exchange.resources.cached_reads;
         let path = names::bucket_path(bucket)?;
+        let query = KeyQuery {
+            is_paged: true,
+            ..query
+        };
         let walk = KeyWalk::start(&account.client, &path, query).await;
         let mut walk = walk.map_err(from_fs)?;
         let mut page = Self::default();
