@@ -164,7 +164,10 @@ impl EmptyRanges {
             return;
         };
         self.remove(&(family, start.clone()));
-        self.insert_range(family, &successor(key), &end);
+        // A sync adds millions of directory entries in order, and each would split the rest again.
+        if family != Family::Dentries {
+            self.insert_range(family, &successor(key), &end);
+        }
         self.insert_disjoint(family, start, key.to_vec());
     }
 
@@ -356,6 +359,16 @@ mod tests {
             .unwrap();
         assert_eq!(gaps.gap_end(Family::Jobs, b"a").unwrap(), b"m");
         assert_eq!(gaps.gap_end(Family::Effects, b"a").unwrap(), END_KEY);
+    }
+
+    #[test]
+    fn filling_an_empty_directory_adds_no_ranges() {
+        let mut cache = EmptyRanges::default();
+        cache.insert_range(Family::Dentries, b"", END_KEY);
+        for name in 0..100 {
+            cache.on_put(Family::Dentries, &[name]);
+        }
+        assert_eq!(cache.ranges.len(), 1);
     }
 
     /// A client chooses the cursor at which a listing starts.
