@@ -575,7 +575,7 @@ impl<'a> Lister<'a> {
         Ok((page.entries, is_last))
     }
 
-    /// Waits until the consumer has read all entries that were sent, and has asked for another.
+    /// Waits until the consumer has read all entries that were sent, and has requested another.
     async fn wait_for_demand(&self) -> Result<()> {
         // The last of these empty batches fits into the channel only after the first was received.
         for _ in 0..=CHANNEL_CAPACITY {
