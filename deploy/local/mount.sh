@@ -42,6 +42,8 @@ fi
 # Prints the container ID of the service $1.
 container() {
     id=$($compose ps -q "$1" 2>/dev/null | head -n 1)
+    # Compose 2 lists a stopped container only with -a, which also lists those of `compose run`.
+    [ -n "$id" ] || id=$($compose ps -a -q "$1" 2>/dev/null | head -n 1)
     [ -n "$id" ] || fail "the service $1 has no container: start it with: $compose up -d"
     echo "$id"
 }
