@@ -49,6 +49,10 @@ jobs:
           kubectl taint node kind-control-plane node-role.kubernetes.io/control-plane-
           kubectl delete storageclass standard
           echo 'ARUSTIO_KUBE_LOAD_IMAGE=kind load image-archive' >>"$GITHUB_ENV"
+      # The runner has Compose only as a Docker plugin.
+      - name: Provide the docker-compose command
+        if: inputs.full
+        run: sudo ln -sf /usr/libexec/docker/cli-plugins/docker-compose /usr/local/bin/
       - name: Run the checks as root
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run ${{ inputs.full && '--full' || '' }}
       - name: Make the build readable for the cache action
