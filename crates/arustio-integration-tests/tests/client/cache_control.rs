@@ -272,10 +272,6 @@ async fn q5_a_quota_holds_across_nodes_spares_other_mounts_and_can_be_lowered() 
         set_quota(&fs, "/team", quota).await;
         eventually(async || {
             let used = cached(&fs, "/team").await;
-            // A quota is an upper bound, and one scan on a busy machine can end below it.
-            if quota == 8 * MIB && used < quota - quota / 20 {
-                load(&fs, "/team/scan").await;
-            }
             (used.abs_diff(quota) <= quota / 20)
                 .then_some(())
                 .ok_or(format!("{used} bytes are cached with a quota of {quota}"))
