@@ -4,6 +4,9 @@
 //! with a quota has a *ledger* of its cached blocks, with its own eviction order. A write first
 //! removes enough of the mount's own blocks.
 //!
+//! An evicted block leaves its ledger before it leaves the tiers. It cannot reenter the ledger in
+//! between, because another block would then be evicted for bytes that are about to be freed.
+//!
 //! The tiers also evict and recover blocks without notifying this layer.
 //! [`QuotaStore::enforce`] corrects the ledgers for that.
 //!
@@ -12,7 +15,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +25,7 @@ use arustio_types::{BlockKey, BlockSelector, EvictionHint, MountId};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::coop::consume_budget;
 use tokio_util::task::TaskTracker;
 
@@ -52,6 +56,8 @@ pub struct QuotaStore {
     evictions: Counter,
     evicted_bytes: Counter,
     removals: TaskTracker,
+    /// The blocks of the [`Eviction`]s in flight. They are added under the lock of `state`.
+    evicting: watch::Sender<HashSet<BlockKey>>,
 }
 
 /// A mount's quota on one node, and how much of it is in use.
@@ -90,6 +96,22 @@ struct Entry {
 /// Blocks that have left a ledger and must be removed from the tiers, with their sizes in bytes.
 type Victims = Vec<(BlockKey, u64)>;
 
+/// A guard that lists `victims` in [`QuotaStore::evicting`] until it is dropped.
+struct Eviction {
+    victims: Victims,
+    evicting: watch::Sender<HashSet<BlockKey>>,
+}
+
+impl Drop for Eviction {
+    fn drop(&mut self) {
+        self.evicting.send_modify(|keys| {
+            for (key, _) in &self.victims {
+                keys.remove(key);
+            }
+        });
+    }
+}
+
 impl QuotaStore {
     /// Wraps `tiers`, without any quotas. `pinned` has the contents that `tiers` protects.
     pub fn new(tiers: Arc<dyn BlockStore>, pinned: PinnedContents) -> Self {
@@ -103,6 +125,7 @@ impl QuotaStore {
             evictions: Counter::default(),
             evicted_bytes: Counter::default(),
             removals: TaskTracker::new(),
+            evicting: watch::Sender::default(),
         }
     }
 
@@ -220,6 +243,27 @@ impl QuotaStore {
         self.state.lock().ledgers.get_mut(&mount).map(access)
     }
 
+    /// Waits until the block is not being evicted, and then calls `access` with its ledger. Returns
+    /// `None` if its mount has no quota. Cancel safe.
+    async fn after_eviction<T>(
+        &self,
+        key: BlockKey,
+        access: impl Fn(&mut Ledger) -> T,
+    ) -> Option<T> {
+        loop {
+            let attempt = |ledger: &mut Ledger| (!self.is_evicting(key)).then(|| access(ledger));
+            if let Some(result) = self.with_ledger(key.content.mount(), attempt)? {
+                return Some(result);
+            }
+            let mut evicting = self.evicting.subscribe();
+            let _ = evicting.wait_for(|keys| !keys.contains(&key)).await;
+        }
+    }
+
+    fn is_evicting(&self, key: BlockKey) -> bool {
+        self.evicting.borrow().contains(&key)
+    }
+
     /// Records a use of the block, unless another thread holds the lock. The eviction order
     /// tolerates a lost use, and reads of all mounts would otherwise wait for each other.
     fn record_read(&self, key: BlockKey, range: &Range<u64>) {
@@ -237,34 +281,61 @@ impl QuotaStore {
 
     /// Sets the block's size in its ledger to what the tiers hold.
     async fn recount(&self, key: BlockKey) {
-        let presence = self.tiers.contains(key).await.ok().flatten();
-        let bytes = presence.map_or(0, |presence| presence.present);
-        self.with_ledger(key.content.mount(), |ledger| ledger.set_bytes(key, bytes));
+        let is_counted = |ledger: &mut Ledger| ledger.bytes(key) > 0;
+        while let Some(was_counted) = self.after_eviction(key, is_counted).await {
+            let presence = self.tiers.contains(key).await.ok().flatten();
+            let bytes = presence.map_or(0, |presence| presence.present);
+            let is_outdated = self.with_ledger(key.content.mount(), |ledger| {
+                let was_evicted = self.is_evicting(key) || (was_counted && !is_counted(ledger));
+                if !was_evicted {
+                    ledger.set_bytes(key, bytes);
+                }
+                was_evicted
+            });
+            if is_outdated != Some(true) {
+                return;
+            }
+        }
     }
 
     /// Evicts one batch of blocks if `mount` exceeds its quota. Returns whether it evicted any.
     async fn evict_excess(&self, mount: MountId) -> bool {
-        let select = |ledger: &mut Ledger| ledger.shrink_to(ledger.quota, EVICTION_BATCH_BLOCKS);
-        let victims = self.with_ledger(mount, select).unwrap_or_default();
-        let has_victims = !victims.is_empty();
-        self.evict(victims).await;
-        has_victims
+        let select = |ledger: &mut Ledger| {
+            self.begin_eviction(ledger.shrink_to(ledger.quota, EVICTION_BATCH_BLOCKS))
+        };
+        let Some(eviction) = self.with_ledger(mount, select).flatten() else {
+            return false;
+        };
+        self.evict(eviction).await;
+        true
     }
 
-    async fn evict(&self, victims: Victims) {
+    /// Marks `victims` as being evicted, or returns `None` if there are none. The caller must still
+    /// hold the lock under which they left their ledger.
+    fn begin_eviction(&self, victims: Victims) -> Option<Eviction> {
         if victims.is_empty() {
-            return;
+            return None;
         }
-        self.evictions.add(victims.len() as u64);
+        self.evicting
+            .send_modify(|keys| keys.extend(victims.iter().map(|(key, _)| *key)));
+        Some(Eviction {
+            victims,
+            evicting: self.evicting.clone(),
+        })
+    }
+
+    async fn evict(&self, eviction: Eviction) {
+        self.evictions.add(eviction.victims.len() as u64);
         self.evicted_bytes
-            .add(victims.iter().map(|(_, bytes)| bytes).sum());
+            .add(eviction.victims.iter().map(|(_, bytes)| bytes).sum());
         let tiers = Arc::clone(&self.tiers);
         // A task completes the removals even if the caller is canceled. A block that cannot be
         // removed returns to its ledger with the next recount.
         let removals = self.removals.spawn(async move {
-            for (key, _) in victims {
-                let _ = tiers.remove(BlockSelector::Block(key)).await;
+            for (key, _) in &eviction.victims {
+                let _ = tiers.remove(BlockSelector::Block(*key)).await;
             }
+            drop(eviction);
         });
         let _ = removals.await;
     }
@@ -375,13 +446,19 @@ impl BlockStore for QuotaStore {
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
         let key = write.key;
         let mount = write.key.content.mount();
-        let Some(reserved) = self.with_ledger(mount, |ledger| ledger.reserve(&write)) else {
+        let reserve = |ledger: &mut Ledger| {
+            let victims = ledger.reserve(&write)?;
+            Some(self.begin_eviction(victims))
+        };
+        let Some(reserved) = self.after_eviction(key, reserve).await else {
             return self.tiers.write(write).await;
         };
-        let Some(victims) = reserved else {
+        let Some(eviction) = reserved else {
             return Ok(WriteOutcome::Rejected(WriteRejection::NoSpace));
         };
-        self.evict(victims).await;
+        if let Some(eviction) = eviction {
+            self.evict(eviction).await;
+        }
         let outcome = self.tiers.write(write).await;
         // The write may have stored less, or another write may have evicted its reservation.
         self.recount(key).await;

@@ -1,14 +1,21 @@
 //! Tests of quotas and protected blocks, with and without a disk tier.
 
+mod slow_tier;
+
+use std::time::Duration;
+
 use arustio_types::cluster::{ClusterView, DataEndpoints, NodeInfo};
 use arustio_types::{BlockSize, ContentId, NodeId, SystemClock, placement};
+use tokio::time::timeout;
 
+use self::slow_tier::SlowTier;
 use super::*;
 use crate::testing::{MemDisk, config, conformance, content_bytes};
 use crate::{DiskTier, MemoryTier, TieredStore};
 
 const BLOCK: u64 = 64 << 10;
 const CAPACITY_BLOCKS: u64 = 40;
+const SECOND: Duration = Duration::from_secs(1);
 const LIMITED: MountId = MountId::new(1);
 const OTHER: MountId = MountId::new(2);
 
@@ -276,4 +283,60 @@ async fn a_read_does_not_wait_for_the_lock_of_the_ledgers() {
     };
     let _ledgers = store.state.lock();
     assert!(store.try_read_memory(key, 0..BLOCK).is_some());
+}
+
+/// Returns a store whose quota has room for one block.
+async fn slow_store(removal_delay: Duration, lookup_delay: Duration) -> QuotaStore {
+    let tier = SlowTier {
+        memory: MemoryTier::new(&config(CAPACITY_BLOCKS * BLOCK, 0).memory),
+        removal_delay,
+        lookup_delay,
+    };
+    let store = QuotaStore::new(Arc::new(tier), PinnedContents::default());
+    set_quota(&store, 1).await;
+    store
+}
+
+/// Asserts that one block is cached and counted, after exactly `evictions` evictions.
+async fn assert_full(store: &QuotaStore, evictions: u64) {
+    assert_eq!(cached_blocks(store, content(LIMITED, 1)).await, 1);
+    assert_eq!(store.quota_usage()[0].used, BLOCK);
+    assert_eq!(store.evictions.get(), evictions);
+    assert!(store.evicting.borrow().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn q5_enforcing_does_not_count_a_block_that_is_being_evicted() {
+    let file = content(LIMITED, 1);
+    let store = slow_store(SECOND, Duration::ZERO).await;
+    write(&store, file, 0).await;
+    tokio::join!(write(&store, file, 1), store.enforce());
+    assert_full(&store, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn q5_a_write_does_not_count_its_block_after_another_has_evicted_it() {
+    let file = content(LIMITED, 1);
+    // The removal ends after the first write's lookup, and then during it.
+    for (removal_delay, lookup_delay) in [(2 * SECOND, SECOND), (SECOND, 2 * SECOND)] {
+        let store = slow_store(removal_delay, lookup_delay).await;
+        tokio::join!(write(&store, file, 0), write(&store, file, 1));
+        assert_full(&store, 1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn q5_an_abandoned_write_does_not_block_writes_of_the_block_that_it_evicts() {
+    let file = content(LIMITED, 1);
+    for is_dropped in [false, true] {
+        let store = slow_store(2 * SECOND, Duration::ZERO).await;
+        write(&store, file, 0).await;
+        let mut abandoned = Box::pin(write(&store, file, 1));
+        assert!(timeout(SECOND, &mut abandoned).await.is_err());
+        if is_dropped {
+            drop(abandoned);
+        }
+        timeout(60 * SECOND, write(&store, file, 0)).await.unwrap();
+        assert_full(&store, 2).await;
+    }
 }
