@@ -96,7 +96,8 @@ struct Entry {
 /// Blocks that have left a ledger and must be removed from the tiers, with their sizes in bytes.
 type Victims = Vec<(BlockKey, u64)>;
 
-/// A guard that lists `victims` in [`QuotaStore::evicting`] until it is dropped.
+/// The victims that an eviction has yet to remove. Dropping this releases them from
+/// [`QuotaStore::evicting`], so that no write waits for a task that has panicked.
 struct Eviction {
     victims: Victims,
     evicting: watch::Sender<HashSet<BlockKey>>,
@@ -324,7 +325,7 @@ impl QuotaStore {
         })
     }
 
-    async fn evict(&self, eviction: Eviction) {
+    async fn evict(&self, mut eviction: Eviction) {
         self.evictions.add(eviction.victims.len() as u64);
         self.evicted_bytes
             .add(eviction.victims.iter().map(|(_, bytes)| bytes).sum());
@@ -332,10 +333,11 @@ impl QuotaStore {
         // A task completes the removals even if the caller is canceled. A block that cannot be
         // removed returns to its ledger with the next recount.
         let removals = self.removals.spawn(async move {
-            for (key, _) in &eviction.victims {
-                let _ = tiers.remove(BlockSelector::Block(*key)).await;
+            while let Some(&(key, _)) = eviction.victims.last() {
+                let _ = tiers.remove(BlockSelector::Block(key)).await;
+                eviction.victims.pop();
+                eviction.evicting.send_if_modified(|keys| keys.remove(&key));
             }
-            drop(eviction);
         });
         let _ = removals.await;
     }

@@ -340,3 +340,19 @@ async fn q5_an_abandoned_write_does_not_block_writes_of_the_block_that_it_evicts
         assert_full(&store, 2).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn q5_a_write_does_not_wait_for_the_other_blocks_of_an_eviction() {
+    let file = content(LIMITED, 1);
+    let store = slow_store(2 * SECOND, Duration::ZERO).await;
+    set_quota(&store, 20).await;
+    load(&store, file, 20).await;
+    // The first removal ends after 2 s, and the last one after 38 s.
+    assert!(timeout(3 * SECOND, set_quota(&store, 1)).await.is_err());
+    let cached = store.scan(None, usize::MAX).await.unwrap();
+    let is_removed = |index: &u64| cached.iter().all(|block| block.key.index != *index);
+    let removed = (0..20).find(is_removed).unwrap();
+    timeout(3 * SECOND, write(&store, file, removed))
+        .await
+        .unwrap();
+}
