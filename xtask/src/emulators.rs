@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_fixtures_start_the_versions_that_are_installed() {
-        let fixtures = include_str!("../../crates/arustio-testkit/src/emulators.rs");
+        let fixtures = include_str!("../../crates/dev/testkit/src/emulators.rs");
         for emulator in &EMULATORS {
             let name = emulator.name;
             let version = emulator.version;
@@ -169,7 +169,7 @@ mod tests {
             assert!(fixtures.contains(&path), "{path}");
         }
         let fixtures =
-            include_str!("../../crates/arustio-integration-tests/tests/stores/s3_servers.rs");
+            include_str!("../../crates/dev/integration-tests/tests/stores/s3_servers.rs");
         for server in [SEAWEEDFS, GARAGE] {
             let path = format!(
                 "\"{}-{}/bin/{}\"",

@@ -192,7 +192,7 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
 /// Runs the soak test on the binaries that `cargo xtask dist` packages, or on those in `--bin-dir`.
 fn soak(mut args: Forwarded) -> Result<()> {
     let harness = Cmd::new(build::example(CHAOS, Profile::Dev)?);
-    let dirs = Dirs::of("crates/arustio-devtools", "soak")?;
+    let dirs = Dirs::of("crates/dev/devtools", "soak")?;
     let tools = Environment::with_programs(&dirs, "tools", SOAK_PACKAGES)?;
     let profile = args.take_profile(Profile::Release)?;
     let bin_dir = match (args.take("--bin-dir")?, profile) {

@@ -11,7 +11,7 @@ use crate::environment::{Dirs, Environment};
 use crate::setup;
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/console-browser";
+const SUITE_DIR: &str = "crates/dev/integration-tests/console-browser";
 
 /// Test the web console in headless Chromium, and save screenshots.
 #[derive(Debug, Args)]

@@ -16,7 +16,7 @@ use crate::setup::{self, Need};
 use crate::shell::Cmd;
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/differential";
+const SUITE_DIR: &str = "crates/dev/integration-tests/differential";
 /// The control. Its version is pinned, because the generated calls avoid its departures from S3.
 const MINIO_PACKAGE: &str = "minio-server=2025.01.20.14.49.07";
 

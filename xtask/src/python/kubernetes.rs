@@ -18,7 +18,7 @@ use crate::environment::{Dirs, Environment};
 use crate::shell::{Cmd, Exit, is_root};
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/kubernetes";
+const SUITE_DIR: &str = "crates/dev/integration-tests/kubernetes";
 
 /// Test the Helm chart and the CSI driver on a Kubernetes cluster.
 #[derive(Debug, Args)]

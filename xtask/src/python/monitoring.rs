@@ -16,7 +16,7 @@ use crate::shell::{Exit, find_program};
 use crate::{apt, workspace};
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/monitoring";
+const SUITE_DIR: &str = "crates/dev/integration-tests/monitoring";
 /// The programs that the suite runs. These are also the names of their packages, except that Debian
 /// 12 has both in the first.
 const PROMETHEUS_PROGRAMS: [&str; 2] = ["prometheus", "promtool"];

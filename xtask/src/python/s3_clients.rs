@@ -14,7 +14,7 @@ use crate::shell::Cmd;
 use crate::workspace;
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/s3-clients";
+const SUITE_DIR: &str = "crates/dev/integration-tests/s3-clients";
 const BENCHMARK: &str = "benches/python/s3_endpoint.py";
 /// The clients that are not on PyPI. DuckDB is, but it would download its S3 extension at run time.
 const CLIENT_PACKAGES: &str =

@@ -11,7 +11,7 @@ use crate::build::{Binaries, CLUSTER_PROGRAMS};
 use crate::environment::{Dirs, Environment};
 
 /// The directory of the pytest suite, relative to the workspace root.
-const SUITE_DIR: &str = "crates/arustio-integration-tests/two-mounts";
+const SUITE_DIR: &str = "crates/dev/integration-tests/two-mounts";
 
 /// Test filelock, a Hugging Face cache, Delta Lake, Lance and Zarr from two FUSE mounts.
 #[derive(Debug, Args)]

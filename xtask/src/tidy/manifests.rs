@@ -15,10 +15,10 @@ const INHERITED: [&str; 4] = ["version", "edition", "license", "rust-version"];
 const OWN_LINTS: [&str; 8] = [
     "benches/Cargo.toml",
     "crates/arustio-cli/Cargo.toml",
-    "crates/arustio-devtools/Cargo.toml",
-    "crates/arustio-fake-s3/Cargo.toml",
-    "crates/arustio-integration-tests/Cargo.toml",
-    "crates/arustio-testkit/Cargo.toml",
+    "crates/dev/devtools/Cargo.toml",
+    "crates/dev/fake-s3/Cargo.toml",
+    "crates/dev/integration-tests/Cargo.toml",
+    "crates/dev/testkit/Cargo.toml",
     "examples/Cargo.toml",
     "xtask/Cargo.toml",
 ];

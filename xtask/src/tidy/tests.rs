@@ -84,7 +84,7 @@ fn a_public_trait_of_a_library_states_its_contract() {
     let files = [
         ("crates/arustio-ufs/src/good.rs", good),
         ("crates/arustio-ufs/src/bad.rs", bad),
-        ("crates/arustio-testkit/src/bad.rs", bad),
+        ("crates/dev/testkit/src/bad.rs", bad),
     ];
     check(
         files::contracts,
