@@ -1,7 +1,7 @@
-//! Generates the tables, charts and headline numbers of the documents from the recorded results.
+//! Generates the tables and charts of the documents from the recorded results.
 //!
 //! A section replaces the text between `<!-- results: NAME -->` and `<!-- end -->`. Each published
-//! benchmark has one, which [`sections`] renders.
+//! benchmark has one, which [`sections`] renders. All prose is edited by hand.
 
 mod format;
 mod sections;
@@ -13,11 +13,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 
 use self::format::table;
-use self::sections::{SECTIONS, Section};
+use self::sections::{LOSS_COLUMNS, SECTIONS, Section};
 use crate::results::Results;
 use crate::{files, workspace};
 
-const PAGES: [&str; 3] = ["README.md", "docs/performance.md", "docs/scale.md"];
+const PAGES: [&str; 2] = ["docs/performance.md", "docs/scale.md"];
 const CHARTS: &str = "docs/charts";
 const SECTION_START: &str = "<!-- results: ";
 const SECTION_END: &str = "<!-- end -->";
@@ -49,10 +49,9 @@ fn generate(root: &Path, results: Option<&Results>) -> Result<BTreeMap<String, S
         generated.extend(section.chart.map(|it| (format!("{CHARTS}/{name}.svg"), it)));
         losses.extend(section.losses);
     }
-    texts.insert("losses", results.map(|_| sections::losses(&losses)));
+    texts.insert("losses", results.map(|_| table(LOSS_COLUMNS, &losses)));
     texts.insert("build", results.map(describe_build));
     texts.insert("runs", results.map(list_runs));
-    texts.insert("headline", results.map_or(Ok(None), sections::headline)?);
 
     let mut all_pages = String::new();
     for path in PAGES {
@@ -86,12 +85,9 @@ fn fill(page: &str, texts: &BTreeMap<&str, Option<String>>) -> Result<String> {
 
 fn describe_build(results: &Results) -> String {
     let subject = &results.subject;
-    let commit = subject.commit.as_ref();
-    let commit = commit.map_or_else(String::new, |commit| format!(" (commit {commit})"));
-    format!(
-        "All results are from one release build of {}{commit}, on a machine with {}.\n",
-        subject.version, subject.machine
-    )
+    let commit = subject.commit.clone().unwrap_or_default();
+    let row = vec![subject.version.clone(), commit, subject.machine.clone()];
+    table("Version | Commit | Machine", &[row])
 }
 
 fn list_runs(results: &Results) -> String {

@@ -1,7 +1,5 @@
-//! Renders the result lines of each published benchmark.
-//!
-//! Every statement that depends on a measurement is computed here, including the list of the cases
-//! that Arustio loses, so that a new run cannot contradict the pages.
+//! Renders the result lines of each published benchmark as a table, and collects the cases that
+//! Arustio loses.
 
 use anyhow::Result;
 use serde_json::Value;
@@ -10,8 +8,8 @@ use super::format::{
     count, find, megabytes, number, percent, rounded, series, table, text, with_unit,
 };
 use super::svg::{self, Bar};
-use crate::results::Results;
 
+pub(super) const LOSS_COLUMNS: &str = "Case | Faster | Arustio's relative speed";
 /// A case counts as lost below this ratio of speeds. Single runs cannot resolve a smaller difference.
 const MAX_LOST_RATIO: f64 = 0.95;
 /// The interfaces of `training`, with their labels.
@@ -40,7 +38,7 @@ pub(super) struct Section {
     pub(super) text: String,
     /// An SVG document.
     pub(super) chart: Option<String>,
-    /// The rows that this section adds to [`losses`].
+    /// The cases that Arustio loses, as rows under [`LOSS_COLUMNS`].
     pub(super) losses: Vec<Vec<String>>,
 }
 
@@ -88,60 +86,13 @@ impl Section {
     }
 }
 
-/// Returns the table of the cases that Arustio loses.
-pub(super) fn losses(rows: &[Vec<String>]) -> String {
-    if rows.is_empty() {
-        return "Arustio lost none of the recorded comparisons.\n".to_owned();
-    }
-    table("Case | Faster | Arustio's relative speed", rows)
-}
-
-/// Returns the README's summary of `training`, if that has a result.
-pub(super) fn headline(results: &Results) -> Result<Option<String>> {
-    let Some(run) = results.runs.get("training") else {
-        return Ok(None);
-    };
-    let direct = find(&run.lines, &[("/workload", "direct")])?;
-    let store_rate = files_per_second(direct)?;
-    let warm = training_run(&run.lines, "warm", "fuse")?;
-    let cold = training_run(&run.lines, "cold", "fuse")?;
-    let summary = |line| {
-        let rate = files_per_second(line)?;
-        anyhow::Ok(format!(
-            "{} files per second** for {} s through the FUSE mount: {} times the store's rate, at \
-             {} of its request cost per file.",
-            count(rate),
-            count(number(line, "/params/seconds")?),
-            rounded(rate / store_rate),
-            request_cost(line)?,
-        ))
-    };
-    let param = |name| number(warm, &format!("/params/{name}")).map(count);
-    Ok(Some(format!(
-        "![Files per second from the store and through Arustio](docs/charts/training.svg)\n\n\
-         {} processes read small files in random order, each one at a time, from a bucket with {} \
-         objects and {} ms of latency. From the store itself, they read {} files per second.\n\n\
-         - **With {} of the files cached, they read {}\n\
-         - **With a cold cache, they read {}\n\n\
-         Cached epochs after the first come from the kernel's page cache. These are single runs over \
-         loopback with a simulated store, on {}.\n",
-        param("workers")?,
-        param("files")?,
-        param("store_delay_ms")?,
-        count(store_rate),
-        param("working_set")?,
-        summary(warm)?,
-        summary(cold)?,
-        results.subject.machine,
-    )))
-}
-
 fn training(lines: &[Value], section: &mut Section) -> Result<()> {
     let direct = find(lines, &[("/workload", "direct")])?;
     let mut runs = vec![("The store".to_owned(), direct)];
     for phase in ["cold", "warm"] {
         for (interface, label) in INTERFACES {
-            let line = training_run(lines, phase, interface)?;
+            let fields = [("/workload", phase), ("/params/interface", interface)];
+            let line = find(lines, &fields)?;
             runs.push((format!("{label}, {phase}"), line));
         }
     }
@@ -176,13 +127,6 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
         &rows,
     );
     Ok(())
-}
-
-fn training_run<'a>(lines: &'a [Value], phase: &str, interface: &str) -> Result<&'a Value> {
-    find(
-        lines,
-        &[("/workload", phase), ("/params/interface", interface)],
-    )
 }
 
 fn files_per_second(line: &Value) -> Result<f64> {
@@ -284,9 +228,6 @@ fn trees(lines: &[Value], section: &mut Section) -> Result<()> {
 fn metadata(lines: &[Value], section: &mut Section) -> Result<()> {
     let mut rows = Vec::new();
     for line in lines {
-        if !text(line, "/baseline/name").starts_with("etcd") {
-            continue;
-        }
         let operation = text(line, "/workload");
         let clients = count(number(line, "/params/clients")?);
         let servers = count(number(line, "/params/servers")?);
@@ -413,7 +354,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::results::{Run, Subject};
 
     #[test]
     fn a_longer_time_or_a_lower_rate_than_the_fastest_peer_is_a_loss() {
@@ -438,39 +378,5 @@ mod tests {
         assert_eq!(section.losses, expected);
         let row = "| short | 1.0 s (1,200; 3.0 MB) | 2.0 s (1,200; 3.0 MB) |";
         assert!(section.text.contains(row), "{}", section.text);
-    }
-
-    #[test]
-    fn the_headline_compares_the_mount_with_the_store_over_whole_runs() {
-        let line = |workload, interface, files_read, gets_per_file| {
-            let params = json!({
-                "interface": interface, "files_read": files_read, "seconds": 100,
-                "gets_per_file": gets_per_file, "workers": 8, "files": 9, "working_set": 5,
-                "store_delay_ms": 30,
-            });
-            json!({"workload": workload, "params": params})
-        };
-        let mut results = Results::resume(None, Subject::default()).unwrap();
-        assert_eq!(headline(&results).unwrap(), None);
-        let lines = vec![
-            line("direct", "", 20_000, 1.0),
-            line("warm", "s3", 1, 1.0),
-            line("warm", "fuse", 400_000, 0.02),
-            line("cold", "fuse", 10_000, 1.5),
-        ];
-        let run = Run {
-            lines,
-            ..Run::default()
-        };
-        results.runs.insert("training".to_owned(), run);
-        let text = headline(&results).unwrap().unwrap();
-        for expected in [
-            "they read 200 files per second.",
-            "cached, they read 4,000 files per second** for 100 s",
-            "20 times the store's rate, at 2.0% of",
-            "0.50 times the store's rate, at 150% of",
-        ] {
-            assert!(text.contains(expected), "{expected} is not in {text}");
-        }
     }
 }
