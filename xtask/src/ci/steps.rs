@@ -274,7 +274,9 @@ fn exhaustive() -> Result<()> {
 
 /// Runs each microbenchmark once, as a smoke test.
 fn benches() -> Result<()> {
-    suite::rust_tests(&[])?.words("--bench *").exec()
+    suite::rust_tests(&[])?
+        .words("--bench * --features arustio-benches/micro")
+        .exec()
 }
 
 fn kube() -> Result<()> {

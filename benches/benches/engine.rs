@@ -6,9 +6,9 @@
 
 use std::hint::black_box;
 
-use arustio_meta::engine::{Batch, Durability, EngineKind, Family, KvEngine, MemEngine, key};
-#[cfg(feature = "rocksdb")]
-use arustio_meta::engine::{RocksConfig, RocksEngine};
+use arustio_meta::engine::{
+    Batch, Durability, EngineKind, Family, KvEngine, MemEngine, RocksConfig, RocksEngine, key,
+};
 use arustio_types::{InodeId, MountId, UfsKey};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
@@ -68,7 +68,6 @@ fn write(c: &mut Criterion, name: &str, engine: &dyn KvEngine, durability: Durab
 fn engines(c: &mut Criterion) {
     let memory = MemEngine::new(EngineKind::State);
     write(c, "memory", &memory, Durability::Buffered);
-    #[cfg(feature = "rocksdb")]
     for (name, durability) in [
         ("rocksdb buffered", Durability::Buffered),
         ("rocksdb synced", Durability::Synced),

@@ -10,9 +10,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_meta::engine::{EngineKind, KvEngine, MemEngine};
-#[cfg(feature = "rocksdb")]
-use arustio_meta::engine::{RocksConfig, RocksEngine};
+use arustio_meta::engine::{EngineKind, KvEngine, MemEngine, RocksConfig, RocksEngine};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{
     FeatureLevel, LogEntry, LogPosition, ReplicatedTime, StateMachine as _,
@@ -219,14 +217,11 @@ fn bench_engine(c: &mut Criterion, name: &str, engine: Arc<dyn KvEngine>) {
 
 fn namespace(c: &mut Criterion) {
     bench_engine(c, "memory", Arc::new(MemEngine::new(EngineKind::State)));
-    #[cfg(feature = "rocksdb")]
-    {
-        let dir = tempfile::tempdir().expect("temporary directory is created");
-        let config = RocksConfig::default_for(EngineKind::State);
-        let path = dir.path().join("state");
-        let engine = RocksEngine::open(EngineKind::State, &path, config);
-        bench_engine(c, "rocksdb", Arc::new(engine.expect("a new engine opens")));
-    }
+    let dir = tempfile::tempdir().expect("temporary directory is created");
+    let config = RocksConfig::default_for(EngineKind::State);
+    let path = dir.path().join("state");
+    let engine = RocksEngine::open(EngineKind::State, &path, config);
+    bench_engine(c, "rocksdb", Arc::new(engine.expect("a new engine opens")));
 }
 
 criterion_group!(benches, namespace);
