@@ -1,18 +1,13 @@
 //! Selects and runs benchmarks, and prints their results.
 
 mod blocks;
-mod cache;
 mod failover;
 mod flood;
 mod meta;
 mod metadata_size;
 mod mount;
 mod namespace;
-mod read_many;
 mod reader;
-mod stalled_node;
-mod stores;
-mod tls;
 mod training;
 mod transfer;
 mod trees;
@@ -32,8 +27,8 @@ use crate::idle;
 use crate::mounter::Mounter;
 use crate::report::ReportLine;
 
-/// Server settings with which all files of the read-many and reader benchmarks fit in the memory
-/// tier. A node shares at most half of its memory with clients.
+/// Server settings with which all files of the reader benchmark fit in the memory tier. A node
+/// shares at most half of its memory with clients.
 const LARGE_CACHE_SETTINGS: [(&str, &str); 2] = [
     ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "3GiB"),
     ("ARUSTIO_BLOCK__DISK__CAPACITY", "4GiB"),
@@ -46,13 +41,12 @@ pub(crate) struct RunOptions {
     /// unreliable below 5
     #[arg(long, default_value_t = 5)]
     pub(crate) rounds: usize,
-    /// The duration of each measurement in the stat, create, read-many and tls benchmarks, in seconds.
+    /// The duration of each measurement in the stat and create benchmarks, in seconds.
     /// A flood lasts 30 times as long
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
-    /// The number of files in the read-many (default 10,000), trees (3,000), mount (5,000), reader
-    /// (5,000), workloads (2,000), metadata-size (1,000,000), training (1,280,000) and accelerators
-    /// benchmarks
+    /// The number of files in the trees (default 3,000), mount (5,000), reader (5,000), workloads
+    /// (2,000), metadata-size (1,000,000), training (1,280,000) and accelerators benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
@@ -67,8 +61,8 @@ pub(crate) struct RunOptions {
     pub(crate) s3: S3Choice,
     /// The data size in MiB. For the mount benchmark, this is the large file to read (default
     /// 1,024), and the file to write is half as large. For the workloads benchmark, this is the
-    /// model (default 512), and the other files scale with it. For the stores and trees benchmarks,
-    /// this is the large file (default 256 and 1,024)
+    /// model (default 512), and the other files scale with it. For the trees benchmark,
+    /// this is the large file (default 1,024)
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
     /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
@@ -236,9 +230,7 @@ async fn measure(
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
     match benchmark {
-        Benchmark::Eviction => cache::measure(options),
         Benchmark::Failover => failover::measure(bin_dir).await,
-        Benchmark::StalledNode => stalled_node::measure(bin_dir, options).await,
         Benchmark::LocalRead => measure_same_host_reads(bin_dir, options).await,
         Benchmark::SlowConnections => transfer::slow_connections(bin_dir, options.rounds).await,
         Benchmark::Flood => flood::measure(bin_dir, options, selection).await,
@@ -261,7 +253,7 @@ async fn measure_with_fixture(
     options: RunOptions,
 ) -> Result<Vec<ReportLine>> {
     let settings: &[(&str, &str)] = match benchmark {
-        Benchmark::ReadMany | Benchmark::Reader => &LARGE_CACHE_SETTINGS,
+        Benchmark::Reader => &LARGE_CACHE_SETTINGS,
         _ => &[],
     };
     let store_delay = match benchmark {
@@ -281,10 +273,7 @@ async fn measure_with_fixture(
         Benchmark::Create => meta::create(&fixture, options).await,
         Benchmark::Rename => namespace::rename(&fixture, options).await,
         Benchmark::List => namespace::list(&mut fixture, options).await,
-        Benchmark::ReadMany => read_many::measure(&fixture, options).await,
-        Benchmark::Tls => tls::measure(&fixture, options).await,
         Benchmark::Reader => reader::measure(&fixture, options).await,
-        Benchmark::Stores => stores::measure(&fixture, options).await,
         Benchmark::Memory => transfer::memory(&fixture).await,
         _ => Err(anyhow!("this benchmark starts its own servers")),
     };

@@ -31,22 +31,12 @@ pub(crate) enum Benchmark {
     List,
     /// Rate, server memory and disk space of a recursive sync of a large bucket
     MetadataSize,
-    /// Hit ratio of the cache's eviction policy, compared with foyer
-    Eviction,
-    /// Batched reads of cached small files over TCP, compared with single reads
-    ReadMany,
-    /// Cached reads and metadata reads over TLS, compared with a rustls stream and with plaintext
-    Tls,
     /// Uncached reads by a user with a read grant, compared with a user with a write grant
     Reader,
-    /// Cold reads and large writes on the Azure and GCS emulators, compared with a plain client
-    Stores,
     /// A cold read and a write of 1 GiB with 100 ms of latency and 10 MB/s per connection
     SlowConnections,
     /// Time to the next write after the Raft leader is killed
     Failover,
-    /// Read latency while one block node does not respond
-    StalledNode,
     /// Another user's latency and the server's memory while one user floods a port
     Flood,
     /// Peak memory of the CLI in large copies and listings

@@ -12,7 +12,6 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-use crate::echo::MessageSizes;
 use crate::load_generator::{self, LoadShape};
 use wire::kv_client::KvClient;
 use wire::{PutRequest, RangeRequest};
@@ -54,6 +53,13 @@ pub(crate) enum EtcdLoad {
         #[command(flatten)]
         shape: LoadShape,
     },
+}
+
+/// The sizes of a request and its response, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MessageSizes {
+    pub(crate) request: usize,
+    pub(crate) response: usize,
 }
 
 /// A running etcd server with its own data directory.

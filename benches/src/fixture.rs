@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use arustio_chaos::host::number_after;
 use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, S3Choice, SECRET_KEY, StoreLink,
@@ -62,6 +63,14 @@ pub(crate) fn tools_dir() -> Result<PathBuf> {
     let mut path = std::env::current_exe()?;
     path.pop();
     Ok(path)
+}
+
+/// Returns the space-separated CLI arguments that mount the bucket of the store at `endpoint`.
+pub(crate) fn mount_command(endpoint: &str) -> String {
+    format!(
+        "fs mount /data s3://{BUCKET} -o access_key_id={ACCESS_KEY} \
+         -o secret_access_key={SECRET_KEY} -o endpoint={endpoint}"
+    )
 }
 
 impl Fixture {
@@ -138,18 +147,11 @@ impl Fixture {
     }
 
     async fn mount(&self) -> Result<()> {
-        let options = [
-            format!("access_key_id={ACCESS_KEY}"),
-            format!("secret_access_key={SECRET_KEY}"),
-            format!("endpoint={}", self.endpoint),
-        ];
-        let mut command = vec!["fs", "mount"];
-        for option in &options {
-            command.extend(["-o", option]);
-        }
-        let uri = format!("s3://{BUCKET}");
-        command.extend(["/data", &uri]);
-        self.cli.run(&command).await.map(drop)
+        let command = mount_command(&self.endpoint);
+        self.cli
+            .run(&Vec::from_iter(command.split(' ')))
+            .await
+            .map(drop)
     }
 
     /// Unmounts the bucket and mounts it again, which drops its cached metadata.
@@ -370,11 +372,8 @@ fn bytes_sent(stats: &Value) -> Result<f64> {
 /// Polls a process until it exits and returns its peak resident memory, in bytes.
 async fn peak_memory(pid: u32) -> u64 {
     let mut peak = 0;
-    let path = format!("/proc/{pid}/status");
-    while let Ok(status) = tokio::fs::read_to_string(&path).await {
-        let Some(bytes) = memory_line(&status, "VmHWM:") else {
-            break; // A zombie process reports no memory.
-        };
+    // A zombie process reports no memory.
+    while let Ok(bytes) = peak_memory_of(pid) {
         peak = peak.max(bytes);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -384,12 +383,5 @@ async fn peak_memory(pid: u32) -> u64 {
 /// Returns the peak resident memory of a running process, in bytes.
 pub(crate) fn peak_memory_of(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    memory_line(&status, "VmHWM:").context("the process status has no VmHWM line")
-}
-
-/// Parses the memory field `name` from the text of `/proc/<pid>/status` and returns it in bytes.
-fn memory_line(status: &str, name: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-    let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
-    Some(kib << 10)
+    Ok(number_after(&status, "VmHWM:", 0)? << 10)
 }

@@ -1,5 +1,5 @@
-//! A closed-loop gRPC load generator for the echo baseline and etcd. As in `arustio bench meta`,
-//! each client has one request in flight, and several clients share a connection.
+//! A closed-loop gRPC load generator for etcd. As in `arustio bench meta`, each client has one
+//! request in flight, and several clients share a connection.
 //!
 //! A generator runs in its own process and prints one JSON object with `rate`, `p50_us`, `p99_us`
 //! and `cpu_us_per_op`. Its clients, connections and congestion control match those of Arustio's

@@ -1,4 +1,4 @@
-//! Runs the benchmarks of `docs/performance.md`, each compared with a baseline from the same run.
+//! Runs the benchmarks of `docs/performance.md`, most of them compared with a baseline from the same run.
 //!
 //! `arustio-bench-rows` starts real servers on free loopback ports, measures Arustio and the
 //! baseline alternately (A B A B ...), and prints one result per line. The reported ratio is the
@@ -6,28 +6,23 @@
 //! median. Numbers from different runs are not comparable.
 #![forbid(unsafe_code)]
 
-mod append;
 mod benchmarks;
-mod cache;
 mod catalog;
+mod cluster;
 mod copier;
-mod echo;
 mod engine;
 mod etcd;
 mod file_jobs;
 mod fixture;
 mod idle;
 mod load_generator;
-mod loopback;
 mod metadata_group;
 mod mounter;
 mod namespace_loader;
 mod plain_s3;
 mod pread;
-mod redis;
 mod report;
 mod service;
-mod tls_stream;
 mod tree;
 mod workload;
 
@@ -58,38 +53,30 @@ struct Args {
     /// Which parts to run
     #[command(flatten)]
     selection: benchmarks::Selection,
-    /// A helper program to run instead of the benchmarks
+    /// Run as the controller inside the sandbox of `cluster`, with this working directory
+    #[arg(long, hide = true)]
+    controller: Option<PathBuf>,
+    /// A program to run instead of the named benchmarks
     #[command(subcommand)]
-    helper: Option<Helper>,
+    program: Option<Program>,
 }
 
-/// Baselines and load generators that the benchmarks run as child processes.
+/// The `cluster` benchmark, and the baselines and load generators that run as child processes.
 #[derive(Debug, Subcommand)]
-enum Helper {
+enum Program {
+    /// Measure the cache with many hosts and limited links (needs root)
+    Cluster(cluster::Options),
     /// Access S3 directly through the object_store crate
     #[command(subcommand)]
     Plain(plain_s3::Plain),
-    /// Measure raw TCP over loopback
-    #[command(subcommand)]
-    Loopback(loopback::Loopback),
-    /// Measure a rustls stream over loopback
-    #[command(subcommand)]
-    TlsStream(tls_stream::TlsStreamEnd),
-    /// Serve or call a unary gRPC method that does no work
-    #[command(subcommand)]
-    Echo(echo::Echo),
     /// Generate load on etcd
     #[command(subcommand)]
     Etcd(etcd::EtcdLoad),
-    /// Generate load on Redis
-    Redis(redis::RedisLoad),
     /// Measure reads from the page cache
     Pread(pread::Pread),
     /// Run a file workload in a local or mounted directory
     #[command(subcommand)]
     Through(file_jobs::FileJob),
-    /// Measure appends that are each followed by fdatasync
-    Append(append::Append),
     /// Scan or compact the state engine of a stopped server
     #[command(subcommand)]
     Engine(engine::Engine),
@@ -98,17 +85,15 @@ enum Helper {
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let result = match args.helper {
-        Some(Helper::Plain(plain)) => plain_s3::run(plain).await,
-        Some(Helper::Loopback(end)) => loopback::run(end).await,
-        Some(Helper::TlsStream(end)) => tls_stream::run(end).await,
-        Some(Helper::Echo(end)) => echo::run(end).await,
-        Some(Helper::Etcd(load)) => etcd::run(load).await,
-        Some(Helper::Redis(load)) => redis::run(load).await,
-        Some(Helper::Pread(pread)) => pread::run(&pread),
-        Some(Helper::Through(job)) => file_jobs::run(&job),
-        Some(Helper::Append(append)) => append::run(&append),
-        Some(Helper::Engine(engine)) => engine::run(&engine),
+    let result = match args.program {
+        Some(Program::Cluster(options)) => {
+            cluster::run(args.bin_dir, args.controller, &options).await
+        }
+        Some(Program::Plain(plain)) => plain_s3::run(plain).await,
+        Some(Program::Etcd(load)) => etcd::run(load).await,
+        Some(Program::Pread(pread)) => pread::run(&pread),
+        Some(Program::Through(job)) => file_jobs::run(&job),
+        Some(Program::Engine(engine)) => engine::run(&engine),
         None if args.list => {
             print!("{}", args.names.listing());
             Ok(())
@@ -143,14 +128,15 @@ mod tests {
     use crate::catalog::Benchmark;
 
     #[test]
-    fn benchmark_names_and_helper_subcommands_do_not_collide() {
+    fn benchmark_names_and_subcommands_do_not_collide() {
         let parse = |line: &str| Args::try_parse_from(line.split(' ')).unwrap();
         for benchmark in parse("bench").names.selected() {
             let args = parse(&format!("bench {benchmark} --only list"));
             assert_eq!(args.names.selected(), [benchmark]);
-            assert!(args.helper.is_none());
+            assert!(args.program.is_none());
         }
-        assert!(parse("bench echo serve").helper.is_some());
+        let controller = parse("bench --controller dir --bin-dir dir cluster direct --output file");
+        assert!(matches!(controller.program, Some(Program::Cluster(_))));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::echo::MessageSizes;
+use crate::etcd::MessageSizes;
 
 /// The timeout for one merge (a command that adds a listing of entries to the namespace), including
 /// retries.
@@ -102,9 +102,8 @@ impl NamespaceLoader {
         })
     }
 
-    /// Returns the encoded sizes of a typical create request and its response, and the size of its
-    /// Raft log entry in bytes.
-    pub(crate) async fn create_sizes(&self) -> Result<(MessageSizes, usize)> {
+    /// Returns the encoded sizes of a typical create request and its response.
+    pub(crate) async fn create_sizes(&self) -> Result<MessageSizes> {
         let status = self
             .ensure_directory(&FsPath::new("/bench-sizes-1000")?)
             .await?;
@@ -119,7 +118,6 @@ impl NamespaceLoader {
             sequence: 10_000,
             first_unacked: 9_990,
         };
-        let entry = convert::encode_entry(&context, &command)?;
         let request = wire::ProposeRequest {
             context: Some((&context).into()),
             command: convert::encode_command_with_secrets(&command).into(),
@@ -131,11 +129,10 @@ impl NamespaceLoader {
             more: Vec::new(),
             rejected: false,
         };
-        let sizes = MessageSizes {
+        Ok(MessageSizes {
             request: request.encoded_len(),
             response: response.encoded_len(),
-        };
-        Ok((sizes, entry.len()))
+        })
     }
 
     fn context(&self) -> RequestContext {

@@ -86,7 +86,7 @@ pub(crate) async fn run(plain: Plain) -> Result<()> {
 }
 
 /// Uploads `size` bytes in parts. Returns the size and the elapsed seconds.
-pub(crate) async fn put(store: &dyn ObjectStore, key: &str, size: u64) -> Result<(u64, f64)> {
+async fn put(store: &dyn ObjectStore, key: &str, size: u64) -> Result<(u64, f64)> {
     let mut content = vec![0; PART_BYTES];
     SmallRng::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
@@ -108,7 +108,7 @@ pub(crate) async fn put(store: &dyn ObjectStore, key: &str, size: u64) -> Result
 }
 
 /// Downloads an object in ranges. Returns its size in bytes and the elapsed seconds.
-pub(crate) async fn get(store: &dyn ObjectStore, key: &str) -> Result<(u64, f64)> {
+async fn get(store: &dyn ObjectStore, key: &str) -> Result<(u64, f64)> {
     let path = Path::parse(key)?;
     let started = Instant::now();
     let size = store.head(&path).await?.size;

@@ -20,10 +20,10 @@ use crate::{files, setup, workspace};
 pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
 /// The S3 server that the demo, the tests and the benchmarks use as their store.
 pub(crate) const S3_SERVER: &str = "fake-s3";
-/// The program that runs the benchmarks, except for `cluster`.
+/// The program that runs the benchmarks.
 pub(crate) const BENCH: &str = "arustio-bench-rows";
-/// The example that runs the fault injection test and the `cluster` benchmark.
-pub(crate) const CHAOS: &str = "chaos";
+/// The program that runs the fault injection test and the soak test.
+pub(crate) const CHAOS: &str = "arustio-chaos";
 /// The CSI driver's binary, which only the container image has in addition to [`PROGRAMS`].
 pub(crate) const CSI_DRIVER: &str = "arustio-csi";
 /// The launcher of local clusters.

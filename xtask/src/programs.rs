@@ -22,7 +22,7 @@ const CONTAINERS: &str = "arustio-containers";
 const MOUNT_SUITE: &str = "arustio-mount-suite";
 /// The benchmark that is a Python script instead of a part of [`BENCH`].
 const S3_BENCHMARK: &str = "s3-endpoint";
-/// The benchmark that is a part of the chaos harness instead of [`BENCH`].
+/// The benchmark that runs in the sandbox of the chaos harness.
 const CLUSTER_BENCHMARK: &str = "cluster";
 /// The programs that the soak test runs, from conda-forge.
 const SOAK_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 numpy=2.4.6 matplotlib-base=3.11.2 \
@@ -162,9 +162,8 @@ fn bench_cluster(mut args: Forwarded, bin_dir: Option<PathBuf>) -> Result<()> {
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let bin_dir = bin_dir.map_or_else(|| profile.build(&names), Ok)?;
     // The harness only starts processes and compares their output, so it needs no optimization.
-    let harness = Cmd::new(build::example(CHAOS, Profile::Dev)?);
-    let bench = harness.arg("--bin-dir").arg(bin_dir).arg("bench");
-    bench.args(args.args.split_off(1)).exec()
+    let harness = Profile::Dev.build(&[BENCH])?.join(BENCH);
+    args.command(&harness, &bin_dir)?.exec()
 }
 
 pub(crate) fn sim(mut args: Forwarded) -> Result<()> {
@@ -185,14 +184,14 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
     }
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let dir = args.take_profile(Profile::Dev)?.build(&names)?;
-    let program = build::example(CHAOS, Profile::Dev)?;
+    let program = Profile::Dev.build(&[CHAOS])?.join(CHAOS);
     args.command(&program, &dir)?.exec()
 }
 
 /// Runs the soak test on the binaries that `cargo xtask dist` packages, or on those in `--bin-dir`.
 fn soak(mut args: Forwarded) -> Result<()> {
-    let harness = Cmd::new(build::example(CHAOS, Profile::Dev)?);
-    let dirs = Dirs::of("crates/dev/devtools", "soak")?;
+    let harness = Cmd::new(Profile::Dev.build(&[CHAOS])?.join(CHAOS));
+    let dirs = Dirs::of("crates/dev/chaos", "soak")?;
     let tools = Environment::with_programs(&dirs, "tools", SOAK_PACKAGES)?;
     let profile = args.take_profile(Profile::Release)?;
     let bin_dir = match (args.take("--bin-dir")?, profile) {

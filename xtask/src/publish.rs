@@ -1,5 +1,5 @@
 //! `cargo xtask bench publish`: runs the published benchmarks on one release build, and regenerates
-//! the documents from their results.
+//! the result tables from their results.
 //!
 //! The results are saved after each benchmark, so the command can be interrupted and started again.
 
@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
-use crate::build::{self, BENCH, CHAOS, PROGRAMS, Profile, S3_SERVER};
+use crate::build::{self, BENCH, PROGRAMS, S3_SERVER};
 use crate::results::{Results, Run, Subject};
 use crate::rocksdb::RocksDb;
 use crate::shell::{Cmd, Exit, find_program, human_time, is_root};
@@ -142,7 +142,7 @@ const PUBLISHED: [Benchmark; 12] = [
     },
 ];
 
-/// Run the published benchmarks on one release build, and update the documents (needs root).
+/// Run the published benchmarks on one release build, and update the tables (needs root).
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench publish")]
 pub(crate) struct Publish {
@@ -155,7 +155,7 @@ pub(crate) struct Publish {
     /// The commit that the binaries in --bin-dir were built from
     #[arg(long, value_name = "REV", requires = "bin_dir")]
     commit: Option<String>,
-    /// Use the `arustio-bench-rows`, `fake-s3` and `chaos` in this directory instead of building them
+    /// Use the `arustio-bench-rows` and `fake-s3` in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     tools_dir: Option<PathBuf>,
     /// Discard the recorded results
@@ -211,6 +211,9 @@ impl Publish {
              without --restart",
             failed.join(", ")
         );
+        eprintln!(
+            "xtask: the tables are updated; edit README.md and the text around them to match"
+        );
         Ok(())
     }
 
@@ -219,13 +222,10 @@ impl Publish {
         let build_release = || build::release(&[], RocksDb::Bundled);
         let bin_dir = self.bin_dir.clone().map_or_else(build_release, Ok)?;
         build::copy_binaries(&PROGRAMS, &bin_dir, dir)?;
-        if let Some(tools_dir) = &self.tools_dir {
-            return build::copy_binaries(&[BENCH, S3_SERVER, CHAOS], tools_dir, dir);
-        }
         let tools = [BENCH, S3_SERVER];
-        build::copy_binaries(&tools, &build::optimized(&tools)?, dir)?;
-        files::replace(&build::example(CHAOS, Profile::Dev)?, &dir.join(CHAOS))?;
-        Ok(())
+        let build_tools = || build::optimized(&tools);
+        let tools_dir = self.tools_dir.clone().map_or_else(build_tools, Ok)?;
+        build::copy_binaries(&tools, &tools_dir, dir)
     }
 
     fn describe(&self, root: &Path, bin_dir: &Path) -> Result<Subject> {
@@ -279,12 +279,8 @@ impl Publish {
         // A smoke test may use unoptimized binaries, so it has no timeout.
         let timeout = 2 * benchmark.seconds + TIMEOUT_MARGIN_SECONDS;
         let command = command.arg(if self.smoke { 0 } else { timeout }.to_string());
-        let (program, arguments) = match options.strip_prefix("cluster ") {
-            Some(scenario) => (CHAOS, format!("bench {scenario}")),
-            None => (BENCH, options.to_owned()),
-        };
-        let command = command.arg(dir.join(program)).arg("--bin-dir").arg(dir);
-        let command = command.words(&arguments);
+        let command = command.arg(dir.join(BENCH)).arg("--bin-dir").arg(dir);
+        let command = command.words(options);
         let start = Instant::now();
         command.arg("--output").arg(&output).print_and_run()?;
         let time = start.elapsed();

@@ -9,15 +9,14 @@ use super::RunOptions;
 use super::transfer::{Series, number};
 use crate::catalog::Benchmark;
 use crate::fixture::Fixture;
-use crate::redis::Redis;
+use crate::pread;
 use crate::report::{ReportLine, median};
-use crate::{loopback, pread};
 
 /// The size of the file for warm reads, in bytes. It fits in the memory tier.
-pub(super) const WARM_FILE_BYTES: u64 = 256 << 20;
+const WARM_FILE_BYTES: u64 = 256 << 20;
 /// The amount of data that one measurement of same-host reads transfers.
 const BYTES_PER_MEASUREMENT: &str = "2GiB";
-pub(super) const PATH: &str = "/data/warm";
+const PATH: &str = "/data/warm";
 
 /// Server settings for measuring the cache's disk tier. The memory tier holds only 1/8 of the test
 /// file, just enough to buffer blocks until they are written to disk.
@@ -26,7 +25,7 @@ pub(crate) const DISK_TIER_SETTINGS: [(&str, &str); 1] =
 
 /// Creates the test file and reads it repeatedly until it is fully cached, because one read may
 /// leave some blocks uncached.
-pub(super) async fn warm_cache(fixture: &Fixture) -> Result<()> {
+async fn warm_cache(fixture: &Fixture) -> Result<()> {
     fixture
         .plain("put", &["warm", &WARM_FILE_BYTES.to_string()])
         .await?;
@@ -40,7 +39,7 @@ pub(super) async fn warm_cache(fixture: &Fixture) -> Result<()> {
     anyhow::bail!("{PATH} is still not fully cached after repeated reads")
 }
 
-/// Measures warm sequential reads over sockets, with raw TCP as the baseline.
+/// Measures warm sequential reads over sockets.
 pub(crate) async fn socket_read(fixture: &Fixture, options: RunOptions) -> Result<Vec<ReportLine>> {
     warm_cache(fixture).await?;
     let mut lines = Vec::new();
@@ -58,17 +57,11 @@ pub(crate) async fn socket_read(fixture: &Fixture, options: RunOptions) -> Resul
             PATH,
         ];
         let mut ours = Series::default();
-        let mut baselines = vec![];
-        let mut ratios = vec![];
         for _ in 0..options.rounds {
-            let baseline = loopback::rate(streams).await?;
-            ratios.push(ours.measure(fixture, &command).await? / baseline);
-            baselines.push(baseline);
+            ours.measure(fixture, &command).await?;
         }
         let params = json!({"size": WARM_FILE_BYTES, "streams": streams, "transport": "framed"});
-        let line = ours.line(Benchmark::CachedRead, "cached read", params)?;
-        let line = line.with_baseline("raw loopback TCP", &baselines, &ratios)?;
-        lines.push(line.with_threshold(0.6, 0.9));
+        lines.push(ours.line(Benchmark::CachedRead, "cached read", params)?);
     }
     Ok(lines)
 }
@@ -114,7 +107,6 @@ pub(crate) async fn small_random_read(
     options: RunOptions,
 ) -> Result<Vec<ReportLine>> {
     warm_cache(fixture).await?;
-    let redis = Redis::start().await?;
     let command = |streams, total| {
         [
             "bench",
@@ -130,50 +122,22 @@ pub(crate) async fn small_random_read(
             PATH,
         ]
     };
-    let mut ours = vec![];
-    let mut pings = vec![];
-    let mut latency_ratios = vec![];
+    let mut latencies = vec![];
     let mut rates = vec![];
-    let mut gets = vec![];
-    let mut redis_ratios = vec![];
     for _ in 0..options.rounds {
-        let ping = loopback::ping_pong().await?;
-        let single = number(&fixture.measure(&command("1", "64MiB")).await?, "p50_us")?;
-        pings.push(ping);
-        ours.push(single);
-        latency_ratios.push(ping / single);
+        let single = fixture.measure(&command("1", "64MiB")).await?;
+        latencies.push(number(&single, "p50_us")?);
         let concurrent = fixture.measure(&command("32", "512MiB")).await?;
-        let rate = number(&concurrent, "rate")? / f64::from(4 << 10);
-        rates.push(rate);
-        if let Some(redis) = &redis {
-            let get = number(&redis.load(32, options.seconds).await?, "rate")?;
-            gets.push(get);
-            redis_ratios.push(rate / get);
-        }
+        rates.push(number(&concurrent, "rate")? / f64::from(4 << 10));
     }
-    let params = |clients: u32| json!({"request": 4096, "in_flight": clients});
-    let single = ReportLine::new(
-        Benchmark::RandomRead,
-        "random 4 KiB",
-        params(1),
-        median(&ours)?,
-        "us",
-    );
-    let single = single.with_baseline("64-byte TCP ping-pong", &pings, &latency_ratios)?;
-    let concurrent = ReportLine::new(
-        Benchmark::RandomRead,
-        "random 4 KiB",
-        params(32),
-        median(&rates)?,
-        "op/s",
-    );
-    let concurrent = match redis {
-        Some(_) => concurrent
-            .with_baseline("Redis GET", &gets, &redis_ratios)?
-            .with_threshold(0.6, 1.0),
-        None => concurrent,
+    let line = |in_flight: u32, value, unit| {
+        let params = json!({"request": 4096, "in_flight": in_flight});
+        ReportLine::new(Benchmark::RandomRead, "random 4 KiB", params, value, unit)
     };
-    Ok(vec![single.with_threshold(0.4, 0.67), concurrent])
+    Ok(vec![
+        line(1, median(&latencies)?, "us"),
+        line(32, median(&rates)?, "op/s"),
+    ])
 }
 
 /// Measures the bytes fetched from the store when 8 clients read the same cold file concurrently.

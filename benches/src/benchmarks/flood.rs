@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, add_user};
-use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, SECRET_KEY, StoreLink};
+use arustio_testkit::processes::{self, ArustioCommand, StoreLink};
 use load::{LARGE_FILE, SMALL_FILE, Target};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{RunOptions, Selection};
 use crate::catalog::Benchmark;
-use crate::fixture::{BUCKET, peak_memory_of, tools_dir};
+use crate::fixture::{BUCKET, mount_command, peak_memory_of, tools_dir};
 use crate::report::{ReportLine, quantile};
 
 /// A flood lasts this many times `--seconds`, which is a minute by default.
@@ -65,11 +65,7 @@ async fn measure_part(
     let cluster = start_cluster(bin_dir, temp_dir.path()).await?;
     let servers = cluster.plan().metadata();
     let cli = ArustioCommand::new(bin_dir, &servers.join(","), temp_dir.path());
-    let mount = format!(
-        "fs mount /data s3://{BUCKET} -o access_key_id={ACCESS_KEY} -o \
-         secret_access_key={SECRET_KEY} -o endpoint={} -o share_credentials=true",
-        store.endpoint
-    );
+    let mount = mount_command(&store.endpoint) + " -o share_credentials=true";
     cli.run(&Vec::from_iter(mount.split(' '))).await?;
     let config = ClientConfig::new().addresses(servers);
     let admin = Admin::new(&config)?;

@@ -56,7 +56,7 @@ pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<Report
 /// combined.
 #[derive(Debug, Default)]
 pub(super) struct Series {
-    pub(super) rates: Vec<f64>,
+    rates: Vec<f64>,
     costs: Vec<f64>,
 }
 
@@ -64,17 +64,8 @@ impl Series {
     /// Runs an `arustio bench` command, records its throughput and CPU cost, and returns bytes per
     /// second.
     pub(super) async fn measure(&mut self, fixture: &Fixture, command: &[&str]) -> Result<f64> {
-        self.record(fixture, fixture.measure(command)).await
-    }
-
-    /// Like [`measure`](Self::measure), for a child process that reports `rate` and `seconds`.
-    pub(super) async fn record(
-        &mut self,
-        fixture: &Fixture,
-        child: impl Future<Output = Result<Value>>,
-    ) -> Result<f64> {
         let before = fixture.cpu_seconds()?;
-        let output = child.await?;
+        let output = fixture.measure(command).await?;
         let rate = number(&output, "rate")?;
         let gibs = rate * number(&output, "seconds")? / f64::from(1 << 30);
         self.costs.push((fixture.cpu_seconds()? - before) / gibs);
@@ -108,16 +99,14 @@ async fn bench_write(series: &mut Series, fixture: &Fixture, write_type: &str) -
 }
 
 /// Measures cold sequential reads of 1 GiB, with and without cache fill, against plain S3 reads.
-/// Then measures warm reads against raw TCP over loopback.
+/// Then measures warm reads.
 pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
     let mut baselines = vec![];
-    let mut loopback_rates = vec![];
     let mut no_fill = Series::default();
     let mut fill = Series::default();
     let mut warm = Series::default();
     let mut no_fill_ratios = vec![];
     let mut fill_ratios = vec![];
-    let mut warm_ratios = vec![];
     for round in 0..rounds {
         // A new object has a new content id, so each round starts cold.
         let key = format!("cold-{round}");
@@ -130,13 +119,10 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
         let fill_rate = fill.measure(fixture, &read).await?;
         // A second pass caches the blocks that the first pass could not fill in time.
         fixture.measure(&read).await?;
-        let warm_rate = warm.measure(fixture, &read).await?;
-        let loopback = crate::loopback::rate(1).await?;
+        warm.measure(fixture, &read).await?;
         baselines.push(plain);
-        loopback_rates.push(loopback);
         no_fill_ratios.push(no_fill_rate / plain);
         fill_ratios.push(fill_rate / plain);
-        warm_ratios.push(warm_rate / loopback);
         // Empty the cache, so that the next round starts like the first.
         fixture.cli().run(&["fs", "free", &path]).await?;
         fixture.cli().run(&["fs", "rm", &path]).await?;
@@ -151,8 +137,7 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
         fill.line(Benchmark::ColdRead, "cold read", cold(true))?
             .with_baseline("direct GET", &baselines, &fill_ratios)?
             .with_threshold(0.7, 0.9),
-        warm.line(Benchmark::ColdRead, "cached read", warm_params)?
-            .with_baseline("raw loopback TCP", &loopback_rates, &warm_ratios)?,
+        warm.line(Benchmark::ColdRead, "cached read", warm_params)?,
     ])
 }
 

@@ -12,9 +12,10 @@ const INHERITED: [&str; 4] = ["version", "edition", "license", "rust-version"];
 
 /// The workspace members that may have their own lint table, because they print, read the clock and
 /// start threads, which the workspace's lints forbid.
-const OWN_LINTS: [&str; 8] = [
+const OWN_LINTS: [&str; 9] = [
     "benches/Cargo.toml",
     "crates/arustio-cli/Cargo.toml",
+    "crates/dev/chaos/Cargo.toml",
     "crates/dev/devtools/Cargo.toml",
     "crates/dev/fake-s3/Cargo.toml",
     "crates/dev/integration-tests/Cargo.toml",

@@ -2,7 +2,7 @@
 //! too many tools for `cargo test`.
 //!
 //! Each module implements the `cargo xtask` subcommand of the same name. The fault injection test,
-//! `cargo xtask chaos`, is in `examples/chaos`.
+//! `cargo xtask chaos`, is in `arustio-chaos`.
 
 #![forbid(unsafe_code)]
 

@@ -33,8 +33,8 @@ pub fn bucket(
         .context("cannot create the S3 client")
 }
 
-/// Returns a connector to `http://` endpoints, for any client of `object_store`.
-pub fn connector() -> Result<impl HttpConnector> {
+/// Returns a connector to `http://` endpoints.
+fn connector() -> Result<impl HttpConnector> {
     client().map(Connector)
 }
 

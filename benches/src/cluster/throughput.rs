@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use arustio_chaos::host::MB;
 use serde_json::json;
 
 use super::data::{KIB, MAX_FILE_BYTES, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::read_shards;
+use super::reader::read_shards;
 use super::report::Report;
 use super::report::Target::{AtLeast, AtMost};
-use crate::host::MB;
 
 /// Loads and reads data on clusters of each size. The data grows with the cluster.
 pub(super) async fn scaling(setup: &Setup, sizes: &[u8], report: &mut Report) -> Result<()> {

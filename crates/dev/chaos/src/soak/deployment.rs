@@ -3,13 +3,13 @@
 //! Every host has a limited link and its own log. Only the cache sizes differ from the defaults.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_testkit::network::Network;
+use arustio_chaos::host::{MB, SimulatedHost, Site, token_in};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -19,8 +19,6 @@ use tokio::time::{sleep, timeout};
 
 use super::schedule::SERVERS;
 use super::store::Store;
-use crate::host::{MB, SimulatedHost};
-use crate::testbed::mount_disk;
 use crate::wait::RECOVERY_LIMIT;
 
 pub(super) const TRAINERS: Team = Team {
@@ -96,11 +94,8 @@ pub(super) struct Workstation {
 
 /// The hosts of the servers, which only events change.
 pub(super) struct Servers {
-    network: Network,
     hosts: BTreeMap<String, ServerHost>,
-    bin_dir: PathBuf,
-    disk: PathBuf,
-    out: PathBuf,
+    site: Site,
 }
 
 struct ServerHost {
@@ -118,13 +113,9 @@ impl Deployment {
         token_lifetime: Duration,
     ) -> Result<(Self, Servers)> {
         let disk = dir.join("disk");
-        mount_disk(&disk)?;
         let mut servers = Servers {
-            network: Network::create()?,
             hosts: BTreeMap::new(),
-            bin_dir: bin_dir.to_owned(),
-            disk: disk.clone(),
-            out: out.to_owned(),
+            site: Site::create(bin_dir, disk.clone(), format!("{}/", out.display()))?,
         };
         let operator = servers.form_cluster().await?;
         let mut deployment = Self {
@@ -249,14 +240,14 @@ impl Workstation {
 
     async fn create(servers: &mut Servers, name: &str, team: Team) -> Result<Self> {
         let mut host = servers.add_host(name).await?;
-        let token_file = token_file(&servers.disk, team).display().to_string();
+        let token_file = token_file(&servers.site.disk, team).display().to_string();
         host.login = vec![
             ("ARUSTIO_SERVER", servers.metadata_addresses()),
             ("ARUSTIO_TOKEN_FILE", token_file),
         ];
         Ok(Self {
             host,
-            mount_point: servers.disk.join(name).join("mount"),
+            mount_point: servers.site.disk.join(name).join("mount"),
             mount: None,
         })
     }
@@ -353,9 +344,7 @@ impl Servers {
     }
 
     async fn add_host(&mut self, name: &str) -> Result<SimulatedHost> {
-        let log = File::create(self.out.join(format!("{name}.log")))?;
-        let home = self.disk.join(name);
-        let host = SimulatedHost::create(&mut self.network, name, &self.bin_dir, home, log).await?;
+        let host = self.site.add_host(name).await?;
         host.limit_link(LINK_BYTES_PER_SECOND).await?;
         Ok(host)
     }
@@ -389,9 +378,4 @@ pub(super) async fn poll<T>(mut check: impl AsyncFnMut() -> Result<T>) -> Result
 
 fn token_file(disk: &Path, team: Team) -> PathBuf {
     disk.join(format!("{}.token", team.user))
-}
-
-fn token_in(rows: &[Value]) -> Result<String> {
-    let token = rows.iter().find_map(|row| row["token"].as_str());
-    Ok(token.context("no token was issued")?.to_owned())
 }

@@ -4,16 +4,16 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use arustio_chaos::host::MB;
 use arustio_testkit::wait::{HANG_TIMEOUT, retry_for};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::data::{DataFile, KIB, MIB, MOUNT, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::read_shards;
+use super::reader::{read_shards, start_reader};
 use super::report::Report;
 use super::report::Target::AtMost;
-use crate::host::MB;
 
 /// A repair counts as complete when the store has sent nothing for this long.
 const REPAIR_IDLE_TIME: Duration = Duration::from_secs(5);
@@ -30,8 +30,8 @@ pub(super) async fn dead_node(setup: &Setup, report: &mut Report) -> Result<()> 
         let small = fleet.put("set/small", 128, 128 * KIB).await?;
         let large = fleet.put("set/large", 3, 48 * MIB).await?;
         fleet.load("set").await?;
-        let mut small_reader = fleet.clients[0].start_reader(&small, Stdio::piped())?;
-        let mut large_reader = fleet.clients[1].start_reader(&large, Stdio::piped())?;
+        let mut small_reader = start_reader(&fleet.clients[0], &small, Stdio::piped())?;
+        let mut large_reader = start_reader(&fleet.clients[1], &large, Stdio::piped())?;
         let (small_first, small_rest) = small.split_at(32);
         let (large_first, large_rest) = large.split_at(1);
         small_reader.consume(small_first).await?;

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use arustio_chaos::host::MB;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
@@ -12,10 +13,9 @@ use serde_json::json;
 
 use super::data::{DataFile, KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::read_shards;
+use super::reader::{read_files, read_shards};
 use super::report::Report;
 use super::report::Target::AtLeast;
-use crate::host::MB;
 
 const FILE_BYTES: usize = 256 * KIB;
 /// The size of the disk tier in `epochs`, as a number of files without their headers.
@@ -100,7 +100,7 @@ async fn run_epochs(
         if order == Order::Shuffled {
             files.shuffle(&mut rng);
         }
-        let traffic = fleet.measure(fleet.clients[0].read(&files)).await?;
+        let traffic = fleet.measure(read_files(&fleet.clients[0], &files)).await?;
         hits.push(1.0 - traffic.store_ratio(&files));
     }
     let traffic = fleet.traffic().await?.since(&before);

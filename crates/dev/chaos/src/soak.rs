@@ -24,6 +24,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use arustio_chaos::sandbox;
 use clap::Args;
 use tokio::process::Command;
 
@@ -33,7 +34,6 @@ use self::deployment::{Deployment, LONG_LIVED_PROCESSES, TEAMS, poll};
 use self::journal::{Criterion, Journal};
 use self::schedule::FULL_RUN_MINUTES;
 use self::training::Job;
-use crate::testbed;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -94,7 +94,7 @@ pub(crate) async fn run(bin_dir: &Path, dir: &Path, options: &Options) -> Result
     fs::write(out.join("verdict.txt"), verdict.to_string())?;
     let mut plot = Command::new(tools.join("python"));
     plot.args(["-I", "-c", include_str!("soak/plot.py")]);
-    let plotted = testbed::run(plot.arg(out)).await;
+    let plotted = sandbox::run(plot.arg(out)).await;
     plotted.context("cannot plot the samples")?;
     ensure!(verdict.passed(), "a criterion was violated");
     Ok(())

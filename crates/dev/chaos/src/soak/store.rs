@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use arustio_chaos::sandbox::run;
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Server};
 use sha2::{Digest as _, Sha256};
@@ -13,7 +14,7 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use super::journal::AcknowledgedWrite;
-use crate::testbed::{BUCKET, run};
+use crate::testbed::BUCKET;
 
 const LATENCY: Duration = Duration::from_millis(30);
 /// The lifetime of the temporary credentials that Amazon S3 issues to a writer.

@@ -4,11 +4,11 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
+use arustio_chaos::host::number_after;
 use tokio::time::timeout;
 
 use super::deployment::Deployment;
 use super::journal::{Criterion, Journal, Outcome, ProcessSample, Sample};
-use crate::host::number_after;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -7,8 +7,8 @@
 mod capacity;
 mod data;
 mod fleet;
-mod host;
 mod membership;
+mod reader;
 mod report;
 mod sharing;
 mod throughput;
@@ -16,7 +16,8 @@ mod throughput;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use arustio_chaos::sandbox::{self, KeepLogs};
 use clap::{Args, ValueEnum};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::timeout;
@@ -42,6 +43,9 @@ pub(crate) struct Options {
     /// Write the results to this file as JSON. A missed byte count then does not fail the run
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
+    /// Keep the logs even if the run passes
+    #[arg(long)]
+    keep: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -66,9 +70,30 @@ enum Scenario {
     Local,
 }
 
+/// Runs the benchmark in a new sandbox, or as its controller if there is a `controller_dir`.
+pub(crate) async fn run(
+    bin_dir: Option<PathBuf>,
+    controller_dir: Option<PathBuf>,
+    options: &Options,
+) -> Result<()> {
+    let bin_dir = bin_dir.context("--bin-dir is required")?;
+    if let Some(dir) = controller_dir {
+        sandbox::initialize().await?;
+        return run_scenarios(&bin_dir, &dir, options).await;
+    }
+    let keep_logs = if options.keep {
+        KeepLogs::Always
+    } else {
+        KeepLogs::OnFailure
+    };
+    let passed = sandbox::run_controller(&[], keep_logs).await?;
+    ensure!(passed, "a scenario missed a target or could not finish");
+    Ok(())
+}
+
 /// Runs the selected scenarios, with their logs in `dir`. Fails at the end if a scenario could not
 /// finish or missed a byte count.
-pub(crate) async fn run(bin_dir: &Path, dir: &Path, options: &Options) -> Result<()> {
+async fn run_scenarios(bin_dir: &Path, dir: &Path, options: &Options) -> Result<()> {
     // This process needs two descriptors for each client. The servers inherit the limit.
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -117,7 +142,7 @@ mod tests {
 
     #[test]
     fn every_scenario_is_documented() {
-        let page = include_str!("../../../../../docs/scale.md");
+        let page = include_str!("../../docs/scale.md");
         for scenario in Scenario::value_variants() {
             let name = format!("`{}`", scenario.to_possible_value().unwrap().get_name());
             assert!(page.contains(&name), "{name}");

@@ -4,20 +4,14 @@
 //! CPUs of one machine.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use arustio_chaos::host::LinkBytes;
 use serde_json::{Value, json};
 
 use super::data::{DataFile, total_bytes};
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct LinkBytes {
-    pub(super) received: u64,
-    pub(super) sent: u64,
-}
 
 /// What a cluster transferred during an interval.
 #[derive(Debug, PartialEq, Eq)]
@@ -76,21 +70,10 @@ impl Traffic {
         );
         let roles = ["node", "client", "metadata"].map(|role| {
             let links = self.links.iter().filter(|(name, _)| name.starts_with(role));
-            let links: Vec<String> = links.map(|(_, link)| link.to_string()).collect();
+            let links: Vec<String> = links.map(|(_, link)| format_link(link)).collect();
             format!("{role} {}", links.join(" "))
         });
         println!("      MB in/out per link: {}", roles.join("; "));
-    }
-}
-
-impl fmt::Display for LinkBytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:.0}/{:.0}",
-            self.received as f64 / 1e6,
-            self.sent as f64 / 1e6
-        )
     }
 }
 
@@ -165,6 +148,14 @@ impl Report {
         println!("  [{verdict}] {text}");
         (!is_met).then(|| format!("[{verdict}] {}: {text}", self.scenario))
     }
+}
+
+fn format_link(link: &LinkBytes) -> String {
+    format!(
+        "{:.0}/{:.0}",
+        link.received as f64 / 1e6,
+        link.sent as f64 / 1e6
+    )
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_admin::{Admin, NewUser};
+use arustio_chaos::sandbox::mount_disk;
 use arustio_client::{
     Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountControl as _, MountRequest,
 };
@@ -34,8 +35,6 @@ pub(crate) const DISK_ONLY_NODE: &str = "block-1";
 /// The number of files whose content never changes. Each file's content is generated from its
 /// index.
 pub(crate) const STATIC_FILES: u64 = 32;
-/// The size of a disk that is not full. A `tmpfs` uses memory only for its contents.
-pub(crate) const DISK_SIZE: &str = "size=8g";
 /// The name of each client's host and user, its interface, and its grant.
 const CLIENTS: [(&str, Interface, Access); 6] = [
     ("library-1", Interface::Library, Access::Write),
@@ -246,24 +245,6 @@ pub(crate) async fn create_directory(fs: &arustio_client::Client, path: &str) ->
     })
     .await?;
     Ok(())
-}
-
-/// Mounts an empty `tmpfs` at `path`.
-pub(crate) fn mount_disk(path: &Path) -> Result<()> {
-    fs::create_dir_all(path)?;
-    let options = std::ffi::CString::new(format!("{DISK_SIZE},mode=0700"))?;
-    let flags = rustix::mount::MountFlags::empty();
-    rustix::mount::mount("tmpfs", path, "tmpfs", flags, options.as_c_str())
-        .with_context(|| format!("cannot mount a tmpfs at {}", path.display()))
-}
-
-/// Runs a command and returns its stdout.
-pub(crate) async fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().await;
-    let output = output.with_context(|| format!("cannot start {:?}", command.as_std()))?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{:?}: {stderr}", command.as_std());
-    Ok(String::from_utf8(output.stdout)?)
 }
 
 fn add_host(cluster: &mut LocalCluster, name: &str) -> Result<Host> {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use arustio_admin::{GroupChange, GroupRole};
+use arustio_chaos::sandbox::{DISK_SIZE, mount_disk, run};
 use arustio_testkit::cluster::{NodeRole, ProcessId};
 use arustio_testkit::network;
 use arustio_testkit::wait::retry_for;
@@ -29,9 +30,7 @@ use crate::agent::{Interface, call_library};
 use crate::client::{Client, Host};
 use crate::operation::{Operation, Reply};
 use crate::schedule::{Fault, Round};
-use crate::testbed::{
-    DISK_ONLY_NODE, DISK_SIZE, STATIC_FILES, Testbed, mount_disk, run, static_file,
-};
+use crate::testbed::{DISK_ONLY_NODE, STATIC_FILES, Testbed, static_file};
 use crate::wait::RECOVERY_LIMIT;
 
 const DROP: &str = "counter drop";

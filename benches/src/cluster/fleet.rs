@@ -4,26 +4,21 @@
 //! host, and a user with a `read` grant on all others. The disks are one `tmpfs`.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use arustio_testkit::network::Network;
-use arustio_testkit::processes::{
-    self, ACCESS_KEY, BuiltinS3Endpoints, Process, SECRET_KEY, StoreLink,
-};
+use arustio_chaos::host::{SimulatedHost, Site, token_in};
+use arustio_testkit::processes::{self, BuiltinS3Endpoints, Process, StoreLink};
 use arustio_testkit::wait::{HANG_TIMEOUT, retry_for};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, PutPayload};
-use rustix::mount::{UnmountFlags, unmount};
 
 use super::data::{DataFile, MIB, MOUNT};
 use super::report::Traffic;
-use crate::host::SimulatedHost;
-use crate::testbed::{BUCKET, mount_disk};
+use crate::fixture::{BUCKET, mount_command};
 
 /// The binaries that a scenario measures, and the location of its files.
 pub(super) struct Setup {
@@ -54,15 +49,6 @@ pub(super) struct Fleet {
     start: Instant,
 }
 
-/// What the hosts of one cluster share.
-struct Site {
-    network: Network,
-    bin_dir: PathBuf,
-    disk: PathBuf,
-    /// The CLI's environment variables on new hosts.
-    login: Vec<(&'static str, String)>,
-}
-
 impl Setup {
     pub(super) fn new(bin_dir: &Path, prefix: &Path) -> Result<Self> {
         for name in ["arustio", "arustio-server", "fake-s3"] {
@@ -76,6 +62,15 @@ impl Setup {
             bin_dir: bin_dir.canonicalize()?,
             prefix: prefix.to_owned(),
         })
+    }
+
+    /// Creates a site whose disk and logs are numbered, because a scenario may start several clusters.
+    fn create_site(&self) -> Result<Site> {
+        static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(1);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let disk = self.prefix.with_extension(number.to_string());
+        let log_prefix = format!("{}.", disk.display());
+        Site::create(&self.bin_dir, disk, log_prefix)
     }
 }
 
@@ -94,7 +89,7 @@ impl Default for Shape {
 impl Fleet {
     /// Starts a cluster with unlimited links, and mounts an empty bucket.
     pub(super) async fn start(setup: &Setup, shape: Shape) -> Result<Self> {
-        let mut site = Site::create(setup)?;
+        let mut site = setup.create_site()?;
         let store_host = site.add_host("store").await?;
         let link = StoreLink {
             delay: shape.store_delay,
@@ -109,13 +104,8 @@ impl Fleet {
         .await?;
         let mut metadata = site.add_host("metadata").await?;
         metadata.start_server("--role metadata --init", "").await?;
-        let mount = format!(
-            "fs mount -o access_key_id={ACCESS_KEY} -o secret_access_key={SECRET_KEY} \
-             -o endpoint={} {MOUNT} s3://{BUCKET}",
-            store.endpoint
-        );
-        metadata.cli(&mount).await?;
-        let token = issue_token(&metadata, "admin user add trainer").await?;
+        metadata.cli(&mount_command(&store.endpoint)).await?;
+        let token = token_in(&metadata.cli("admin user add trainer").await?)?;
         let grant = format!("admin grant trainer {MOUNT} read");
         metadata.cli(&grant).await?;
         site.login = vec![
@@ -143,7 +133,7 @@ impl Fleet {
 
     /// Starts block nodes on new hosts, and waits until they have registered.
     pub(super) async fn add_nodes(&mut self, count: usize) -> Result<()> {
-        let token = issue_token(&self.metadata, "admin join-token --role block").await?;
+        let token = token_in(&self.metadata.cli("admin join-token --role block").await?)?;
         let server = self.metadata.address;
         let arguments = format!("--role block --join {server}:7411 --token {token}");
         let settings = format!(
@@ -256,42 +246,4 @@ impl Fleet {
         work.await?;
         Ok(self.traffic().await?.since(&before))
     }
-}
-
-impl Site {
-    fn create(setup: &Setup) -> Result<Self> {
-        static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(1);
-        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let disk = setup.prefix.with_extension(number.to_string());
-        mount_disk(&disk)?;
-        Ok(Self {
-            network: Network::create()?,
-            bin_dir: setup.bin_dir.clone(),
-            disk,
-            login: Vec::new(),
-        })
-    }
-
-    async fn add_host(&mut self, name: &str) -> Result<SimulatedHost> {
-        let log = File::create(format!("{}.{name}.log", self.disk.display()))?;
-        let home = self.disk.join(name);
-        let mut host =
-            SimulatedHost::create(&mut self.network, name, &self.bin_dir, home, log).await?;
-        host.login.clone_from(&self.login);
-        Ok(host)
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        self.network.remove();
-        // If this fails, the memory is freed when the sandbox exits.
-        let _ = unmount(&self.disk, UnmountFlags::DETACH);
-    }
-}
-
-async fn issue_token(metadata: &SimulatedHost, command: &str) -> Result<String> {
-    let rows = metadata.cli(command).await?;
-    let token = rows.iter().find_map(|row| row["token"].as_str());
-    Ok(token.context("no token was issued")?.to_owned())
 }

@@ -3,16 +3,16 @@
 use std::process::Stdio;
 
 use anyhow::{Result, ensure};
+use arustio_chaos::host::{MB, SimulatedHost, number_after};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 
 use super::data::{KIB, MIB, total_bytes};
 use super::fleet::{Fleet, Setup, Shape};
-use super::host::Reader;
+use super::reader::{Reader, read_files, read_from_store, start_reader};
 use super::report::Target::AtMost;
 use super::report::{Report, Traffic};
-use crate::host::{MB, SimulatedHost, number_after};
 
 /// The number of processes in `clients` that read concurrently. The others stay connected.
 const ACTIVE_CLIENTS: usize = 32;
@@ -37,14 +37,14 @@ pub(super) async fn direct(setup: &Setup, report: &mut Report) -> Result<()> {
     };
     let read_directly = || {
         let hosts = fleet.clients.iter();
-        try_join_all(hosts.map(|host| host.read_from_store(&url, &model[0])))
+        try_join_all(hosts.map(|host| read_from_store(host, &url, &model[0])))
     };
     record("unlimited", fleet.measure(read_directly()).await?);
     fleet.store_host.limit_link(LINK_BYTES_PER_SECOND).await?;
     fleet.limit_node_links(LINK_BYTES_PER_SECOND).await?;
     record("direct", fleet.measure(read_directly()).await?);
     for phase in ["cold", "warm"] {
-        let reads = fleet.clients.iter().map(|host| host.read(&model));
+        let reads = fleet.clients.iter().map(|host| read_files(host, &model));
         record(phase, fleet.measure(try_join_all(reads)).await?);
     }
     Ok(())
@@ -60,7 +60,7 @@ pub(super) async fn model(setup: &Setup, report: &mut Report) -> Result<()> {
     let model = fleet.put("model", 1, 64 * MIB).await?;
     fleet.limit_node_links(10 * MB).await?;
     for (phase, limit) in [("cold", 1.25), ("warm", 0.05)] {
-        let reads = fleet.clients.iter().map(|host| host.read(&model));
+        let reads = fleet.clients.iter().map(|host| read_files(host, &model));
         let traffic = fleet.measure(try_join_all(reads)).await?;
         traffic.print(phase, shape.clients as f64 * total_bytes(&model));
         let label = format!("{phase}, store bytes / model");
@@ -106,7 +106,7 @@ pub(super) async fn clients(setup: &Setup, count: usize, report: &mut Report) ->
             available_kib()? > MIN_AVAILABLE_KIB,
             "there is not enough memory for {count} processes; use fewer with --clients"
         );
-        let mut reader = host.start_reader(files, Stdio::piped())?;
+        let mut reader = start_reader(host, files, Stdio::piped())?;
         reader.consume(first).await?;
         anyhow::Ok(reader)
     });
@@ -154,7 +154,7 @@ pub(super) async fn local(setup: &Setup, report: &mut Report) -> Result<()> {
         ("again", &warm, 0.05),
         ("cold", &cold, 1.25),
     ] {
-        let reads = (0..PROCESSES).map(|_| host.read(model));
+        let reads = (0..PROCESSES).map(|_| read_files(host, model));
         let traffic = fleet.measure(try_join_all(reads)).await?;
         traffic.print(phase, PROCESSES as f64 * total_bytes(model));
         let received = traffic.links[&host.name].received as f64 / total_bytes(model);
