@@ -69,8 +69,8 @@ enum Command {
     Sim(Forwarded),
     /// Inject faults into a cluster of real processes, and check safety and liveness (needs root)
     Chaos(Forwarded),
-    /// Test the Compose files in deploy/ with a real Docker daemon
-    Containers(Forwarded),
+    /// Test the Compose files in deploy/ with a real Docker daemon (needs root)
+    Containers(python::Containers),
     /// Test the Helm chart and the CSI driver on a real Kubernetes cluster (needs root)
     Kube(python::Kube),
     /// Run benchmarks, or with `publish`, record the results that the documents show
@@ -112,7 +112,7 @@ fn run(command: Command) -> Result<()> {
         Command::E2e(args) => programs::e2e(args),
         Command::Sim(args) => programs::sim(args),
         Command::Chaos(args) => programs::chaos(args),
-        Command::Containers(args) => programs::containers(args),
+        Command::Containers(containers) => containers.run(),
         Command::Kube(kube) => kube.run(),
         Command::Bench(args) => programs::bench(args),
         Command::Cluster(args) => programs::cluster(args),

@@ -8,17 +8,16 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, Parser as _, ValueEnum as _};
 
-use crate::build::{self, BENCH, CHAOS, CLUSTER, CSI_DRIVER, PROGRAMS, Profile, S3_SERVER};
+use crate::build::{self, BENCH, CHAOS, CLUSTER, PROGRAMS, Profile, S3_SERVER};
 use crate::environment::{Dirs, Environment};
 use crate::publish::Publish;
 use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, is_root};
-use crate::{files, outside, python, workspace};
+use crate::{files, outside, python};
 
 pub(crate) const DEMO: &str = "arustio-demo";
 pub(crate) const E2E: &str = "arustio-e2e";
-const CONTAINERS: &str = "arustio-containers";
 const MOUNT_SUITE: &str = "arustio-mount-suite";
 /// The benchmark that is a Python script instead of a part of [`BENCH`].
 const S3_BENCHMARK: &str = "s3-endpoint";
@@ -106,18 +105,6 @@ pub(crate) fn cluster(mut args: Forwarded) -> Result<()> {
         return args.build(CLUSTER, profile)?.exec();
     }
     args.command(&dir.join(CLUSTER), &dir)?.exec()
-}
-
-pub(crate) fn containers(mut args: Forwarded) -> Result<()> {
-    let helpers = [S3_SERVER, CSI_DRIVER, CONTAINERS];
-    let dir = match args.take_profile(Profile::Release)? {
-        Profile::Dev => Profile::Dev.build(&[&PROGRAMS[..], &helpers].concat())?,
-        // An image stores real data, so it gets the same RocksDB as an installed binary.
-        Profile::Release => build::release(&helpers, RocksDb::Bundled)?,
-    };
-    let containers = args.command(&dir.join(CONTAINERS), &dir)?;
-    let deploy = workspace::root()?.join("deploy");
-    containers.arg("--deploy").arg(deploy).exec()
 }
 
 pub(crate) fn bench(mut args: Forwarded) -> Result<()> {

@@ -7,6 +7,7 @@
 //! environments.
 
 mod console;
+mod containers;
 mod differential;
 mod kubernetes;
 mod monitoring;
@@ -16,6 +17,7 @@ mod two_mounts;
 mod wheel;
 
 pub(crate) use self::console::TestConsole;
+pub(crate) use self::containers::Containers;
 pub(crate) use self::differential::TestDifferential;
 pub(crate) use self::kubernetes::{Kube, TestChart, TestCsi};
 pub(crate) use self::monitoring::TestMonitoring;

@@ -171,7 +171,7 @@ const SLOW_CHECKS: Stage = Stage {
             Step::new("chaos", || programs::chaos(Forwarded::default())),
             Step::new("long-sim", || programs::sim(Forwarded::new("--seeds 1000"))),
             Step::new("kube", kube),
-            Step::new("containers", || programs::containers(Forwarded::default())),
+            Step::new("containers", || xtask("containers --profile dev").exec()),
             Step::new("rocksdb", bundled_rocksdb),
             Step::new("features", features::check),
             Step::new("msrv", tools::check_min_rust_version),
