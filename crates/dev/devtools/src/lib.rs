@@ -6,7 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod containers;
 pub mod demo;
 pub mod e2e;
 pub mod mount_suite;
