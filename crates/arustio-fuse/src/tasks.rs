@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::FutureExt as _;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -72,7 +73,8 @@ pub(crate) struct Tasks {
 impl Tasks {
     /// Spawns a task that runs to completion.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(task);
+        // Without the box, tokio's task code would be compiled again for each caller.
+        self.tracker.spawn(task.boxed());
     }
 
     /// Runs `task` to completion even if the returned future is dropped. Returns `None` if it panics
@@ -87,7 +89,7 @@ impl Tasks {
     /// Spawns a task that is dropped at shutdown.
     pub(crate) fn spawn_cancellable(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stopping = self.stopping.clone();
-        self.tracker.spawn(stopping.run_until_cancelled_owned(task));
+        self.spawn(stopping.run_until_cancelled_owned(task).map(drop));
     }
 
     pub(crate) async fn shut_down(&self) {

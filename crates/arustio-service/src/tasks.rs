@@ -2,6 +2,7 @@
 //! loops, and a helper that keeps blocking I/O off the runtime's worker threads.
 
 use std::future::{Future, pending};
+use std::pin::Pin;
 use std::time::Duration;
 
 use arustio_types::Backoff;
@@ -26,6 +27,11 @@ impl Tasks {
 
     /// Spawns a task, which must finish soon after [`stop_token`](Self::stop_token) is canceled.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Spawns `task`. This is not generic, so that tokio's task code is compiled only once.
+    fn spawn_boxed(&self, name: &'static str, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
         self.tracker.spawn(async move {
             task.await;
             tracing::debug!(name, "task finished");

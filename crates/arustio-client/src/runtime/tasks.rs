@@ -8,8 +8,13 @@
 //! The other tasks differ in what happens when the client closes. *Background* tasks (such as session
 //! renewal) are canceled. *Lingering* tasks (cache fills) get a grace period. *Required* tasks (such
 //! as aborting a dropped writer) are awaited, and so are the calls that change the namespace.
+//!
+//! Futures and results are boxed before they are spawned, because tokio's task code is compiled again
+//! for each type.
 
+use std::any::Any;
 use std::future::Future;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -37,6 +42,9 @@ use crate::error::{FsError, Result};
 /// The number of `linger` periods that closing waits for the next transfer to end. On a full link,
 /// one block takes several.
 const MAX_TRANSFER_PERIODS: u32 = 12;
+
+/// The result of a call, with its type erased.
+type AnyValue = Box<dyn Any + Send>;
 
 /// Spawns a client's tasks, and cancels or awaits them when the client closes. Dropping the last
 /// clone cancels the background tasks.
@@ -121,6 +129,14 @@ impl ClientTasks {
         paths: &[FsPath],
         work: BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
+        self.change_any(paths, erase(work)).await.map(downcast)
+    }
+
+    async fn change_any(
+        &self,
+        paths: &[FsPath],
+        work: BoxFuture<'static, Result<AnyValue>>,
+    ) -> Result<AnyValue> {
         self.wait_for_canceled(paths, Reach::Entry).await;
         let runtime = self.runtime()?;
         let change = Arc::new(Change::default());
@@ -188,12 +204,12 @@ impl ClientTasks {
 
     /// Spawns a task that is canceled, at any await point, when the client closes.
     pub(crate) fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_until_stopped(&self.0.background, work);
+        self.spawn_until_stopped(&self.0.background, work.boxed());
     }
 
     /// Spawns a task that gets a short grace period when the client closes, and is then canceled.
     pub(crate) fn lingering(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_until_stopped(&self.0.lingering, work);
+        self.spawn_until_stopped(&self.0.lingering, work.boxed());
     }
 
     /// Spawns a [lingering](Self::lingering) task, and calls `on_cancel` if it is canceled.
@@ -204,14 +220,10 @@ impl ClientTasks {
     ) {
         let work = self.0.stop.clone().run_until_cancelled_owned(work);
         let work = work.map(|finished| finished.unwrap_or_else(on_cancel));
-        self.0.lingering.spawn_on(work, &self.0.handle);
+        self.0.lingering.spawn_on(work.boxed(), &self.0.handle);
     }
 
-    fn spawn_until_stopped(
-        &self,
-        tracker: &TaskTracker,
-        work: impl Future<Output = ()> + Send + 'static,
-    ) {
+    fn spawn_until_stopped(&self, tracker: &TaskTracker, work: BoxFuture<'static, ()>) {
         let work = self.0.stop.clone().run_until_cancelled_owned(work);
         tracker.spawn_on(work, &self.0.handle);
     }
@@ -227,7 +239,7 @@ impl ClientTasks {
         let runtime = self.0.runtime.lock().clone();
         let delay_exit = runtime.as_ref().map(|runtime| runtime.delay_exit());
         let work = work.map(move |()| drop((delay_exit, runtime)));
-        self.0.required.spawn_on(work, &self.0.handle);
+        self.0.required.spawn_on(work.boxed(), &self.0.handle);
     }
 
     /// Returns a new token that is canceled when the client starts to close or the process exits. A
@@ -325,29 +337,42 @@ fn runtime_lost() -> FsError {
 /// The result of a call that runs in its own task. Dropping it stops the call.
 #[derive(Debug)]
 pub(crate) struct CallTask<T> {
-    task: AbortOnDropHandle<Result<T>>,
+    task: AbortOnDropHandle<Result<AnyValue>>,
+    output: PhantomData<fn() -> T>,
     _runtime: Arc<ClientRuntime>,
 }
 
 impl<T: Send + 'static> CallTask<T> {
     fn spawn(runtime: Arc<ClientRuntime>, work: BoxFuture<'static, Result<T>>) -> Self {
-        let work = inherit_containment(share_retry_timeout(work));
+        let work = inherit_containment(share_retry_timeout(erase(work)));
         Self {
+            output: PhantomData,
             task: AbortOnDropHandle::new(runtime.handle().spawn(work.in_current_span())),
             _runtime: runtime,
         }
     }
 }
 
-impl<T> Future for CallTask<T> {
+impl<T: 'static> Future for CallTask<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
-        Poll::Ready(ready!(self.task.poll_unpin(cx)).unwrap_or_else(|error| {
+        let result = ready!(self.task.poll_unpin(cx)).unwrap_or_else(|error| {
             propagate_panic(error);
             Err(runtime_lost())
-        }))
+        });
+        Poll::Ready(result.map(downcast))
     }
+}
+
+fn erase<T: Send + 'static>(
+    work: BoxFuture<'static, Result<T>>,
+) -> BoxFuture<'static, Result<AnyValue>> {
+    Box::pin(async move { Ok(Box::new(work.await?) as AnyValue) })
+}
+
+fn downcast<T: 'static>(value: AnyValue) -> T {
+    *value.downcast().expect("a call returns its own type")
 }
 
 /// Cancels a change if its caller stops waiting.
