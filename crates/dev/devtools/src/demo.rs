@@ -26,7 +26,6 @@ use arustio_types::ByteSize;
 use tokio::task::JoinSet;
 
 use self::data::DataSet;
-use self::readers::CONCURRENT_FILES;
 use self::table::{Route, Row, Traffic};
 
 /// Options for the demo.
@@ -38,6 +37,8 @@ pub struct DemoOptions {
     pub small: bool,
     /// Whether to leave the servers running after a successful run.
     pub keep: bool,
+    /// Whether to report that the binaries are not optimized.
+    pub unoptimized: bool,
 }
 
 const BUCKET: &str = "demo-bucket";
@@ -64,6 +65,9 @@ const SERVER_SETTINGS: &[(&str, &str)] = &[
 pub async fn run(options: DemoOptions) -> Result<()> {
     let fixture = Fixture::start(&options).await?;
     let result = compare(&fixture, if options.small { 8 } else { 1 }).await;
+    if options.unoptimized && result.is_ok() {
+        println!("This build is not optimized; for real speeds, run `cargo xtask demo --release`.");
+    }
     if options.keep && result.is_ok() {
         fixture.leave_running();
         return Ok(());
@@ -81,7 +85,7 @@ async fn compare(fixture: &Fixture, divisor: u64) -> Result<()> {
     };
     let small_files = DataSet {
         dir: "small",
-        files: 2_000 / divisor,
+        files: 200 / divisor,
         file_size: ByteSize(64 << 10),
     };
     let store = processes::bucket(&fixture.store.endpoint, BUCKET)?;
@@ -112,7 +116,7 @@ after AWS's guidance for Amazon S3. Its total bandwidth is not limited.
 
 {table}
 
-Each reader reads {parallel} ranges of {part} or {CONCURRENT_FILES} small files at a time.
+Each reader reads {parallel} ranges of {part} at a time, or like a data loader, one small file.
 The store, the cache and the readers share this machine's CPUs. Warm reads come from
 its memory; from another host, they would be limited by the network.",
         latency = STORE_LATENCY.as_millis(),

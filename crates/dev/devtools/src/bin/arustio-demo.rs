@@ -17,12 +17,15 @@ struct Args {
     /// Directory that contains `arustio`, `arustio-server` and `fake-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Use less data: one 64 MiB file and 250 small files
+    /// Use less data: one 64 MiB file and 25 small files
     #[arg(long)]
     small: bool,
     /// Leave the servers running afterward and print how to connect to them
     #[arg(long)]
     keep: bool,
+    /// Report that the binaries are not optimized
+    #[arg(long, hide = true)]
+    unoptimized: bool,
 }
 
 #[tokio::main]
@@ -32,6 +35,7 @@ async fn main() -> ExitCode {
         bin_dir: args.bin_dir,
         small: args.small,
         keep: args.keep,
+        unoptimized: args.unoptimized,
     };
     let result = tokio::select! {
         result = demo::run(options) => result,

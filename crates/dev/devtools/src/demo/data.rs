@@ -40,7 +40,7 @@ impl DataSet {
         self.files * self.file_size.0
     }
 
-    /// Returns a description such as `2000 files of 64.0 KiB`.
+    /// Returns a description such as `200 files of 64.0 KiB`.
     pub(super) fn label(self) -> String {
         let noun = if self.files == 1 { "file" } else { "files" };
         format!("{} {noun} of {}", self.files, self.file_size.human())

@@ -1,19 +1,16 @@
 //! The demo's two kinds of reader. Each creates its own client, lists a data set, reads and
-//! verifies every file in order, and returns the number of bytes that it has verified.
+//! verifies one file at a time, and returns the number of bytes that it has verified.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use arustio_client::{Builder, ClientConfig, FileSystem as _, OpenOptions};
+use arustio_client::{Builder, ClientConfig};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::AmazonS3;
 use object_store::{GetOptions, ObjectStore as _};
 
 use super::data::DataSet;
 
-/// The number of files that one reader reads concurrently.
-pub(super) const CONCURRENT_FILES: usize = 16;
 /// How long a client waits for the cache. With the defaults, a stall of a few seconds on a busy
 /// machine sends it to the store, and would fail the demo's check of the counts.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +25,7 @@ pub(super) async fn read_directly(store: AmazonS3, data_set: DataSet) -> Result<
     let concurrency = if data_set.file_size.0 > part_bytes {
         config.parallel
     } else {
-        CONCURRENT_FILES
+        1
     };
     let objects = store.list(Some(&data_set.dir.into()));
     let parts = objects.map_ok(move |object| {
@@ -57,7 +54,7 @@ pub(super) async fn read_directly(store: AmazonS3, data_set: DataSet) -> Result<
 
 /// Reads through the Arustio server at `address`, on which the bucket is mounted at `mount`.
 ///
-/// Like the direct reader, it uses what the listing has returned, and looks up no file again.
+/// Like a data loader's worker, it opens each file by its path.
 pub(super) async fn read_through_arustio(
     address: String,
     mount: &'static str,
@@ -68,21 +65,14 @@ pub(super) async fn read_through_arustio(
     config.read.fill_linger = CACHE_TIMEOUT;
     let builder = Builder::new().config(config).addresses([address]);
     let client = builder.connect().await?;
-    let files = client.read_dir(format!("{mount}/{}", data_set.dir)).await?;
-    let reader = client.clone();
-    let reads = files.err_into::<anyhow::Error>().map_ok(move |file| {
-        let reader = reader.clone();
-        async move {
-            let file = Arc::new(file);
-            let options = OpenOptions::new().version(Arc::clone(&file));
-            let opened = reader.open_with(&file.path, options).await?;
-            let chunks = opened.stream(0..u64::MAX);
-            data_set.verify(file.path.as_ref(), 0, chunks).await
-        }
-    });
-    let reads = reads.try_buffer_unordered(CONCURRENT_FILES);
-    let lengths: Vec<u64> = reads.try_collect().await?;
+    let mut files = client.read_dir(format!("{mount}/{}", data_set.dir)).await?;
+    let mut verified = 0;
+    while let Some(file) = files.try_next().await? {
+        let opened = client.open(&file.path).await?;
+        let chunks = opened.stream(0..u64::MAX);
+        verified += data_set.verify(file.path.as_ref(), 0, chunks).await?;
+    }
     // This waits for the cache fills, so they count toward the time of a cold read.
     client.close().await?;
-    Ok(lengths.iter().sum())
+    Ok(verified)
 }
