@@ -12,9 +12,7 @@ permissions:
 
 jobs:
   ci:
-    uses: ./.github/workflows/ci.yml
-    with:
-      full: true
+    uses: ./.github/workflows/full.yml
 
   dist:
     runs-on: ubuntu-24.04
@@ -28,7 +26,6 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: rustup toolchain install
       - run: cargo xtask dist --verify
       # This reuses the binaries of the previous step.
       - run: cargo xtask wheel --rocksdb bundled

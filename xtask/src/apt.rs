@@ -9,53 +9,6 @@ use anyhow::{Context as _, Result};
 use crate::files;
 use crate::shell::{Cmd, Exit, find_program, is_ci, is_root};
 
-/// The result of offering to install an optional package.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OfferResult {
-    Installed,
-    /// The user declined the installation.
-    Declined,
-    /// The user could not be prompted, or no supported version is available.
-    Unavailable,
-}
-
-/// Offers to install an optional package if `is_supported` accepts apt's version of it. Installs it
-/// automatically as root or in CI, and prompts on a terminal otherwise.
-pub(crate) fn offer_package(
-    package: &str,
-    purpose: &str,
-    is_supported: fn(&str) -> bool,
-) -> Result<OfferResult> {
-    let Some(commands) = install_commands(&[package]) else {
-        return Ok(OfferResult::Unavailable);
-    };
-    // apt has no candidate version until its package lists have been fetched.
-    let candidate = match candidate(package)? {
-        None if is_root() => {
-            commands[0].run()?;
-            candidate(package)?
-        }
-        known => known,
-    };
-    if !candidate.is_some_and(|version| is_supported(&version)) {
-        return Ok(OfferResult::Unavailable);
-    }
-    eprintln!("setup: {package} {purpose}");
-    if !may_install(&commands)? {
-        let prompted = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        if prompted {
-            return Ok(OfferResult::Declined);
-        }
-        eprintln!("setup: to install it, run: {}", command_line(&commands));
-        return Ok(OfferResult::Unavailable);
-    }
-    for command in &commands {
-        eprintln!("setup: {command}");
-        command.run()?;
-    }
-    Ok(OfferResult::Installed)
-}
-
 /// Downloads those of `packages` that apt knows, and unpacks them under `dir` without installing
 /// them or their dependencies. Use it for a package whose installation would start a service.
 fn unpack_packages(packages: &[&str], dir: &Path) -> Result<()> {
@@ -127,8 +80,9 @@ fn unpack_once(dir: &Path, unpack: impl FnOnce() -> Result<()>) -> Result<()> {
 }
 
 /// Returns the version of `package` that apt would install, if any.
-fn candidate(package: &str) -> Result<Option<String>> {
-    let policy = Cmd::new("apt-cache").arg("policy").arg(package).read()?;
+pub(crate) fn candidate(package: &str) -> Result<Option<String>> {
+    let policy = Cmd::new("apt-cache").args(["policy", package]);
+    let policy = policy.env("LC_ALL", "C").read()?;
     let version = policy
         .lines()
         .find_map(|line| line.trim().strip_prefix("Candidate: "));
@@ -167,10 +121,11 @@ pub(crate) fn command_line(commands: &[Cmd]) -> String {
 
 /// Returns whether `commands` may run: as root, in CI, or if the user agrees on a terminal.
 pub(crate) fn may_install(commands: &[Cmd]) -> Result<bool> {
-    if is_root() || is_ci() && find_program("sudo").is_some() {
+    let has_sudo = find_program("sudo").is_some();
+    if is_root() || is_ci() && has_sudo {
         return Ok(true);
     }
-    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+    if !(has_sudo && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         return Ok(false);
     }
     eprint!("setup: run `{}` now? [y/N] ", command_line(commands));

@@ -1,7 +1,7 @@
 //! Builds the binaries that the other commands run or package.
 //!
-//! The development and optimized builds select the whole workspace, so that third-party crates get
-//! the same features as for the tests, and are compiled only once.
+//! A [`Profile`] selects the whole workspace, so that every crate gets the same features as for the
+//! tests, and is compiled only once.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -33,33 +33,42 @@ pub(crate) const CLUSTER_PROGRAMS: [&str; 4] = [PROGRAMS[0], PROGRAMS[1], S3_SER
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The Cargo profiles of binaries that are only tested or measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Profile {
-    /// An optimized build
-    Release,
-    /// The development build that the tests use
+    /// The unoptimized build that the demo and the tests share
     Dev,
+    /// An optimized build without link-time optimization
+    Optimized,
 }
 
 impl Profile {
     /// Builds the binaries `names`, and returns the directory that contains them.
     pub(crate) fn build(self, names: &[&str]) -> Result<PathBuf> {
-        match self {
-            Self::Release => optimized(names),
-            Self::Dev => {
-                // An example makes cargo include the development dependencies, so that the tests
-                // can reuse the workspace's libraries too.
-                run(select(names).words("--example sim"))?;
-                self.dir()
-            }
-        }
+        run(self.cargo_build(names))?;
+        self.dir()
+    }
+
+    /// Builds the example `name`, and returns the path of its binary.
+    pub(crate) fn build_example(self, name: &str) -> Result<PathBuf> {
+        run(self.cargo_build(&[]).args(["--example", name]))?;
+        Ok(self.dir()?.join("examples").join(name))
+    }
+
+    /// Returns the command that builds the binaries `names` of the workspace.
+    pub(crate) fn cargo_build(self, names: &[&str]) -> Cmd {
+        let build = Cmd::cargo(match self {
+            Self::Dev => "build --workspace",
+            Self::Optimized => "build --workspace --profile optimized",
+        });
+        build.args(names.iter().flat_map(|name| ["--bin", name]))
     }
 
     /// Returns the directory that contains the built binaries.
     pub(crate) fn dir(self) -> Result<PathBuf> {
         Ok(workspace::target_dir()?.join(match self {
-            Self::Release => "optimised",
             Self::Dev => "debug",
+            Self::Optimized => "optimized",
         }))
     }
 }
@@ -70,8 +79,8 @@ pub(crate) struct Binaries {
     /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The build profile; `dev` reuses the test build
-    #[arg(long, value_enum, default_value_t = Profile::Release)]
+    /// The build profile
+    #[arg(long, value_enum, default_value_t = Profile::Dev)]
     profile: Profile,
 }
 
@@ -85,61 +94,25 @@ impl Binaries {
     }
 }
 
-/// Builds optimized binaries quickly and returns the directory that contains them.
-///
-/// The build uses the development profile, so that it shares all compiled dependencies with the
-/// tests. Cargo therefore writes the binaries to the same directory as the test build, where the
-/// next build would replace them while they run. To avoid that, they are copied to a separate
-/// directory.
-pub(crate) fn optimized(names: &[&str]) -> Result<PathBuf> {
-    run_optimized(select(names))?;
-    let to = Profile::Release.dir()?;
-    copy_binaries(names, &Profile::Dev.dir()?, &to)?;
-    Ok(to)
+/// Builds release binaries of [`PROGRAMS`] with the host's compiler, and returns their directory.
+pub(crate) fn release() -> Result<PathBuf> {
+    run_release(Cmd::cargo("build"))?;
+    Ok(workspace::target_dir()?.join("release"))
 }
 
-/// Builds the example `name`, and returns the path of its binary.
-pub(crate) fn example(name: &str, profile: Profile) -> Result<PathBuf> {
-    let build = select(&[]).args(["--example", name]);
-    let built = Profile::Dev.dir()?.join("examples");
-    if profile == Profile::Dev {
-        run(build)?;
-        return Ok(built.join(name));
-    }
-    run_optimized(build)?;
-    copy_binaries(&[name], &built, &profile.dir()?)?;
-    Ok(profile.dir()?.join(name))
+/// Builds release binaries of [`PROGRAMS`] and `other_packages` that also run on older distributions
+/// (ADR 0126), and returns their directory.
+pub(crate) fn portable_release(other_packages: &[&str]) -> Result<PathBuf> {
+    let packages = other_packages.iter().flat_map(|name| ["-p", name]);
+    run_release(Zig::install()?.cargo_build()?.args(packages))?;
+    Ok(workspace::target_dir()?.join(Zig::target()).join("release"))
 }
 
-/// Builds the release binaries that users run (ADR 0040), and returns a directory that contains
-/// them and `helpers`. With the bundled RocksDB, they also run on older distributions (ADR 0126).
-pub(crate) fn release(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
-    let target = workspace::target_dir()?;
-    let to = target.join("released");
-    if !helpers.is_empty() {
-        copy_binaries(helpers, &optimized(helpers)?, &to)?;
-    }
-    let (build, output) = match rocksdb {
-        RocksDb::System => (Cmd::cargo("build"), target),
-        RocksDb::Bundled => (
-            with_bundled_rocksdb(Zig::install()?.cargo_build()?)?,
-            target.join(Zig::target()),
-        ),
-    };
-    run(build.words("--release --bins -p arustio-cli -p arustio-server"))?;
-    copy_binaries(&PROGRAMS, &output.join("release"), &to)?;
-    Ok(to)
-}
-
-/// Makes a cargo command compile RocksDB from its bundled source.
-pub(crate) fn with_bundled_rocksdb(cargo: Cmd) -> Result<Cmd> {
-    let config = workspace::root()?.join("xtask/installed.toml");
-    Ok(cargo.arg("--config").arg(config))
-}
-
-/// Returns the command that builds the binaries `names` of the workspace.
-pub(crate) fn select(names: &[&str]) -> Cmd {
-    Cmd::cargo("build --workspace").args(names.iter().flat_map(|name| ["--bin", name]))
+/// Runs `build` for binaries that store real data: with the bundled RocksDB, and without the
+/// features that only tests enable.
+fn run_release(build: Cmd) -> Result<()> {
+    let build = build.words("--release --bins -p arustio-cli -p arustio-server");
+    with_progress(build, &setup::ensure_build_tools(RocksDb::Bundled)?)
 }
 
 pub(crate) fn copy_binaries(names: &[&str], from: &Path, to: &Path) -> Result<()> {
@@ -152,12 +125,7 @@ pub(crate) fn copy_binaries(names: &[&str], from: &Path, to: &Path) -> Result<()
 
 /// Installs the missing build tools, and runs a cargo build command.
 pub(crate) fn run(build: Cmd) -> Result<()> {
-    with_progress(build, &setup::ensure_build_tools()?)
-}
-
-fn run_optimized(build: Cmd) -> Result<()> {
-    let config = workspace::root()?.join("xtask/optimized.toml");
-    run(build.arg("--config").arg(config))
+    with_progress(build, &setup::ensure_build_tools(RocksDb::System)?)
 }
 
 /// Runs a cargo build command, and periodically prints the elapsed time on stderr. RocksDB
@@ -185,23 +153,22 @@ mod tests {
 
     use super::*;
 
-    /// Returns the third-party crates that `flags` select, each with its features.
-    fn third_party_crates(flags: &str) -> BTreeSet<String> {
-        let tree = Cmd::cargo("tree --workspace --prefix none --format {p}:{f}").words(flags);
+    /// Returns the crates that `edges` reach, each with its features.
+    fn crates(edges: &str) -> BTreeSet<String> {
+        let tree = Cmd::cargo("tree --workspace --prefix none --format {p}:{f} --edges").arg(edges);
         let tree = tree.read().unwrap().replace(" (*)", "");
-        let crates = tree.lines().filter(|line| !line.contains(" (/"));
-        crates.map(str::to_owned).collect()
+        tree.lines().map(str::to_owned).collect()
     }
 
     #[test]
-    fn the_tests_reuse_the_dependencies_of_an_optimized_build() {
-        let edges = "--edges normal,no-proc-macro";
-        let optimized = third_party_crates(edges);
-        let tests = third_party_crates(&format!("{edges},dev"));
-        let compiled_twice: Vec<_> = optimized.difference(&tests).collect();
+    fn the_tests_reuse_every_crate_of_the_demo() {
+        let demo = crates("normal,build");
+        let tests = crates("normal,build,dev");
+        let compiled_twice: Vec<_> = demo.difference(&tests).collect();
         assert!(
             compiled_twice.is_empty(),
-            "enable the features that the tests need in arustio-devtools too: {compiled_twice:?}"
+            "enable the features that the tests need in the normal dependencies of \
+             arustio-integration-tests too: {compiled_twice:?}"
         );
     }
 }

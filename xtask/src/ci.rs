@@ -1,11 +1,12 @@
-//! `cargo xtask ci`: runs the lints, the Rust tests and the short suites, and with `--full` the slow
-//! checks too (ADR 0078, ADR 0127).
+//! `cargo xtask ci`: runs the lints, the Rust tests and the short suites, and with `--full` the long
+//! jobs too (ADR 0078).
 //!
 //! Each step runs in its own process and writes to its own log, so that steps can overlap. A stage
 //! runs all its steps, and the run stops after the first stage with a failure. A step that this
 //! machine cannot run is reported as skipped, and fails if the variable `CI` is set.
 
 mod features;
+mod jobs;
 mod package;
 mod steps;
 mod tools;
@@ -18,18 +19,20 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use self::steps::{ADVISORIES, BUILD, FULL_STAGES, Lane, STAGES, Stage, Step};
-use crate::shell::{BuildEnv, Cmd, Exit, human_time, is_ci};
+use self::jobs::JOBS;
+use self::steps::{ADVISORIES, BUILD, Lane, STAGES, Stage, Step};
+use crate::rocksdb::RocksDb;
+use crate::shell::{Cmd, Exit, human_time, is_ci};
 use crate::{files, setup, workspace};
 
 /// Run the lints, the Rust tests and the short suites.
 #[derive(Debug, Args)]
 pub(crate) struct Ci {
-    /// Also run the slow checks, which take hours: the steps from `python` on
+    /// Also run all long jobs, from `console` on, which takes many hours
     #[arg(long, conflicts_with = "step")]
     full: bool,
-    /// Run only this step
-    #[arg(value_parser = PossibleValuesParser::new(all_steps().map(|(_, step)| step.name)))]
+    /// Run only this step or job
+    #[arg(value_parser = PossibleValuesParser::new(all_names()))]
     step: Option<String>,
     /// Do not run the step `build` first
     #[arg(long, hide = true, requires = "step")]
@@ -39,9 +42,12 @@ pub(crate) struct Ci {
 impl Ci {
     pub(crate) fn run(&self) -> Result<()> {
         let Some(name) = &self.step else {
-            let added: &[Stage] = if self.full { &FULL_STAGES } else { &[] };
-            return run_stages(STAGES.iter().chain(added));
+            return run_stages(if self.full { JOBS } else { &[] });
         };
+        if let Some(job) = JOBS.iter().find(|job| job.name == name) {
+            steps::install_tools()?;
+            return (job.run)();
+        }
         let found = all_steps().find(|(_, step)| step.name == name);
         let (stage, step) = found.with_context(|| format!("there is no step {name}"))?;
         if stage.needs_build && !self.built {
@@ -51,9 +57,14 @@ impl Ci {
     }
 }
 
+fn all_names() -> impl Iterator<Item = &'static str> {
+    let steps = all_steps().map(|(_, step)| step);
+    steps.chain(JOBS).map(|step| step.name)
+}
+
 fn all_steps() -> impl Iterator<Item = (&'static Stage, &'static Step)> {
-    STAGES.iter().chain(&FULL_STAGES).flat_map(|stage| {
-        let steps = stage.lanes.iter().flat_map(|lane| lane.steps);
+    STAGES.iter().flat_map(|stage| {
+        let steps = stage.lanes.iter().copied().flatten();
         steps.map(move |step| (stage, step))
     })
 }
@@ -108,19 +119,21 @@ impl fmt::Display for Report {
     }
 }
 
-fn run_stages<'a>(stages: impl Iterator<Item = &'a Stage>) -> Result<()> {
+/// Runs the stages, and if they pass, all of `jobs`.
+fn run_stages(jobs: Lane) -> Result<()> {
     let start = Instant::now();
     // The steps have no terminal on which they could prompt for the installation of a tool.
-    setup::ensure_build_tools()?;
+    setup::ensure_build_tools(RocksDb::System)?;
     let runner = Runner::new()?;
     println!("ci: the logs are in {}", runner.log_dir.display());
     let mut reports = Vec::new();
-    for stage in stages {
+    for stage in &STAGES {
         reports.extend(runner.run_stage(stage));
         if reports.iter().any(|report| report.is_failure(is_ci())) {
-            break;
+            return summarize(&reports, start.elapsed());
         }
     }
+    reports.extend(runner.run_lane(jobs));
     summarize(&reports, start.elapsed())
 }
 
@@ -151,20 +164,17 @@ fn summarize(reports: &[Report], time: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Starts each step as `PROGRAM ci --built STEP`.
+/// Starts each step in its own process.
 struct Runner {
-    program: PathBuf,
-    /// The variable with which the program finds the workspace. [`Cmd`] would remove it.
-    env: BuildEnv,
+    /// The command that takes the name of a step as its next argument.
+    command: Cmd,
     log_dir: PathBuf,
 }
 
 impl Runner {
     fn new() -> Result<Self> {
-        let manifest_dir = workspace::root()?.join("xtask");
         Ok(Self {
-            env: vec![("CARGO_MANIFEST_DIR".into(), manifest_dir.into())],
-            program: std::env::current_exe().context("cannot find the xtask binary")?,
+            command: Cmd::xtask("ci --built")?,
             log_dir: files::empty_dir(workspace::target_dir()?.join("ci/logs"))?,
         })
     }
@@ -172,7 +182,7 @@ impl Runner {
     fn run_stage(&self, stage: &Stage) -> Vec<Report> {
         thread::scope(|scope| {
             let spawn = |lane| scope.spawn(move || self.run_lane(lane));
-            let lanes: Vec<_> = stage.lanes.iter().map(spawn).collect();
+            let lanes: Vec<_> = stage.lanes.iter().copied().map(spawn).collect();
             let joined = lanes.into_iter().map(|lane| lane.join());
             joined
                 .flat_map(|lane| lane.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -180,15 +190,11 @@ impl Runner {
         })
     }
 
-    fn run_lane(&self, lane: &Lane) -> Vec<Report> {
+    fn run_lane(&self, lane: Lane) -> Vec<Report> {
         let mut reports = Vec::new();
-        for step in lane.steps {
+        for step in lane {
             println!("ci: {:<11} started", step.name);
-            let command = Cmd::new("nice")
-                .args(["-n", &lane.niceness.to_string()])
-                .arg(&self.program)
-                .args(["ci", "--built", step.name])
-                .quiet_env(&self.env);
+            let command = self.command.clone().arg(step.name);
             let log_file = self.log_dir.join(step.name).with_extension("log");
             let report = run_step(step.name, command, &log_file);
             println!("ci: {report}");
@@ -260,10 +266,11 @@ mod tests {
     #[test]
     fn every_step_has_a_unique_name_and_is_documented() {
         let page = include_str!("../../docs/testing.md");
-        for (_, step) in all_steps() {
-            let same_name = all_steps().filter(|(_, other)| other.name == step.name);
-            assert_eq!(same_name.count(), 1, "{}", step.name);
-            assert!(page.contains(&format!("`{}`", step.name)), "{}", step.name);
+        for name in all_names() {
+            assert_eq!(all_names().filter(|it| *it == name).count(), 1, "{name}");
+            // The page lists numbered jobs as a range.
+            let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
+            assert!(page.contains(&format!("`{stem}")), "{name}");
         }
     }
 }

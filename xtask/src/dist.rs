@@ -17,7 +17,6 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use crate::build::{self, PROGRAMS};
-use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, human_size};
 use crate::{files, glibc, workspace};
@@ -53,7 +52,7 @@ impl Dist {
         }
         let bin_dir = match &self.bin_dir {
             Some(dir) => std::path::absolute(dir)?,
-            None => build::release(&[], RocksDb::Bundled)?,
+            None => build::portable_release(&[])?,
         };
         let target = workspace::target_dir()?;
         let output = files::empty_dir(target.join("dist"))?;

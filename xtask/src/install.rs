@@ -11,7 +11,6 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
 use crate::build::{self, PROGRAMS};
-use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Exit, human_size};
 use crate::{files, workspace};
 
@@ -21,22 +20,14 @@ pub(crate) struct Install {
     /// Install the binaries in the `bin` subdirectory of this directory [default: ~/.local]
     #[arg(long)]
     prefix: Option<PathBuf>,
-    /// Which RocksDB to link. `system` builds in minutes and is suitable for a trial, but the
-    /// binaries are less optimized, and those RocksDB releases have bugs, since fixed, that can
-    /// lose data after a disk or power failure
-    #[arg(long, value_enum, default_value_t = RocksDb::Bundled)]
-    rocksdb: RocksDb,
 }
 
 impl Install {
     pub(crate) fn run(&self) -> Result<()> {
         let bin = bin_dir(self.prefix.as_deref())?;
-        let built = match self.rocksdb {
-            RocksDb::Bundled => build::release(&[], self.rocksdb)?,
-            RocksDb::System => build::optimized(&PROGRAMS)?,
-        };
-
-        fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
+        // Report an unusable prefix before the long build.
+        files::create_dir(&bin)?;
+        let built = build::release()?;
         for program in PROGRAMS {
             let size = files::replace(&built.join(program), &bin.join(program))?;
             println!(
@@ -95,12 +86,12 @@ impl Uninstall {
 }
 
 /// Returns the paths that `--purge` removes: the server's default data directory, the cache
-/// directory, the build directory, and the RocksDB configuration file that points into the cache.
-fn purge_paths() -> Result<[PathBuf; 4]> {
+/// directory and the build directory.
+fn purge_paths() -> Result<[PathBuf; 3]> {
     let data = files::xdg_dir("XDG_DATA_HOME", ".local/share")?.join("arustio");
     let cache = files::cache_dir()?;
     let target = workspace::target_dir()?;
-    Ok([data, cache, target, rocksdb::config_path()?])
+    Ok([data, cache, target])
 }
 
 fn print_sizes(paths: &[PathBuf]) -> Result<u64> {

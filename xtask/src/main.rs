@@ -16,6 +16,7 @@ mod emulators;
 mod environment;
 mod files;
 mod glibc;
+mod host;
 mod install;
 mod layers;
 mod outside;
@@ -52,14 +53,14 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Install or list the missing tools that building and testing need
-    Setup(setup::Setup),
+    Setup,
     /// Compare reads from a store directly, with a cold cache and with a warm one
     Demo(Forwarded),
     /// Run the Rust tests, or another suite
     Test(suite::Test),
     /// Run the lints, the Rust tests and the short suites, or one CI step
     Ci(ci::Ci),
-    /// Check module structure, file sizes, trait contracts, guarantee coverage, paths and wording
+    /// Check module structure, file sizes, trait contracts, guarantee coverage and paths
     Tidy,
     /// Check the dependencies against xtask/layers.toml
     Layers,
@@ -103,7 +104,7 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<()> {
     match command {
-        Command::Setup(setup) => setup.run(),
+        Command::Setup => setup::run(),
         Command::Demo(args) => programs::demo(args),
         Command::Test(test) => test.run(),
         Command::Ci(ci) => ci.run(),

@@ -1,7 +1,7 @@
 //! Subcommands that build a demo, test or benchmark binary and then replace this process with it.
 //!
 //! A binary receives the location of `arustio` and `arustio-server` in `--bin-dir`. xtask forwards
-//! all other arguments unchanged, except for `--profile`.
+//! all other arguments unchanged, except for `--profile` and `--release`.
 
 use std::path::{Path, PathBuf};
 
@@ -11,7 +11,6 @@ use clap::{Args, Parser as _, ValueEnum as _};
 use crate::build::{self, BENCH, CHAOS, CLUSTER, PROGRAMS, Profile, S3_SERVER};
 use crate::environment::{Dirs, Environment};
 use crate::publish::Publish;
-use crate::rocksdb::RocksDb;
 use crate::setup::{self, Need};
 use crate::shell::{Cmd, Exit, is_root};
 use crate::{files, outside, python};
@@ -31,7 +30,7 @@ const SOAK_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 numpy=2.4.6 matplotl
 #[derive(Debug, Default, Args)]
 pub(crate) struct Forwarded {
     /// Arguments for the program, which `-- --help` builds and lists. `--profile dev` selects the
-    /// test build, and `--profile release` an optimized one
+    /// unoptimized build, and `--release` or `--profile optimized` an optimized one
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
 }
@@ -58,11 +57,14 @@ impl Forwarded {
     }
 
     fn take_profile(&mut self, default: Profile) -> Result<Profile> {
+        if let Some(index) = self.args.iter().position(|arg| arg == "--release") {
+            self.args[index] = "--profile=optimized".to_owned();
+        }
         let Some(name) = self.take("--profile")? else {
             return Ok(default);
         };
         let profile = Profile::from_str(&name, false);
-        profile.map_err(|_| anyhow!("there is no profile `{name}`; use `dev` or `release`"))
+        profile.map_err(|_| anyhow!("there is no profile `{name}`; use `dev` or `optimized`"))
     }
 
     /// Returns the command that runs `program` on the binaries in `bin_dir`, unless the arguments
@@ -82,17 +84,19 @@ impl Forwarded {
     }
 }
 
-pub(crate) fn demo(args: Forwarded) -> Result<()> {
-    args.build(DEMO, Profile::Release)?.exec()
+pub(crate) fn demo(mut args: Forwarded) -> Result<()> {
+    let profile = args.take_profile(Profile::Dev)?;
+    let note = (profile == Profile::Dev).then_some("--unoptimized");
+    args.build(DEMO, profile)?.args(note).exec()
 }
 
 pub(crate) fn e2e(args: Forwarded) -> Result<()> {
-    let e2e = args.build(E2E, Profile::Release)?;
+    let e2e = args.build(E2E, Profile::Dev)?;
     e2e.arg("--outside").arg(outside::build()?).exec()
 }
 
 pub(crate) fn mount_suite(args: Forwarded) -> Result<()> {
-    args.build(MOUNT_SUITE, Profile::Release)?.exec()
+    args.build(MOUNT_SUITE, Profile::Optimized)?.exec()
 }
 
 pub(crate) fn cluster(mut args: Forwarded) -> Result<()> {
@@ -116,7 +120,7 @@ pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
         .map(std::path::absolute)
         .transpose()?;
     if args.args.first().is_some_and(|name| name == S3_BENCHMARK) {
-        let profile = args.take_profile(Profile::Release)?;
+        let profile = args.take_profile(Profile::Optimized)?;
         let bin_dir = chosen.map_or_else(|| profile.build(&build::CLUSTER_PROGRAMS), Ok)?;
         return python::bench_s3(&bin_dir, &args.args[1..]);
     }
@@ -133,9 +137,9 @@ pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
         .iter()
         .any(|arg| arg == "--list" || arg == "--help");
     let dir = if chosen.is_some() || only_prints {
-        build::optimized(&helpers)?
+        Profile::Optimized.build(&helpers)?
     } else {
-        build::release(&helpers, RocksDb::System)?
+        Profile::Optimized.build(&[PROGRAMS, helpers].concat())?
     };
     let bench = args.command(&dir.join(BENCH), chosen.as_ref().unwrap_or(&dir))?;
     bench.exec()
@@ -145,7 +149,7 @@ pub(crate) fn bench(mut args: Forwarded) -> Result<()> {
 fn bench_cluster(mut args: Forwarded, bin_dir: Option<PathBuf>) -> Result<()> {
     require_namespaces()?;
     setup::install_missing(Need::Tests)?;
-    let profile = args.take_profile(Profile::Release)?;
+    let profile = args.take_profile(Profile::Optimized)?;
     let names = [&PROGRAMS[..], &[S3_SERVER]].concat();
     let bin_dir = bin_dir.map_or_else(|| profile.build(&names), Ok)?;
     // The harness only starts processes and compares their output, so it needs no optimization.
@@ -154,11 +158,13 @@ fn bench_cluster(mut args: Forwarded, bin_dir: Option<PathBuf>) -> Result<()> {
 }
 
 pub(crate) fn sim(mut args: Forwarded) -> Result<()> {
-    let program = build::example("sim", args.take_profile(Profile::Release)?)?;
+    let program = args
+        .take_profile(Profile::Optimized)?
+        .build_example("sim")?;
     Cmd::new(program).args(args.args).exec()
 }
 
-/// Runs the fault injection test. It tests the development build by default, which has assertions.
+/// Runs the fault injection test. It tests the development build by default, which checks overflows.
 pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
     require_namespaces()?;
     if !Path::new("/dev/fuse").exists() {
@@ -180,11 +186,11 @@ fn soak(mut args: Forwarded) -> Result<()> {
     let harness = Cmd::new(Profile::Dev.build(&[CHAOS])?.join(CHAOS));
     let dirs = Dirs::of("crates/dev/chaos", "soak")?;
     let tools = Environment::with_programs(&dirs, "tools", SOAK_PACKAGES)?;
-    let profile = args.take_profile(Profile::Release)?;
+    let profile = args.take_profile(Profile::Optimized)?;
     let bin_dir = match (args.take("--bin-dir")?, profile) {
         (Some(chosen), _) => chosen.into(),
         (None, Profile::Dev) => Profile::Dev.build(&PROGRAMS)?,
-        (None, Profile::Release) => build::release(&[], RocksDb::Bundled)?,
+        (None, Profile::Optimized) => build::portable_release(&[])?,
     };
     let out = match args.take("--out")? {
         Some(chosen) => chosen.into(),
@@ -212,7 +218,7 @@ mod tests {
 
     fn command_line(words: &str) -> Result<(Profile, String)> {
         let mut args = Forwarded::new(words);
-        let profile = args.take_profile(Profile::Release)?;
+        let profile = args.take_profile(Profile::Optimized)?;
         let command = args.command(Path::new("demo"), Path::new("/built"))?;
         Ok((profile, command.to_string()))
     }
@@ -223,8 +229,10 @@ mod tests {
             let expected = (Profile::Dev, "demo --bin-dir /built --small a".to_owned());
             assert_eq!(command_line(words).unwrap(), expected);
         }
-        let expected = (Profile::Release, "demo --bin-dir /other a".to_owned());
+        let expected = (Profile::Optimized, "demo --bin-dir /other a".to_owned());
         assert_eq!(command_line("a --bin-dir /other").unwrap(), expected);
+        let release = Forwarded::new("--release").take_profile(Profile::Dev);
+        assert_eq!(release.unwrap(), Profile::Optimized);
         assert!(command_line("--small --profile").is_err());
         assert!(command_line("--profile fast").is_err());
     }

@@ -11,9 +11,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
-use crate::build::{self, BENCH, PROGRAMS, S3_SERVER};
+use crate::build::{self, BENCH, PROGRAMS, Profile, S3_SERVER};
 use crate::results::{Results, Run, Subject};
-use crate::rocksdb::RocksDb;
 use crate::shell::{Cmd, Exit, find_program, human_time, is_root};
 use crate::{files, pages, workspace};
 
@@ -219,11 +218,11 @@ impl Publish {
 
     /// Copies the binaries and the tools to `dir`, where no other build replaces them during the run.
     fn collect_binaries(&self, dir: &Path) -> Result<()> {
-        let build_release = || build::release(&[], RocksDb::Bundled);
+        let build_release = || build::portable_release(&[]);
         let bin_dir = self.bin_dir.clone().map_or_else(build_release, Ok)?;
         build::copy_binaries(&PROGRAMS, &bin_dir, dir)?;
         let tools = [BENCH, S3_SERVER];
-        let build_tools = || build::optimized(&tools);
+        let build_tools = || Profile::Optimized.build(&tools);
         let tools_dir = self.tools_dir.clone().map_or_else(build_tools, Ok)?;
         build::copy_binaries(&tools, &tools_dir, dir)
     }

@@ -22,6 +22,6 @@ pub(crate) use self::differential::TestDifferential;
 pub(crate) use self::kubernetes::{Kube, TestChart, TestCsi};
 pub(crate) use self::monitoring::TestMonitoring;
 pub(crate) use self::s3_clients::{TestS3, bench_s3};
-pub(crate) use self::suite::{TestPython, lint};
+pub(crate) use self::suite::TestPython;
 pub(crate) use self::two_mounts::TestTwoMounts;
 pub(crate) use self::wheel::Wheel;

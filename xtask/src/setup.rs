@@ -5,9 +5,8 @@
 //! automatically as root or in CI, and after a prompt on a terminal. Otherwise the install command
 //! is printed.
 //!
-//! Every subcommand that builds calls [`ensure_build_tools`], so the check only inspects files and
-//! starts no process unless something is missing. It never changes a tool that is already
-//! installed.
+//! Every subcommand that builds calls [`ensure_build_tools`]. It never changes a tool that is
+//! already installed.
 //!
 //! Where ccache has a directory of compiler symlinks, it is enabled by prepending that directory to
 //! `PATH` instead of setting `CXX`. Cargo rebuilds RocksDB whenever `CXX` changes, which would
@@ -18,11 +17,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use clap::Args;
 
 use crate::rocksdb::{self, RocksDb};
-use crate::shell::{BuildEnv, Cmd, Exit, find_program, is_root};
-use crate::{apt, emulators};
+use crate::shell::{BuildEnv, Cmd, Exit, find_program};
+use crate::{apt, emulators, host, workspace};
 
 /// Prints the interpreter's real path if it is suitable. Debian packages `ensurepip` separately.
 const PYTHON_PROBE: &str = "import importlib.util, os, sys
@@ -34,17 +32,22 @@ struct Tool {
     name: &'static str,
     purpose: &'static str,
     find: fn() -> Option<PathBuf>,
-    apt_packages: &'static [&'static str],
+    /// The packages for Debian and Ubuntu, separated by spaces.
+    debian: &'static str,
+    /// The packages for Fedora, which are empty if it has no suitable one.
+    fedora: &'static str,
     need: Need,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     Required,
-    /// The tool only speeds up builds. It is installed only if another tool has to be installed
-    /// anyway.
-    Faster,
-    /// Some Rust tests are ignored without the tool. `cargo xtask setup` installs it as root.
+    /// The library is required if the distribution has it, unless RocksDB is compiled from source.
+    SystemRocksDb,
+    /// No build needs the tool. It is installed together with other tools, and by `cargo xtask
+    /// setup`.
+    Recommended,
+    /// Some Rust tests are ignored without the tool. `cargo xtask setup` installs it.
     Tests,
     /// The tool is needed and installed by `cargo xtask test busy`.
     Busy,
@@ -60,8 +63,6 @@ pub(crate) enum Need {
     Browser,
     /// The tool is needed and installed by the suites with Java clients.
     Java,
-    /// The tool is optional. `cargo xtask setup` lists it, but never installs it.
-    Optional,
 }
 
 const TOOLS: &[Tool] = &[
@@ -69,131 +70,195 @@ const TOOLS: &[Tool] = &[
         name: "C++ compiler",
         purpose: "compiles and links C++ code",
         find: rocksdb::cxx_compiler,
-        apt_packages: &["g++"],
+        debian: "g++",
+        fedora: "gcc-c++",
         need: Need::Required,
     },
     Tool {
         name: "libclang",
         purpose: "generates the RocksDB bindings",
         find: libclang,
-        apt_packages: &["clang", "libclang-dev"],
+        debian: "clang libclang-dev",
+        fedora: "clang-devel",
         need: Need::Required,
     },
     Tool {
         name: "protoc",
         purpose: "compiles the protocol file of raft-rs, for the server",
         find: protoc,
-        apt_packages: &["protobuf-compiler"],
+        debian: "protobuf-compiler",
+        fedora: "protobuf-compiler",
         need: Need::Required,
+    },
+    Tool {
+        name: "RocksDB",
+        purpose: "saves compiling it; to compile it instead, set ROCKSDB_COMPILE=1",
+        find: || rocksdb::find_system_library().ok(),
+        debian: rocksdb::PACKAGE,
+        // Fedora has no static library.
+        fedora: "",
+        need: Need::SystemRocksDb,
+    },
+    Tool {
+        name: "fusermount3",
+        purpose: "optional: lets users other than root mount with FUSE",
+        find: || find_program("fusermount3"),
+        debian: "fuse3",
+        fedora: "fuse3",
+        need: Need::Recommended,
     },
     Tool {
         name: "ccache",
         purpose: "optional: speeds up rebuilds of RocksDB from source",
         find: || find_program("ccache"),
-        apt_packages: &["ccache"],
-        need: Need::Faster,
+        debian: "ccache",
+        fedora: "ccache",
+        need: Need::Recommended,
     },
     Tool {
         name: "ip",
         purpose: "creates the network namespaces of some tests and of `cargo xtask chaos`",
         find: || find_program("ip"),
-        apt_packages: &["iproute2"],
+        debian: "iproute2",
+        fedora: "iproute",
         need: Need::Tests,
     },
     Tool {
         name: "systemd-analyze",
         purpose: "checks the systemd units in a test",
         find: || find_program("systemd-analyze"),
-        apt_packages: &["systemd"],
+        debian: "systemd",
+        fedora: "systemd",
         need: Need::Tests,
     },
     Tool {
         name: "stress-ng",
         purpose: "generates the load for `cargo xtask test busy`",
         find: || find_program("stress-ng"),
-        apt_packages: &["stress-ng"],
+        debian: "stress-ng",
+        fedora: "stress-ng",
         need: Need::Busy,
     },
     Tool {
         name: "nft",
         purpose: "partitions the network in `cargo xtask chaos`",
         find: || find_program("nft"),
-        apt_packages: &["nftables"],
+        debian: "nftables",
+        fedora: "nftables",
         need: Need::Chaos,
     },
     Tool {
         name: "dpkg-shlibdeps",
         purpose: "finds the dependencies of the package in `cargo xtask dist`",
         find: || find_program("dpkg-shlibdeps"),
-        apt_packages: &["dpkg-dev"],
+        debian: "dpkg-dev",
+        fedora: "dpkg-dev",
         need: Need::Dist,
     },
     Tool {
         name: "lintian",
         purpose: "checks the package in `cargo xtask dist --verify`",
         find: || find_program("lintian"),
-        apt_packages: &["lintian"],
+        debian: "lintian",
+        fedora: "",
         need: Need::DistVerify,
     },
     Tool {
         name: "mmdebstrap",
         purpose: "creates a clean system in `cargo xtask dist --verify`",
         find: || find_program("mmdebstrap"),
-        apt_packages: &["mmdebstrap"],
+        debian: "mmdebstrap",
+        fedora: "",
         need: Need::DistVerify,
     },
     Tool {
         name: "systemd-nspawn",
         purpose: "boots that system in `cargo xtask dist --verify`",
         find: || find_program("systemd-nspawn"),
-        apt_packages: &["systemd-container"],
+        debian: "systemd-container",
+        fedora: "systemd-container",
         need: Need::DistVerify,
     },
     Tool {
         name: "python3",
         purpose: "3.11 or later with venv, for `cargo xtask wheel` and `test python`",
         find: python,
-        apt_packages: &["python3-venv"],
+        debian: "python3-venv",
+        fedora: "python3",
         need: Need::Python,
     },
     Tool {
         name: "chromium",
         purpose: "runs the pages of `cargo xtask test console`",
         find: chromium,
-        apt_packages: &["chromium"],
+        debian: "chromium",
+        fedora: "chromium",
         need: Need::Browser,
     },
     Tool {
         name: "javac",
         purpose: "runs the Java clients of `cargo xtask test s3` and `test differential`",
         find: || find_program("javac"),
-        apt_packages: &["default-jdk-headless"],
+        debian: "default-jdk-headless",
+        fedora: "java-devel",
         need: Need::Java,
     },
     Tool {
         name: "mvn",
         purpose: "downloads those clients",
         find: || find_program("mvn"),
-        apt_packages: &["maven"],
+        debian: "maven",
+        fedora: "maven",
         need: Need::Java,
-    },
-    Tool {
-        name: "mold",
-        purpose: "optional: a faster linker, used only if your cargo configuration selects it",
-        find: || find_program("mold"),
-        apt_packages: &["mold"],
-        need: Need::Optional,
     },
 ];
 
-/// Ensures that the required tools are installed and RocksDB is configured, and returns the
-/// environment for build commands. Prints nothing if no setup is needed.
-pub(crate) fn ensure_build_tools() -> Result<BuildEnv> {
-    install_missing(Need::Required)?;
-    rocksdb::configure(None)?;
-    Ok(compiler_cache(std::env::var_os("PATH"), &|name| {
-        std::env::var_os(name)
-    }))
+/// Checks the machine, installs the missing build tools, and returns the environment for build
+/// commands. That selects the bundled RocksDB if it is `preferred`, or if the system's is unusable.
+pub(crate) fn ensure_build_tools(preferred: RocksDb) -> Result<BuildEnv> {
+    host::check_os(std::env::consts::OS)?;
+    let build_dir = workspace::build_dir()?;
+    host::check_disk(&build_dir)?;
+
+    let mut links_system = preferred == RocksDb::System && !rocksdb::is_source_requested();
+    let mut tools = missing(Need::Required);
+    if links_system && rocksdb::is_installable() {
+        tools.extend(missing(Need::SystemRocksDb));
+    }
+    install_tools(&tools)?;
+    if links_system && let Err(reason) = rocksdb::find_system_library() {
+        eprintln!(
+            "setup: cannot link the system's RocksDB, because {reason:#}. The first build compiles \
+             it, which takes up to 17 minutes on two cores. For plain cargo commands, run `export \
+             {}=1`",
+            rocksdb::COMPILE_VAR
+        );
+        links_system = false;
+    }
+
+    let var = |name: &str| std::env::var_os(name);
+    let mut env = compiler_cache(var("PATH"), &var);
+    env.extend(system_linker(&build_dir, &var));
+    if !links_system {
+        env.push((rocksdb::COMPILE_VAR.into(), "1".into()));
+    }
+    Ok(env)
+}
+
+/// Returns the environment that replaces the linker of an activated conda environment. That linker
+/// has its own C library, and cannot link the system's libraries.
+fn system_linker(build_dir: &Path, var: &dyn Fn(&str) -> Option<OsString>) -> BuildEnv {
+    let arch = std::env::consts::ARCH.to_uppercase();
+    let name = format!("CARGO_TARGET_{arch}_UNKNOWN_LINUX_GNU_LINKER");
+    if !var(&name).is_some_and(|linker| linker.to_string_lossy().contains("-conda-linux-")) {
+        return BuildEnv::new();
+    }
+    // xtask itself was built with conda's linker, and the two builds would invalidate each other.
+    let build_dir = build_dir.join("system-linker");
+    vec![
+        (name, "cc".into()),
+        ("CARGO_BUILD_BUILD_DIR".into(), build_dir.into()),
+    ]
 }
 
 /// Returns the Python interpreter, and installs one if none is suitable.
@@ -226,42 +291,24 @@ fn chromium() -> Option<PathBuf> {
 
 /// Installs the missing tools that have the given `need`.
 pub(crate) fn install_missing(need: Need) -> Result<()> {
-    match missing(need).as_slice() {
-        [] => Ok(()),
-        tools => install_tools(tools),
-    }
+    install_tools(&missing(need))
 }
 
-/// Check for the required build tools, and install or list the missing ones.
-#[derive(Debug, Args)]
-pub(crate) struct Setup {
-    /// The RocksDB that builds in this checkout link; `install` has its own option
-    #[arg(long, value_enum)]
-    rocksdb: Option<RocksDb>,
-}
-
-impl Setup {
-    /// Installs missing tools and prints the location of each tool.
-    pub(crate) fn run(&self) -> Result<()> {
-        if self.rocksdb.is_some() {
-            rocksdb::configure(self.rocksdb)?;
-        }
-        ensure_build_tools()?;
-        install_test_tools()?;
-        print_tools()
-    }
-}
-
-/// Installs what the Rust tests need, as far as this user can.
-fn install_test_tools() -> Result<()> {
-    if is_root() {
-        install_missing(Need::Tests)?;
+/// Runs `cargo xtask setup`: installs what the build, the quick start and the Rust tests need, as
+/// far as this user can, and prints the location of each tool.
+pub(crate) fn run() -> Result<()> {
+    ensure_build_tools(RocksDb::System)?;
+    let mut optional = missing(Need::Recommended);
+    optional.extend(missing(Need::Tests));
+    if let Err(error) = install_tools(&optional) {
+        eprintln!("setup: the build works without them, but {error:#}");
     }
     emulators::install_available();
+    print_tools();
     Ok(())
 }
 
-fn print_tools() -> Result<()> {
+fn print_tools() {
     for tool in TOOLS {
         let location =
             (tool.find)().map_or_else(|| "not found".to_owned(), |path| path.display().to_string());
@@ -273,9 +320,7 @@ fn print_tools() -> Result<()> {
         "micromamba",
         micromamba.as_deref().unwrap_or("not found")
     );
-    println!("{:<15} {}", "RocksDB", rocksdb::describe()?);
     println!("setup: all required build tools are installed");
-    Ok(())
 }
 
 fn missing(need: Need) -> Vec<&'static Tool> {
@@ -285,36 +330,29 @@ fn missing(need: Need) -> Vec<&'static Tool> {
         .collect()
 }
 
+/// Installs `required`, and with them the recommended tools.
 fn install_tools(required: &[&'static Tool]) -> Result<()> {
-    for tool in required {
-        eprintln!("setup: {} is missing ({})", tool.name, tool.purpose);
+    if required.is_empty() {
+        return Ok(());
     }
     let mut wanted = required.to_vec();
-    wanted.extend(missing(Need::Faster));
-    let Some(commands) = install_commands(&wanted) else {
-        let names: Vec<_> = required.iter().map(|tool| tool.name).collect();
-        return Err(Exit::needs_user(format!(
-            "apt-get is not available; install these tools with the system's package manager \
-             and retry: {}",
-            names.join(", ")
-        ))
-        .into());
+    wanted.retain(|tool| tool.need != Need::Recommended);
+    wanted.extend(missing(Need::Recommended));
+    let commands = match apt::install_commands(&packages(&wanted, |tool| tool.debian)) {
+        Some(commands) if apt::may_install(&commands)? => commands,
+        _ => return Err(Exit::needs_user(install_instructions(&wanted)).into()),
     };
-    if !apt::may_install(&commands)? {
-        return Err(Exit::needs_user(format!(
-            "the tools listed above are missing. Run this command, then retry:\n  {}",
-            apt::command_line(&commands)
-        ))
-        .into());
-    }
     for command in &commands {
         eprintln!("setup: {command}");
         command.run()?;
     }
-    if let Some(tool) = required.iter().find(|tool| (tool.find)().is_none()) {
+    // A build compiles RocksDB if the installed version turns out to be unsupported.
+    let mut essential = required.iter().filter(|it| it.need != Need::SystemRocksDb);
+    if let Some(tool) = essential.find(|tool| (tool.find)().is_none()) {
         return Err(Exit::needs_user(format!(
-            "{} is still not found after `{}`",
+            "{} ({}) is still not found after `{}`; install it by other means and retry",
             tool.name,
+            tool.purpose,
             apt::command_line(&commands)
         ))
         .into());
@@ -322,9 +360,24 @@ fn install_tools(required: &[&'static Tool]) -> Result<()> {
     Ok(())
 }
 
-fn install_commands(tools: &[&Tool]) -> Option<[Cmd; 2]> {
-    let packages = tools.iter().flat_map(|tool| tool.apt_packages);
-    apt::install_commands(&packages.copied().collect::<Vec<_>>())
+fn packages(tools: &[&Tool], names: fn(&Tool) -> &'static str) -> Vec<&'static str> {
+    let packages = tools.iter().flat_map(|tool| names(tool).split_whitespace());
+    packages.collect()
+}
+
+fn install_instructions(tools: &[&Tool]) -> String {
+    let describe = |tool: &&Tool| format!("  {} ({})\n", tool.name, tool.purpose);
+    let mut text = format!(
+        "these tools are missing:\n{}Install them and retry.\n  \
+         Debian, Ubuntu: sudo apt-get update && sudo apt-get install {}",
+        tools.iter().map(describe).collect::<String>(),
+        packages(tools, |tool| tool.debian).join(" ")
+    );
+    let fedora = packages(tools, |tool| tool.fedora).join(" ");
+    if !fedora.is_empty() {
+        text += &format!("\n  Fedora:         sudo dnf install {fedora}");
+    }
+    text
 }
 
 fn protoc() -> Option<PathBuf> {
@@ -348,16 +401,7 @@ fn libclang() -> Option<PathBuf> {
     dirs.extend(
         entries(Path::new("/usr/lib")).filter(|path| path.to_string_lossy().contains("-linux-")),
     );
-    dirs.extend(
-        [
-            "/usr/lib64",
-            "/usr/lib",
-            "/usr/local/lib",
-            "/opt/homebrew/opt/llvm/lib",
-            "/Library/Developer/CommandLineTools/usr/lib",
-        ]
-        .map(PathBuf::from),
-    );
+    dirs.extend(["/usr/lib64", "/usr/lib", "/usr/local/lib"].map(PathBuf::from));
     dirs.iter()
         .find_map(|dir| entries(dir).find(|path| is_libclang(path)))
 }
@@ -457,28 +501,27 @@ mod tests {
         assert!(
             TOOLS
                 .iter()
-                .all(|tool| !tool.apt_packages.is_empty() && !tool.purpose.is_empty())
+                .all(|tool| !tool.debian.is_empty() && !tool.purpose.is_empty())
         );
         assert!(TOOLS.is_sorted_by_key(|tool| tool.need as u8));
     }
 
     #[test]
-    fn the_install_command_runs_apt_get_update_first() {
-        if find_program("apt-get").is_none() {
-            eprintln!("skipped: apt-get is not available");
-            return;
+    fn one_message_names_the_packages_for_debian_and_fedora() {
+        let first_run = TOOLS.iter().take_while(|tool| tool.need != Need::Tests);
+        let text = install_instructions(&first_run.collect::<Vec<_>>());
+        for command in [
+            "apt-get install g++ clang libclang-dev protobuf-compiler librocksdb-dev fuse3",
+            "dnf install gcc-c++ clang-devel protobuf-compiler fuse3",
+        ] {
+            assert!(text.contains(command), "{text}");
         }
-        let commands = install_commands(&TOOLS.iter().collect::<Vec<_>>())
-            .expect("apt-get should be available");
-        let line = apt::command_line(&commands);
-        assert!(line.contains("apt-get update && "), "{line}");
-        assert!(
-            line.ends_with(
-                "g++ clang libclang-dev protobuf-compiler ccache iproute2 systemd stress-ng \
-                 nftables dpkg-dev lintian mmdebstrap systemd-container python3-venv chromium \
-                 default-jdk-headless maven mold"
-            ),
-            "{line}"
-        );
+    }
+
+    #[test]
+    fn only_the_linker_of_conda_is_replaced() {
+        let env = |linker: &str| system_linker(Path::new("target"), &|_| Some(linker.into()));
+        assert_eq!(env("/env/bin/x86_64-conda-linux-gnu-cc")[0].1, "cc");
+        assert!(env("clang").is_empty());
     }
 }

@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -25,7 +25,6 @@ pub(crate) struct Cmd {
     args: Vec<OsString>,
     shown_env: Vec<(String, String)>,
     quiet_env: Vec<(String, OsString)>,
-    stdin: Option<PathBuf>,
     log: Option<PathBuf>,
     current_dir: Option<PathBuf>,
 }
@@ -37,7 +36,6 @@ impl Cmd {
             args: Vec::new(),
             shown_env: Vec::new(),
             quiet_env: Vec::new(),
-            stdin: None,
             log: None,
             current_dir: None,
         }
@@ -47,6 +45,16 @@ impl Cmd {
     /// --check")`.
     pub(crate) fn cargo(words: &str) -> Self {
         Self::new("cargo").words(words)
+    }
+
+    /// Creates a command that runs this program again. Unlike `cargo xtask`, it does not wait for
+    /// other builds.
+    pub(crate) fn xtask(words: &str) -> Result<Self> {
+        let program = std::env::current_exe().context("cannot find the xtask binary")?;
+        // xtask finds the workspace with this variable, which other commands must not inherit.
+        let name = "CARGO_MANIFEST_DIR";
+        let env = [(name.to_owned(), std::env::var_os(name).unwrap_or_default())];
+        Ok(Self::new(program).words(words).quiet_env(&env))
     }
 
     pub(crate) fn words(mut self, words: &str) -> Self {
@@ -76,12 +84,6 @@ impl Cmd {
     /// Sets environment variables that are not displayed, such as those that only affect speed.
     pub(crate) fn quiet_env(mut self, vars: &[(String, OsString)]) -> Self {
         self.quiet_env.extend_from_slice(vars);
-        self
-    }
-
-    /// Redirects the command's standard input from `file`.
-    pub(crate) fn stdin(mut self, file: &Path) -> Self {
-        self.stdin = Some(file.to_owned());
         self
     }
 
@@ -116,11 +118,6 @@ impl Cmd {
     /// unless it exits successfully. If it reports that it was skipped, so does the error.
     pub(crate) fn run(&self) -> Result<()> {
         let mut command = self.command();
-        if let Some(file) = &self.stdin {
-            let file =
-                File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
-            command.stdin(file);
-        }
         if let Some(log) = &self.log {
             let log =
                 File::create(log).with_context(|| format!("cannot create {}", log.display()))?;
@@ -143,6 +140,13 @@ impl Cmd {
     pub(crate) fn print_and_run(&self) -> Result<()> {
         eprintln!("$ {self}");
         self.run()
+    }
+
+    /// Prints the command line, and starts the command with its standard output piped.
+    pub(crate) fn print_and_spawn(&self) -> Result<Child> {
+        eprintln!("$ {self}");
+        let child = self.command().stdout(Stdio::piped()).spawn();
+        child.with_context(|| format!("cannot start `{self}`"))
     }
 
     /// Runs the command and returns its standard output. Standard error is inherited.
@@ -186,9 +190,6 @@ impl fmt::Display for Cmd {
         write!(f, "{}", quoted(&self.program.to_string_lossy()))?;
         for arg in &self.args {
             write!(f, " {}", quoted(&arg.to_string_lossy()))?;
-        }
-        if let Some(file) = &self.stdin {
-            write!(f, " < {}", quoted(&file.to_string_lossy()))?;
         }
         Ok(())
     }

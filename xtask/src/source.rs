@@ -71,9 +71,9 @@ impl Source {
     }
 }
 
-/// The names of git-ignored entries to skip: build output, virtual environments, benchmark results
-/// and machine-specific configuration.
-const IGNORED: [&str; 4] = ["target", ".venv", "results", "rocksdb.toml"];
+/// The names of git-ignored entries to skip: build output, virtual environments and benchmark
+/// results.
+const IGNORED: [&str; 3] = ["target", ".venv", "results"];
 
 /// Reads all of the project's text files, sorted by path.
 pub(crate) fn read_all() -> Result<Vec<Source>> {

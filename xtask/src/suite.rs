@@ -1,16 +1,22 @@
 //! `cargo xtask test`: runs the Rust tests, or a suite that needs other tools.
 
 mod busy;
+mod cleanup;
 pub(crate) mod stores;
+mod summary;
 
+use std::io::{self, BufReader};
 use std::num::NonZero;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 
+use self::cleanup::Cleanup;
+use self::summary::Summary;
 use crate::programs::{self, Forwarded};
+use crate::rocksdb::RocksDb;
 use crate::shell::{BuildEnv, Cmd, human_time};
 use crate::{python, setup};
 
@@ -57,7 +63,7 @@ impl Test {
     pub(crate) fn run(self) -> Result<()> {
         let start = Instant::now();
         match self.suite {
-            None => rust_tests(&self.args)?.print_and_run(),
+            None => return run_and_summarize(rust_tests(&self.args)?),
             Some(Suite::Python(suite)) => suite.run(),
             Some(Suite::S3(suite)) => suite.run(),
             Some(Suite::Differential(suite)) => suite.run(),
@@ -75,17 +81,44 @@ impl Test {
     }
 }
 
+/// Runs the `cargo test` command `tests`, and ends with one line of totals.
+pub(crate) fn run_and_summarize(tests: Cmd) -> Result<()> {
+    let start = Instant::now();
+    let cleanup = Cleanup::start()?;
+    let mut cargo = tests.quiet_env(&cleanup.env()).print_and_spawn()?;
+    let output = BufReader::new(cargo.stdout.take().context("cargo has no output")?);
+    let reader = thread::spawn(|| Summary::collect(output, io::stdout()));
+    let status = cargo.wait().context("cannot wait for cargo")?;
+    // A leftover process would keep the pipe open.
+    drop(cleanup);
+    let summary = reader
+        .join()
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let summary = summary.context("cannot print the output of the tests")?;
+
+    let line = format!("test: {summary} in {}", human_time(start.elapsed()));
+    ensure!(summary.failed == 0, "{line}");
+    ensure!(
+        status.success(),
+        "{line}, but cargo failed; see its error above"
+    );
+    println!("{line}");
+    Ok(())
+}
+
 /// Installs the missing build tools, and returns the `cargo test` command for `args`.
 pub(crate) fn rust_tests(args: &[String]) -> Result<Cmd> {
-    let env = [setup::ensure_build_tools()?, threads()].concat();
+    let env = [setup::ensure_build_tools(RocksDb::System)?, threads()].concat();
     Ok(cargo_test(args).quiet_env(&env))
 }
 
-/// Returns the command that tests the whole workspace, unless `args` select packages.
+/// Returns the command that tests the whole workspace, unless `args` select packages. It continues
+/// after a failure.
 fn cargo_test(args: &[String]) -> Cmd {
     let selects_package = |arg: &String| arg.starts_with("-p") || arg.starts_with("--package");
     let workspace = (!args.iter().any(selects_package)).then_some("--workspace");
-    Cmd::cargo("test").args(workspace).args(args)
+    let args = args.iter().filter(|arg| *arg != "--no-fail-fast");
+    Cmd::cargo("test --no-fail-fast").args(workspace).args(args)
 }
 
 /// Runs the tests that compare `docs/reference` with the code, in the mode that rewrites the pages.
@@ -115,7 +148,10 @@ mod tests {
     #[test]
     fn the_whole_workspace_is_tested_unless_a_package_is_selected() {
         let shown = |args: [&str; 2]| cargo_test(&args.map(String::from)).to_string();
-        assert_eq!(shown(["--lib", "a"]), "cargo test --workspace --lib a");
-        assert_eq!(shown(["-p", "a"]), "cargo test -p a");
+        assert_eq!(
+            shown(["--lib", "a"]),
+            "cargo test --no-fail-fast --workspace --lib a"
+        );
+        assert_eq!(shown(["-p", "a"]), "cargo test --no-fail-fast -p a");
     }
 }

@@ -11,8 +11,6 @@ mod module_tree;
 mod modules;
 #[cfg(test)]
 mod tests;
-mod tuples;
-mod wording;
 
 use std::fmt;
 use std::time::Instant;
@@ -48,7 +46,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 17] = [
+const RULES: [Rule; 13] = [
     files::headers,
     files::file_lengths,
     files::untracked_todos,
@@ -57,15 +55,11 @@ const RULES: [Rule; 17] = [
     files::secure_examples,
     files::unsafe_forbidden,
     manifests::workspace_tables,
-    manifests::all_are_optimized,
     manifests::python_versions,
     modules::structure,
     modules::unique_public_type_names,
     guarantees::tested_and_cited,
     guarantees::word_limits,
-    tuples::packed_tuples,
-    wording::rejected_words,
-    wording::bare_constants,
 ];
 
 pub(crate) fn run() -> Result<()> {

@@ -59,9 +59,10 @@
 //!
 //! # Cargo features
 //!
-//! No feature is enabled by default. All types of store are supported without one: S3, Azure Blob
-//! Storage, Google Cloud Storage, the Hugging Face Hub, web servers and directories.
+//! S3, web servers and directories are always supported.
 //!
+//! - `azure`, `gcs` and `hf` (enabled by default): Azure Blob Storage, Google Cloud Storage and the
+//!   Hugging Face Hub. Without its feature, a call that needs such a store fails with `Unsupported`.
 //! - `object-store`: the module `object_store`, which implements the trait of that crate.
 //!
 //! The crate `arustio-admin` administers a cluster, and `arustio-tree` copies and mirrors trees.

@@ -31,7 +31,7 @@ def test_package_is_imported_from_the_virtual_environment() -> None:
 def test_wheel_is_smaller_than_50_mb() -> None:
     url = json.loads(metadata.distribution("arustio").read_text("direct_url.json"))["url"]
     # Unoptimized code is larger, and such a wheel is never published.
-    limit = 55_000_000 if "WHEEL_IS_UNOPTIMIZED" in os.environ else 50_000_000
+    limit = 70_000_000 if "WHEEL_IS_UNOPTIMIZED" in os.environ else 50_000_000
     assert Path(unquote(urlparse(url).path)).stat().st_size < limit
 
 

@@ -72,6 +72,8 @@ fn command(data: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-server"));
     command
         .env_clear()
+        // `cargo xtask test` finds the servers of an interrupted run by this variable.
+        .envs(std::env::vars_os().filter(|(name, _)| name == "XTASK_RUN_DIR"))
         .args(["--listen", "127.0.0.1:0", "--data-dir"])
         .arg(data)
         .env("ARUSTIO_BLOCK__DISK__CAPACITY", "64MiB")

@@ -534,7 +534,10 @@ pub enum ConfigError {
         known: String,
     },
     /// The scheme is recognized, but this build has no provider for it.
-    #[error("{scheme}:// is not supported by this build; supported schemes are {known}")]
+    #[error(
+        "{scheme}:// is not supported by this build; supported schemes are {known}; enable the \
+         default features of arustio-client"
+    )]
     NotInBuild {
         /// The canonical name of the requested scheme.
         scheme: &'static str,

@@ -8,18 +8,22 @@ use crate::shell::Cmd;
 use crate::{build, suite, workspace};
 
 pub(super) fn check() -> Result<()> {
+    let commands = standalone_checks(&workspace::members()?);
+    commands.into_iter().try_for_each(build::run)
+}
+
+/// Runs the tests of every `shards`-th published package, starting at the index `shard`.
+pub(super) fn test_standalone(shard: usize, shards: usize) -> Result<()> {
     let metadata = workspace::members()?;
-    let mut commands = standalone_checks(&metadata);
-    commands.extend(package::docs(&metadata));
-    commands.into_iter().try_for_each(build::run)?;
-    for package in package::published(&metadata) {
-        suite::rust_tests(&[format!("--package={}", package.name)])?.print_and_run()?;
+    for package in package::published(&metadata).skip(shard).step_by(shards) {
+        let tests = suite::rust_tests(&[format!("--package={}", package.name)])?;
+        suite::run_and_summarize(tests)?;
     }
     Ok(())
 }
 
 /// Returns the commands that compile each library separately, so that it cannot rely on features
-/// that other packages enable. If a library's default features enable optional dependencies, it is
+/// that other packages enable. If a library's default features enable optional code, it is
 /// also compiled with `--no-default-features`, and with each of several default features alone.
 fn standalone_checks(metadata: &Metadata) -> Vec<Cmd> {
     let mut libraries: Vec<_> = metadata
@@ -49,7 +53,7 @@ fn has_default_optional_deps(package: &Package) -> bool {
     while let Some(feature) = names.pop() {
         let enabled = package.features.get(feature).into_iter().flatten();
         for one in enabled {
-            if one.starts_with("dep:") {
+            if one.starts_with("dep:") || one.contains('/') {
                 return true;
             }
             names.push(one);
@@ -72,14 +76,23 @@ mod tests {
         let metadata = workspace::members().unwrap();
         let checks = standalone_checks(&metadata);
         let checks: Vec<_> = checks.iter().map(Cmd::to_string).collect();
-        // Every released binary and the wheel contain the client.
-        let client = workspace::find(&metadata, "arustio-client").unwrap();
-        let mut dependencies = client.dependencies.iter();
-        let ufs = dependencies.find(|it| it.name == "arustio-ufs").unwrap();
         for backend in ["azure", "gcs", "hf", "https", "s3"] {
             let flags = format!("arustio-ufs --no-default-features --features {backend}");
             assert!(checks.iter().any(|it| it.ends_with(&flags)), "{checks:#?}");
-            assert!(ufs.features.iter().any(|it| it == backend), "{backend}");
         }
+        for package in ["arustio-client", "arustio-cli", "arustio-server"] {
+            assert_eq!(store_features(package), "azure,gcs,hf,http-client,https,s3");
+        }
+    }
+
+    #[test]
+    fn a_user_of_the_client_can_turn_off_azure_gcs_and_the_hub() {
+        let features = store_features("arustio-client --no-default-features");
+        assert_eq!(features, "http-client,https,s3");
+    }
+
+    fn store_features(selection: &str) -> String {
+        let tree = Cmd::cargo("tree --edges normal --invert arustio-ufs --depth 0 --format {f} -p");
+        tree.words(selection).read().unwrap().trim().to_owned()
     }
 }

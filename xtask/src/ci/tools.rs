@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use crate::shell::{Cmd, Exit, conda_create, find_program};
-use crate::{build, workspace};
+use crate::workspace;
 
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
@@ -91,18 +91,28 @@ fn cargo_deny() -> Result<PathBuf> {
     })
 }
 
-/// Checks that the workspace compiles with the `rust-version` of its manifest.
+/// Runs the README's two commands with the Cargo and Rust of the manifest's `rust-version`.
 pub(super) fn check_min_rust_version() -> Result<()> {
-    let install = Cmd::new("rustup").words("toolchain install --profile minimal --no-self-update");
-    if install.arg(MIN_RUST_VERSION).print_and_run().is_err() {
-        let reason = format!("rustup cannot install Rust {MIN_RUST_VERSION}");
-        return Err(Exit::unsupported(reason).into());
+    let cargo = install("cargo", MIN_RUST_VERSION, |prefix| {
+        from_conda("rust", MIN_RUST_VERSION, prefix)
+    })?;
+    let inherited = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = cargo.parent().map(Path::to_owned).into_iter();
+    let path = std::env::join_paths(dirs.chain(std::env::split_paths(&inherited)))?;
+    let env = [
+        ("PATH".into(), path),
+        (
+            "CARGO_TARGET_DIR".into(),
+            workspace::target_dir()?.join("msrv").into(),
+        ),
+    ];
+    for command in ["xtask demo", "xtask test"] {
+        Cmd::new(&cargo)
+            .words(command)
+            .quiet_env(&env)
+            .print_and_run()?;
     }
-    // Only the compiler is the old one. `.cargo/config.toml` needs a current cargo, but it does not
-    // apply to projects that depend on these crates.
-    let rustc = Cmd::new("rustup").args(["which", "--toolchain", MIN_RUST_VERSION, "rustc"]);
-    let check = Cmd::cargo("check --locked --workspace --all-features");
-    build::run(check.env("RUSTC", rustc.read()?.trim()))
+    Ok(())
 }
 
 /// Returns the path of the tool `name`. If it is missing, calls `installer` first, which installs

@@ -9,7 +9,6 @@ use clap::Args;
 use super::s3_clients::{path_option, prepend_path, suite_dirs};
 use crate::build::{self, Binaries, CSI_DRIVER, PROGRAMS};
 use crate::environment::{Dirs, Environment};
-use crate::rocksdb::RocksDb;
 use crate::shell::{Cmd, Exit, find_program, is_root};
 use crate::{apt, emulators, files, workspace};
 
@@ -62,7 +61,7 @@ fn build_image(dirs: &Dirs) -> Result<()> {
         return Err(Exit::unsupported(reason).into());
     }
     // An image stores real data, so it gets the same RocksDB as an installed binary.
-    let bin_dir = build::release(&[CSI_DRIVER], RocksDb::Bundled)?;
+    let bin_dir = build::portable_release(&[CSI_DRIVER])?;
     let build = Cmd::new("docker").words("build --tag arustio/arustio:local");
     build.arg(build_context(dirs, &bin_dir)?).print_and_run()
 }

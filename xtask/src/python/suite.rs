@@ -12,7 +12,7 @@ use clap::Args;
 
 use super::Wheel;
 use super::wheel::Python;
-use crate::build::{Profile, S3_SERVER};
+use crate::build::S3_SERVER;
 use crate::environment::{Dirs, Environment};
 use crate::shell::Cmd;
 use crate::workspace::{self, PYTHON_DIR, python_manifest};
@@ -31,6 +31,13 @@ const WITHOUT_NEW_LIBRARIES: [&str; 2] = [
     "--ignore=tests/test_libraries.py",
     "--ignore=tests/test_like_s3fs.py",
 ];
+/// The tests that CI runs for every change.
+const SHORT_SUITE: [&str; 4] = [
+    "tests/test_api.py",
+    "tests/test_fsspec.py",
+    "tests/test_guide.py",
+    "tests/test_wheel.py",
+];
 
 /// Lint the Python package, and test its wheel in a fresh virtual environment.
 #[derive(Debug, Args)]
@@ -39,6 +46,9 @@ pub(crate) struct TestPython {
     /// 3 GiB of disk)
     #[arg(long, conflicts_with = "python")]
     all: bool,
+    /// Test only the API, fsspec, the guide and the packaging, and do not run clippy
+    #[arg(long, conflicts_with = "all")]
+    short: bool,
     #[command(flatten)]
     wheel: Wheel,
     /// Arguments for pytest, such as `-- -k fsspec`
@@ -60,7 +70,9 @@ impl TestPython {
         check_style(&dirs, &dependencies)?;
         let bin_dir = self.wheel.binaries(&[S3_SERVER])?;
         let wheel = self.wheel.build(&dirs, &bin_dir)?;
-        clippy(&dirs, &dependencies)?.print_and_run()?;
+        if !self.short {
+            clippy(&dirs, &dependencies)?.print_and_run()?;
+        }
 
         let venv = dependencies.with_wheel(&wheel, dirs.target.join("venv"))?;
         // With `-I`, Python ignores PYTHONPATH and the working directory, so it can import only the
@@ -75,10 +87,13 @@ impl TestPython {
         if !self.all {
             pytest = pytest.args(WITHOUT_TORCH_AND_RAY);
         }
+        if self.short {
+            pytest = pytest.args(SHORT_SUITE);
+        }
         if is_python_310 {
             pytest = pytest.args(WITHOUT_NEW_LIBRARIES);
         }
-        if self.wheel.profile == Profile::Dev {
+        if !self.wheel.is_optimized() {
             pytest = pytest.env("WHEEL_IS_UNOPTIMIZED", "1");
         }
         let env = test_env(&venv, &dependencies, &bin_dir)?;
@@ -87,14 +102,6 @@ impl TestPython {
             .quiet_env(&env)
             .print_and_run()
     }
-}
-
-/// Runs the lints that need no wheel. They also show that the module compiles with the current client.
-pub(crate) fn lint() -> Result<()> {
-    let dirs = Dirs::new()?;
-    let tools = Environment::with_requirements(&dirs, "test")?;
-    check_style(&dirs, &tools)?;
-    clippy(&dirs, &tools)?.print_and_run()
 }
 
 /// Runs rustfmt and ruff.
@@ -119,7 +126,7 @@ fn check_style(dirs: &Dirs, tools: &Environment) -> Result<()> {
 fn clippy(dirs: &Dirs, tools: &Environment) -> Result<Cmd> {
     // PyO3's build scripts rerun when their environment changes, and maturin's differs from this
     // one. Another optimization level gives them separate outputs, so neither build is invalidated.
-    let separate = |name| format!("--config=profile.dev.package.{name}.opt-level=0");
+    let separate = |name| format!("--config=profile.dev.package.{name}.opt-level=1");
     let clippy = Cmd::cargo("clippy --locked --manifest-path")
         .arg(python_manifest()?)
         .args(["pyo3", "pyo3-ffi"].map(separate))

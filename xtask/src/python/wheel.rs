@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 
 use crate::build::{self, PROGRAMS, Profile};
@@ -45,12 +45,11 @@ pub(crate) struct Wheel {
     /// Package the `arustio` and `arustio-server` in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The build profile; `dev` reuses the test build, and is too slow for real use
-    #[arg(long, value_enum, default_value_t = Profile::Release)]
-    pub(super) profile: Profile,
-    /// Which RocksDB to link. `system` reuses the build of the demo. `bundled` is the build of
-    /// `cargo xtask dist`, for releases, for older distributions and for a server with data that
-    /// matters
+    /// The build profile; `dev` reuses the demo's binaries, and is too slow for real use
+    #[arg(long, value_enum, default_value_t = Profile::Dev, conflicts_with = "rocksdb")]
+    profile: Profile,
+    /// Which RocksDB to link. `bundled` selects the release build of `cargo xtask dist`, for older
+    /// distributions and for a server with data that matters
     #[arg(long, value_enum, default_value_t = RocksDb::System)]
     rocksdb: RocksDb,
     /// The Python version to build for
@@ -77,24 +76,24 @@ impl Wheel {
         files::copy(&wheel, &path)?;
         let size = human_size(path.metadata()?.len());
         println!("wheel: wrote {} ({size})", path.display());
-        if self.bin_dir.is_none() && self.may_link_system_rocksdb() {
-            println!(
-                "wheel: its server links the distribution's RocksDB, which is suitable for a \
-                 trial; for data that matters, use `--rocksdb bundled`"
-            );
+        if self.rocksdb == RocksDb::System {
+            println!("wheel: this build is for trials; for real use, add `--rocksdb bundled`");
         }
         Ok(())
     }
 
     /// Builds the binaries and `helpers` unless `--bin-dir` is set, and returns their directory.
     pub(super) fn binaries(&self, helpers: &[&str]) -> Result<PathBuf> {
-        match (&self.bin_dir, self.profile, self.rocksdb) {
-            (_, Profile::Dev, RocksDb::Bundled) => {
-                bail!("`--rocksdb bundled` selects a release build; omit `--profile dev`")
+        match (&self.bin_dir, self.rocksdb) {
+            (Some(dir), _) => Ok(std::path::absolute(dir)?),
+            (None, RocksDb::System) => self.profile.build(&[&PROGRAMS, helpers].concat()),
+            (None, RocksDb::Bundled) => {
+                let dir = build::portable_release(&[])?;
+                if !helpers.is_empty() {
+                    build::copy_binaries(helpers, &Profile::Dev.build(helpers)?, &dir)?;
+                }
+                Ok(dir)
             }
-            (Some(dir), ..) => Ok(std::path::absolute(dir)?),
-            (None, profile, RocksDb::System) => profile.build(&[&PROGRAMS, helpers].concat()),
-            (None, _, RocksDb::Bundled) => build::release(helpers, RocksDb::Bundled),
         }
     }
 
@@ -117,9 +116,9 @@ impl Wheel {
         let output = staging.join("dist");
         let tag = self.glibc().map(glibc::Version::manylinux_tag);
         let mut build = Cmd::new(maturin.bin_dir().join("maturin"))
-            .words("build --locked --strip --compression-level 9 --auditwheel skip --compatibility")
+            .words("build --locked --strip --auditwheel skip --compatibility")
             .arg(tag.as_deref().unwrap_or("linux"))
-            .args(self.cargo_flags()?)
+            .words(self.profile_flags())
             .arg("--out")
             .arg(&output)
             .current_dir(&staging);
@@ -137,20 +136,17 @@ impl Wheel {
         wheel.with_context(|| format!("maturin wrote no wheel to {}", output.display()))
     }
 
-    /// Returns the flags that select how the module is optimized.
-    fn cargo_flags(&self) -> Result<Vec<String>> {
-        if self.rocksdb == RocksDb::Bundled {
-            return Ok(vec!["--release".to_owned()]);
+    /// Returns the flags that select how the module is optimized and the wheel is compressed.
+    fn profile_flags(&self) -> &'static str {
+        match (self.rocksdb, self.profile) {
+            (RocksDb::Bundled, _) => "--profile release --compression-level 9",
+            (RocksDb::System, Profile::Optimized) => "--profile optimized --compression-level 9",
+            (RocksDb::System, Profile::Dev) => "--profile dev",
         }
-        // The crate's development profile optimizes everything, but without LTO.
-        let mut settings = vec!["incremental=false".to_owned()];
-        if self.profile == Profile::Dev {
-            let metadata = workspace::resolved_python()?;
-            let local = metadata.packages.iter().filter(|p| p.source.is_none());
-            settings.extend(local.map(|package| format!("package.{}.opt-level=0", package.name)));
-        }
-        let flag = |setting| format!("--config=profile.dev.{setting}");
-        Ok(settings.into_iter().map(flag).collect())
+    }
+
+    pub(super) fn is_optimized(&self) -> bool {
+        self.rocksdb == RocksDb::Bundled || self.profile == Profile::Optimized
     }
 
     /// Copies the Python project to `staging`, and adds the binaries and the licenses.

@@ -44,7 +44,7 @@ pub(super) fn run(tests: Cmd) -> Result<()> {
     // Build before starting the load, which would only slow down the compiler.
     tests.clone().arg("--no-run").print_and_run()?;
     let _stress = StressProcess::start()?;
-    tests.print_and_run()
+    super::run_and_summarize(tests)
 }
 
 fn targets(metadata: &Metadata) -> BTreeSet<String> {

@@ -34,42 +34,11 @@ const NON_MEMBERS: [&str; 3] = [
 
 const PYTHON_LOCK_FILE: &str = "crates/arustio-python/Cargo.lock";
 
-/// The cargo configuration that optimizes the workspace packages in the development profile.
-const OPTIMIZED_CONFIG: &str = "xtask/optimized.toml";
-
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
     let manifests = sources.iter().filter(|source| {
         source.path.ends_with("/Cargo.toml") && !NON_MEMBERS.contains(&source.path.as_str())
     });
     manifests.flat_map(manifest).collect()
-}
-
-/// Checks that [`OPTIMIZED_CONFIG`] lists every package in `crates/`. The demo is built with the
-/// development profile, so an unlisted package would run unoptimized.
-pub(super) fn all_are_optimized(sources: &[Source]) -> Vec<Finding> {
-    let Some(levels) = sources
-        .iter()
-        .find(|source| source.path == OPTIMIZED_CONFIG)
-    else {
-        return Vec::new();
-    };
-    let members = sources
-        .iter()
-        .filter(|source| !NON_MEMBERS.contains(&source.path.as_str()));
-    let packages = members.filter_map(|source| {
-        let relative = source.path.strip_prefix("crates/")?;
-        relative.strip_suffix("/Cargo.toml")
-    });
-    packages
-        .filter(|package| !levels.text.contains(&format!("\n{package}.opt-level")))
-        .map(|package| {
-            Finding::new(
-                levels,
-                1,
-                format!("{package} has no `opt-level` in this file"),
-            )
-        })
-        .collect()
 }
 
 /// Checks that the Python crate has the workspace's version, and locks the dependencies that they

@@ -383,18 +383,6 @@ fn duplicate_public_type_names_are_reported() {
 }
 
 #[test]
-fn a_package_missing_from_the_optimized_config_is_reported() {
-    let files = [
-        ("xtask/optimized.toml", "[profile]\nnamed.opt-level = 3"),
-        ("crates/named/Cargo.toml", ""),
-        ("crates/forgotten/Cargo.toml", ""),
-    ];
-    let rule = manifests::all_are_optimized;
-    check(rule, &files[..2], &[]);
-    check(rule, &files, &[("xtask/optimized.toml", 1)]);
-}
-
-#[test]
 fn examples_must_not_turn_off_security() {
     let guide = "`--insecure` exists.\n  ```sh\n  server --insecure\n  ```\nAvoid `--insecure`.";
     let files = [

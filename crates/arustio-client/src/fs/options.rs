@@ -451,6 +451,10 @@ pub struct MountRequest {
     pub options: BTreeMap<String, String>,
     /// Whether the mount rejects all changes.
     pub readonly: bool,
+    /// What a probe of the store would find. If it is set, a new mount sends no probe.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub known_capabilities: Option<MountCapabilities>,
 }
 
 impl MountRequest {
@@ -461,6 +465,8 @@ impl MountRequest {
             uri: uri.into(),
             options: BTreeMap::new(),
             readonly: false,
+            #[cfg(feature = "testing")]
+            known_capabilities: None,
         }
     }
 

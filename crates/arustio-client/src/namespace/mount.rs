@@ -55,6 +55,11 @@ impl NamespaceOps {
             return self.record_mount(Command::Mount(spec)).await;
         }
         check_overlap(&spec, &mounts)?;
+        #[cfg(feature = "testing")]
+        if let Some(capabilities) = request.known_capabilities {
+            spec.capabilities = capabilities;
+            return self.record_mount(Command::Mount(spec)).await;
+        }
         let ufs = self.mounts.open(&open_request)?;
         let probed = self.probe_store(&*ufs, &open_request, request.readonly, ProbeScope::Writable);
         let (report, verdict) = probed.await?;
