@@ -18,18 +18,21 @@ mod group;
 mod server;
 mod users;
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use arustio_client::{
     Builder, Client, ClientConfig, FsPath, MountControl as _, MountOutcome, MountRequest, Result,
 };
 use arustio_server::{Role, ServerConfig};
+use arustio_ufs::{Capabilities, IdentityKind};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 pub use self::group::free_address;
 pub use self::server::{TestServer, metric};
+use crate::processes::{ACCESS_KEY, SECRET_KEY};
 use crate::s3::{Backdoor, FaultRule, Profile, RuleId, S3Server};
 pub use crate::wait::{HANG_TIMEOUT, eventually};
 
@@ -64,6 +67,11 @@ impl TestCluster {
         Self::from_servers(profile, vec![server], None).await
     }
 
+    /// Returns a cluster of the running `server` and a new S3 server with [`Profile::Aws`].
+    pub async fn with_server(server: TestServer) -> Self {
+        Self::from_servers(Profile::Aws, vec![server], None).await
+    }
+
     async fn from_servers(
         profile: Profile,
         servers: Vec<TestServer>,
@@ -93,10 +101,11 @@ impl TestCluster {
     ) -> (Self, Client) {
         let cluster = Self::start_with(profile, configure).await;
         let fs = cluster.client().await;
-        cluster
-            .mount(&fs, "/data", "s3://test-bucket")
-            .await
-            .unwrap();
+        let mut request = cluster.mount_request("/data", "s3://test-bucket");
+        if profile == Profile::Aws {
+            request = without_probe(request);
+        }
+        fs.mount(request).await.unwrap();
         (cluster, fs)
     }
 
@@ -138,6 +147,12 @@ impl TestCluster {
     /// Returns the client's error if the mount fails.
     pub async fn mount(&self, fs: &Client, path: &str, uri: &str) -> Result<MountOutcome> {
         fs.mount(self.mount_request(path, uri)).await
+    }
+
+    /// Mounts like [`mount`](Self::mount), but [`without_probe`].
+    pub async fn mount_unprobed(&self, fs: &Client, path: &str, uri: &str) -> MountOutcome {
+        let request = without_probe(self.mount_request(path, uri));
+        fs.mount(request).await.unwrap()
     }
 
     /// Returns the configuration for a client of this cluster.
@@ -194,12 +209,49 @@ impl TestCluster {
     }
 }
 
+/// Gives `request` the capabilities that a probe finds in a plain bucket with [`Profile::Aws`]. The
+/// probe's requests take longer than most tests.
+pub fn without_probe(mut request: MountRequest) -> MountRequest {
+    let capabilities = Capabilities {
+        atomic_rename: false,
+        identity: IdentityKind::Content,
+        md5_part_etags: true,
+        trailing_checksums: true,
+        measured: true,
+        ..Capabilities::full()
+    };
+    request.known_capabilities = Some(capabilities.to_mount());
+    request
+}
+
+/// Mounts `uri` at `/data` of the server process at `address`, [`without_probe`]. `s3` must accept
+/// [`ACCESS_KEY`].
+pub fn mount_data(
+    address: &str,
+    s3: &S3Server,
+    uri: &str,
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    let config = client_config(vec![address.to_owned()]);
+    let request = MountRequest::new(p("/data"), uri)
+        .option("endpoint", s3.endpoint())
+        .option("access_key_id", ACCESS_KEY)
+        .option("secret_access_key", SECRET_KEY);
+    Box::pin(async {
+        let fs = connect(config).await;
+        fs.mount(without_probe(request)).await.unwrap();
+        fs.close().await.unwrap();
+    })
+}
+
 /// Returns a client configuration with long timeouts and no hedged reads, so that the requests a
 /// test causes do not depend on the machine's speed.
 pub fn client_config(addresses: Vec<String>) -> ClientConfig {
-    let mut config = ClientConfig::new().addresses(addresses).connect_timeout(HANG_TIMEOUT).request_timeout(HANG_TIMEOUT)
-// Only tests that delay a request's execution on purpose need this margin.
-.late_request(Duration::ZERO);
+    // Only tests that delay a request's execution on purpose need a margin for late requests.
+    let mut config = ClientConfig::new()
+        .addresses(addresses)
+        .connect_timeout(HANG_TIMEOUT)
+        .request_timeout(HANG_TIMEOUT)
+        .late_request(Duration::ZERO);
     // A test with a failing store would otherwise wait for a minute.
     config.store_timeout = Duration::ZERO;
     config.read.node_timeout = HANG_TIMEOUT;

@@ -13,18 +13,40 @@ pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 /// The minimum time until an attempt is canceled, because several waits may share one deadline.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the delay after a failed attempt. It grows with the time waited, but only for a slow check,
+/// such as an RPC or a child process, which would otherwise keep a core busy.
+fn backoff(waited: Duration, attempt_time: Duration) -> Duration {
+    let delay = (waited / 4).min(attempt_time * 20);
+    delay.clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
+}
 
 /// Calls `check` until it succeeds, and returns its value. Calls it at least once.
 ///
 /// # Errors
 /// Fails with the last error of `check` after `deadline`.
-pub async fn retry_until<T, F>(deadline: Instant, mut check: impl FnMut() -> F) -> Result<T>
+pub async fn retry_until<T, F>(deadline: Instant, check: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T>>,
 {
-    let cutoff = deadline.max(Instant::now() + MIN_ATTEMPT_TIME);
+    // The interval is fixed, so that callers can measure how long they have waited.
+    poll(deadline, |_, _| POLL_INTERVAL, check).await
+}
+
+async fn poll<T, F>(
+    deadline: Instant,
+    delay: fn(Duration, Duration) -> Duration,
+    mut check: impl FnMut() -> F,
+) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let started = Instant::now();
+    let cutoff = deadline.max(started + MIN_ATTEMPT_TIME);
     let mut last_error = anyhow!("no response");
     loop {
+        let attempt_started = Instant::now();
         match timeout_at(cutoff, check()).await {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) => last_error = error,
@@ -33,7 +55,7 @@ where
         if Instant::now() >= deadline {
             return Err(last_error.context("timed out"));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(delay(started.elapsed(), attempt_started.elapsed())).await;
     }
 }
 
@@ -59,25 +81,27 @@ where
         let attempt = check();
         async move { attempt.await.map_err(|error| anyhow!("{error:#}")) }
     };
-    let result = retry_for(HANG_TIMEOUT, check).await;
+    let result = poll(Instant::now() + HANG_TIMEOUT, backoff, check).await;
     result.unwrap_or_else(|error| panic!("{error:#}"))
 }
 
 /// The same functions for tests without an async runtime.
 pub mod blocking {
-    use super::{Debug, HANG_TIMEOUT, Instant, POLL_INTERVAL};
+    use super::{Debug, HANG_TIMEOUT, Instant, backoff};
 
     /// Calls `check` until it succeeds, and returns its value. Panics with its last error after half
     /// of [`HANG_TIMEOUT`], which is before a watchdog with that timeout stops the test.
     #[track_caller]
     pub fn eventually<T, E: Debug>(mut check: impl FnMut() -> Result<T, E>) -> T {
-        let deadline = Instant::now() + HANG_TIMEOUT / 2;
+        let started = Instant::now();
+        let deadline = started + HANG_TIMEOUT / 2;
         loop {
+            let attempt_started = Instant::now();
             match check() {
                 Ok(value) => return value,
                 Err(error) => assert!(Instant::now() < deadline, "timed out: {error:?}"),
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(backoff(started.elapsed(), attempt_started.elapsed()));
         }
     }
 }
@@ -85,6 +109,14 @@ pub mod blocking {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slow_check_backs_off_and_only_after_a_while() {
+        let slow = Duration::from_millis(60);
+        assert_eq!(backoff(slow, slow), POLL_INTERVAL);
+        assert_eq!(backoff(HANG_TIMEOUT, slow), MAX_POLL_INTERVAL);
+        assert_eq!(backoff(HANG_TIMEOUT, Duration::ZERO), POLL_INTERVAL);
+    }
 
     #[tokio::test]
     async fn check_is_retried_until_it_succeeds() {

@@ -41,6 +41,8 @@ impl ServerProcess {
         command.args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"]);
         command.arg("--data-dir").arg(data);
         command.env("ARUSTIO_LOG", "warn");
+        // Parsing a system's whole bundle would take longer than starting the server.
+        command.env_remove("AWS_CA_BUNDLE");
         command.env_remove("ARUSTIO_CONFIG").kill_on_drop(true);
     }
 
