@@ -32,7 +32,7 @@ use self::tree::Content;
 const STEPS_PER_SEED: usize = 500;
 /// The number of seeds and their steps in a quick run. Four consecutive seeds cover the variants
 /// of a `World`.
-const QUICK_RUN: (usize, usize) = (4, 200);
+const QUICK_RUN: (usize, usize) = (4, 60);
 /// The number of seeds and their steps in an exhaustive run.
 const EXHAUSTIVE_RUN: (usize, usize) = (20, STEPS_PER_SEED);
 /// The number of seeds that run concurrently.
@@ -121,8 +121,9 @@ async fn regression_sequences_match_the_model_tree() {
             parents: true,
         },
     ];
-    for steps in [replaced, across_pages, moved] {
-        for number in 0..4 {
+    // A quick run divides the variants of a `World` among the sequences.
+    for (steps, variants) in [(replaced, 0..1), (across_pages, 1..3), (moved, 3..4)] {
+        for number in test_size(variants, 0..4) {
             Seed { number, steps: 0 }.check(steps.clone()).await;
         }
     }

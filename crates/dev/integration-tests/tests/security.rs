@@ -14,6 +14,7 @@ mod readers;
 mod rotation;
 mod rpcs;
 mod s3_keys;
+mod search;
 mod tls;
 mod users;
 mod work_limits;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use arustio_client::internal::block::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
 };
+use arustio_testkit::size::test_size;
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
 use arustio_types::{BlockKey, Checksum, MountId, NodeId};
 use futures::future::join_all;
@@ -246,7 +247,7 @@ async fn random_ranges_are_exact(fixture: &Fixture<'_>) {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
         (state >> 33) % bound
     };
-    for _ in 0..100 {
+    for _ in 0..test_size(30, 100) {
         let start = below(length as u64);
         let end = (start + 1 + below(200_000)).min(length as u64);
         let parts = fixture.read(key, start..end).await;
@@ -264,7 +265,7 @@ async fn concurrent_requests_get_their_own_responses(fixture: &Fixture<'_>) {
         .map(|index| bytes_of(&key(8, index), length))
         .collect();
     let all = &all;
-    let reads = (0..400).map(|n| async move {
+    let reads = (0..test_size(120_u64, 400)).map(|n| async move {
         let key = key(8, n % 40);
         let start = n * 17;
         let all = &all[n as usize % 40];

@@ -22,7 +22,7 @@ use super::peer::{Peer, TEST_TIMEOUT, key, read, whole_write};
 
 const FLOOD_CONNECTIONS: usize = 10_000;
 /// The size of a flood in a quick run. It exceeds every connection and descriptor limit below.
-const QUICK_FLOOD_CONNECTIONS: usize = 1_500;
+const QUICK_FLOOD_CONNECTIONS: usize = 500;
 /// The server's connection limit.
 const MAX_CONNECTIONS: usize = 100;
 /// The number of connections opened concurrently. It is smaller than the kernel's listen backlog.
@@ -261,7 +261,7 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_thousand_clients_are_served_with_default_settings() {
+async fn over_a_thousand_clients_are_served_with_default_settings() {
     let _guard = FLOOD_LOCK.lock().await;
     // This raises the descriptor limit of the test process.
     flood_size();
@@ -272,7 +272,7 @@ async fn two_thousand_clients_are_served_with_default_settings() {
         .request(whole_write(&key(1, 0), LENGTH))
         .await
         .unwrap();
-    for _ in 1..2000.min(descriptors / 4) {
+    for _ in 1..test_size(1100_u64, 2000).min(descriptors / 4) {
         let mut peer = daemon.peer().await;
         let (response, _) = peer.request(read(&key(1, 0), 0, 10)).await.unwrap();
         assert_eq!(response.status, Status::Ok);

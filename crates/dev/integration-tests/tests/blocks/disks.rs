@@ -44,7 +44,8 @@ async fn cached_blocks(server: &TestServer) -> Vec<u64> {
             .read(&server.node(), request, TEST_TIMEOUT)
             .await
             .unwrap();
-        let bytes: Vec<u8> = parts.iter().flat_map(|part| part.bytes.to_vec()).collect();
+        let slices: Vec<&[u8]> = parts.iter().map(|part| &part.bytes[..]).collect();
+        let bytes = slices.concat();
         if !bytes.is_empty() {
             assert!(bytes == bytes_of(&key, LENGTH), "block {index}");
             cached.push(index);

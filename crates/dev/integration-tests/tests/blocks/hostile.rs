@@ -6,6 +6,7 @@ use std::time::Duration;
 use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelector};
 use arustio_proto::frame::body::{Hello, SPARE};
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
+use arustio_testkit::size::test_size;
 use arustio_testkit::wait::eventually;
 use arustio_types::{ByteSize, ErrorKind};
 use tokio::net::UnixStream;
@@ -226,7 +227,7 @@ async fn a_client_that_stops_reading_stalls_only_itself_and_is_closed() {
             )
             .await;
     }
-    for _ in 0..50 {
+    for _ in 0..test_size(15, 50) {
         let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
         assert_eq!((response.status, payload.len()), (Status::Ok, 1 << 20));
     }
@@ -273,7 +274,7 @@ async fn client_that_stops_reading_does_not_block_disk_reads_of_others() {
             )
             .await;
     }
-    for _ in 0..50 {
+    for _ in 0..test_size(15, 50) {
         let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
         assert_eq!((response.status, payload.len()), (Status::Ok, 1 << 20));
     }
@@ -341,10 +342,10 @@ async fn idle_and_stalled_peers_are_disconnected() {
     })
     .await;
     let mut idle = server.peer().await;
-    assert!(idle.receive().await.is_none());
     let mut half = server.peer().await;
     let (header, payload) = whole_write(&key(1, 0), 70_000);
     half.send(header, &payload[..1000]).await;
+    assert!(idle.receive().await.is_none());
     assert!(half.receive().await.is_none());
     server.stop().await;
 }

@@ -164,7 +164,8 @@ async fn cached_bytes(server: &TestServer, key: BlockKey) -> Vec<u8> {
         .read(&server.node(), request, TEST_TIMEOUT)
         .await
         .unwrap();
-    parts.iter().flat_map(|part| part.bytes.to_vec()).collect()
+    let slices: Vec<&[u8]> = parts.iter().map(|part| &part.bytes[..]).collect();
+    slices.concat()
 }
 
 #[tokio::test]

@@ -16,6 +16,8 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, eventually};
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
 use arustio_types::{BlockKey, BlockSize, ByteSize, Checksum, ContentId, MountId, NodeId};
 use bytes::Bytes;
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -148,14 +150,10 @@ pub(crate) fn key(content: u128, index: u64) -> BlockKey {
 /// offsets.
 pub(crate) fn bytes_of(key: &BlockKey, length: usize) -> Vec<u8> {
     let salt = key.content.get() as u64 ^ key.index.rotate_left(17);
-    let word = |at: u64| {
-        let mixed = (at ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (mixed ^ (mixed >> 29)).to_le_bytes()
-    };
-    let mut bytes = Vec::with_capacity(length + 8);
-    for at in 0..length.div_ceil(8) as u64 {
-        bytes.extend(word(at));
-    }
+    // The period is prime, so that data from another page or chunk never matches.
+    let mut period = [0; 4099];
+    StdRng::seed_from_u64(salt).fill_bytes(&mut period);
+    let mut bytes = period.repeat(length.div_ceil(period.len()));
     bytes.truncate(length);
     bytes
 }

@@ -12,6 +12,7 @@ use arustio_client::internal::block::{
 use arustio_frames::BufferPool;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::config::Passing;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ByteSize};
@@ -130,7 +131,7 @@ async fn shared_descriptors_are_limited_per_connection() {
     .await;
     store(&server, key(1, 0), LENGTH).await;
     let mut greedy = server.unix_peer().await;
-    for attempt in 0..2000 {
+    for attempt in 0..test_size(200, 2000) {
         let status = status(&mut greedy, &key(1, 0)).await;
         let expected = if attempt < 3 {
             Status::Ok

@@ -258,12 +258,11 @@ async fn copy_to_a_full_local_disk_leaves_no_partial_file() {
     // A file size limit simulates a full disk.
     let limited = "trap '' XFSZ; ulimit -f 100; exec \"$@\"";
     let arustio = env.command().as_std().get_program().to_owned();
-    let mut command = tokio::process::Command::new("sh");
+    let mut command = env.program("sh");
     command.args(["-c", limited, "sh"]).arg(arustio);
     command
         .args(["fs", "copy-to-local", "/data/f"])
         .arg(&target);
-    command.envs(env.environment());
     let output = command.output().await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_ne!(output.status.code(), Some(0), "{stderr}");

@@ -1,12 +1,16 @@
 //! Tests of the basic workflow (mount, write, read) and of the output of the subcommands.
 
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::BUCKET;
 
 use super::env::TestEnv;
 
 fn pattern(length: usize) -> Vec<u8> {
-    (0..length).map(|i| (i * 31 % 251) as u8).collect()
+    let period: Vec<u8> = (0..251_u32).map(|i| (i * 31 % 251) as u8).collect();
+    let mut bytes = period.repeat(length.div_ceil(period.len()));
+    bytes.truncate(length);
+    bytes
 }
 
 #[tokio::test]
@@ -46,7 +50,8 @@ async fn u1_file_is_stored_under_its_own_path_in_aws_and_minio() {
     for profile in [Profile::Aws, Profile::Minio] {
         let env = TestEnv::with_profile(profile).await;
         env.mount("/data", "s3://test-bucket/below").await.ok();
-        let content = pattern(20 << 20);
+        // The file has more than one part.
+        let content = pattern(test_size(9, 20) << 20);
         let local = env.file("big", &content);
         env.run(&["fs", "copy-from-local", &local, "/data/d/big"])
             .await
@@ -99,10 +104,11 @@ async fn second_read_is_a_cache_hit_and_sends_no_get_to_the_store() {
 async fn tree_is_unchanged_after_upload_and_download() {
     let env = TestEnv::mounted().await;
     let mut expected = Vec::new();
-    for i in 0..40 {
+    let files = test_size(12, 40);
+    for i in 0..files {
         let name = format!("tree/d{}/größe {i}.txt", i % 4);
-        env.file(&name, &pattern(i * 997));
-        expected.push((name, pattern(i * 997)));
+        env.file(&name, &pattern(i * 40 / files * 997));
+        expected.push((name, pattern(i * 40 / files * 997)));
     }
     std::fs::create_dir(env.path("tree/empty")).unwrap();
     let local = env.path("tree");
@@ -115,7 +121,7 @@ async fn tree_is_unchanged_after_upload_and_download() {
     ];
     env.run(&command).await.ok();
     let listed = env.run(&["fs", "ls", "-R", "/data/tree"]).await.ok();
-    assert_eq!(listed.lines().count(), 45, "{listed}");
+    assert_eq!(listed.lines().count(), files + 5, "{listed}");
     let back = env.path("back");
     std::fs::create_dir(&back).unwrap();
     let command = [
@@ -134,7 +140,7 @@ async fn tree_is_unchanged_after_upload_and_download() {
     }
     assert!(back.join("tree/empty").is_dir());
     let counted = env.run(&["--json", "fs", "count", "/data/tree"]).await.ok();
-    assert!(counted.contains("\"files\":40"), "{counted}");
+    assert!(counted.contains(&format!("\"files\":{files}")), "{counted}");
 }
 
 #[tokio::test]

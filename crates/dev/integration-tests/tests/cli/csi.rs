@@ -30,8 +30,8 @@ use crate::cli::env::TestEnv;
 
 /// Returns the command `arustio-csi ROLE`, which logs to `csi.log`.
 fn command(env: &TestEnv, role: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
-    command.arg(role).envs(env.environment()).kill_on_drop(true);
+    let mut command = env.program(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
+    command.arg(role).kill_on_drop(true);
     let log = File::options()
         .create(true)
         .append(true)
@@ -69,10 +69,11 @@ async fn start_mounter(env: &TestEnv, first_user: u32) -> Child {
     // The users of volumes may have no access to the build directory.
     fs::set_permissions(env.temp_dir.path(), Permissions::from_mode(0o755)).unwrap();
     let arustio = env.path("arustio");
-    if !arustio.exists() {
+    let program = env!("CARGO_BIN_EXE_arustio-under-test");
+    if !arustio.exists() && fs::hard_link(program, &arustio).is_err() {
         // A file that this process has written could still be open in a child of another test.
         let mut copy = Command::new("cp");
-        copy.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
+        copy.arg(program);
         assert!(copy.arg(&arustio).status().await.unwrap().success());
     }
     let mut command = command(env, "mounter");

@@ -2,7 +2,6 @@
 
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 use crate::cli::env::{CommandOutput, TestEnv};
 
@@ -10,9 +9,9 @@ const MARKER: &str = "oidc:chart";
 
 async fn apply(env: &TestEnv, mounts: &Value) -> CommandOutput {
     let file = env.file("mounts.json", mounts.to_string().as_bytes());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
+    let mut command = env.program(env!("CARGO_BIN_EXE_arustio-csi-under-test"));
     command.args(["chart", "apply", "--marker", MARKER, &file]);
-    command.envs(env.environment()).kill_on_drop(true);
+    command.kill_on_drop(true);
     env.finish(command).await
 }
 

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{ACCESS_KEY, Process, SECRET_KEY};
 use arustio_testkit::s3::{Profile, S3Server};
-use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually, mount_data};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -97,7 +97,7 @@ impl TestEnv {
     /// Starts an environment with the given server settings and mounts the bucket at `/data`.
     pub(crate) async fn mounted_with(settings: &'static [(&'static str, &'static str)]) -> Self {
         let env = Self::with_settings(settings).await;
-        env.mount("/data", "s3a://test-bucket").await.ok();
+        mount_data(&env.address, &env.s3, "s3a://test-bucket").await;
         env
     }
 
@@ -179,20 +179,20 @@ impl TestEnv {
 
     /// Returns a `Command` that runs the CLI against this environment's server.
     pub(crate) fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-under-test"));
-        command.envs(self.environment());
+        let mut command = self.program(env!("CARGO_BIN_EXE_arustio-under-test"));
         command.stdin(Stdio::null()).kill_on_drop(true);
         command
     }
 
-    /// Returns the environment variables that point the CLI at this server and its client
-    /// configuration.
-    pub(crate) fn environment(&self) -> [(&'static str, std::ffi::OsString); 2] {
-        let config = self.temp_dir.path().join("config");
-        [
-            ("ARUSTIO_SERVER", self.address.clone().into()),
-            ("XDG_CONFIG_HOME", config.into()),
-        ]
+    /// Returns a `Command` for `program`, with the environment variables that point the CLI at this
+    /// server and its client configuration.
+    pub(crate) fn program(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.env("ARUSTIO_SERVER", &self.address);
+        command.env("XDG_CONFIG_HOME", self.path("config"));
+        // Parsing a system's whole bundle would take longer than most commands.
+        command.env_remove("AWS_CA_BUNDLE");
+        command
     }
 
     /// Runs the CLI with `arguments` and waits for it to exit.

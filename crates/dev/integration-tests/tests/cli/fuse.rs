@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually, with_timeout};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -14,6 +15,11 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::env::{CommandOutput, TestEnv, signal};
+
+/// Returns the soft limit on descriptors with which a mount starts.
+fn soft_descriptor_limit() -> usize {
+    test_size(40, 128)
+}
 
 /// A FUSE mount point and the process that serves it.
 pub(crate) struct FuseMount {
@@ -51,18 +57,17 @@ impl TestEnv {
         let dir = self.path(name);
         std::fs::create_dir_all(&dir).unwrap();
         // Start with a low soft limit on descriptors, like a login shell. The mount must raise it.
-        let mut command = Command::new("bash");
+        let mut command = self.program("bash");
         command.envs(token.map(|token| ("ARUSTIO_TOKEN", token)));
-        command.args(["-c", "ulimit -Sn 128; exec \"$0\" \"$@\""]);
+        let limit = soft_descriptor_limit();
+        command.args(["-c", &format!("ulimit -Sn {limit}; exec \"$0\" \"$@\"")]);
         command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
         command
             .args(["fuse", "mount", "--foreground"])
             .args(options)
             .arg(&dir)
             .arg("/data");
-        command
-            .envs(self.environment())
-            .env("XDG_CACHE_HOME", self.path("cache"));
+        command.env("XDG_CACHE_HOME", self.path("cache"));
         command.stdin(Stdio::null()).kill_on_drop(true);
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -158,7 +163,7 @@ async fn m1_open_sees_every_earlier_close_on_any_mount() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
-    for round in 0..10 {
+    for round in 0..test_size(3, 10) {
         one.stdout_of(&format!("echo {round} > f")).await;
         assert_eq!(other.stdout_of("cat f").await, round.to_string());
         // A listing makes the kernel cache the directory entry and its inode briefly.
@@ -327,9 +332,11 @@ async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
     one.stdout_of("echo 000 000 > f").await;
-    let writes =
-        "for i in $(seq 101 160); do echo $i $i > t; mv t f; done; echo end end > t; mv t f";
-    let mut writes = one.script(writes).spawn().unwrap();
+    let last = test_size(112, 160);
+    let writes = format!(
+        "for i in $(seq 101 {last}); do echo $i $i > t; mv t f; done; echo end end > t; mv t f"
+    );
+    let mut writes = one.script(&writes).spawn().unwrap();
     let reads =
         "while read -r a b < f; do [ \"$a\" = \"$b\" ]; [ $a = end ] && exit 0; done; exit 1";
     other.stdout_of(reads).await;
@@ -395,6 +402,9 @@ async fn common_unix_tools_work_on_the_mount() {
     }
     let one = env.fuse("one").await;
     let src = env.path("src").display().to_string();
+    let open_files = soft_descriptor_limit() + test_size(1, 22);
+    // Without a template, Git does not copy its sample hooks.
+    let template = test_size("--template=", "");
     let scripts = [
         format!("cp -a {src} copy && diff -r {src} copy"),
         format!("tar cf t.tar -C {src} . && mkdir t && tar xf t.tar -C t && diff -r {src} t"),
@@ -404,12 +414,15 @@ async fn common_unix_tools_work_on_the_mount() {
          && [ $(stat -c %s z) = 10240 ] && [ \"$(tr -d '\\0' < z)\" = x ]"
             .into(),
         "exec 5<> gone; rm gone; echo still >&5; [ $(cat /proc/self/fd/5) = still ]; [ ! -e gone ]".into(),
-        "git init -q g && cd g && git config user.email a@b && git config user.name n && echo 1 > f \
-         && git add . && git commit -qm one && git fsck && cd .. && git clone -q g h && diff g/f h/f"
-            .into(),
-        "mkdir m; cd m; for i in {1..150}; do exec {fd}> $i; echo $i >&$fd; done; [ $(cat * | wc -l) = 150 ]; cd ..; \
-         rm -r m"
-            .into(),
+        format!(
+            "git init -q {template} g && cd g && git config user.email a@b && git config user.name n \
+             && echo 1 > f && git add . && git commit -qm one && git fsck && cd .. \
+             && git clone -q {template} g h && diff g/f h/f"
+        ),
+        format!(
+            "mkdir m; cd m; for i in $(seq {open_files}); do exec {{fd}}> $i; echo $i >&$fd; done; \
+             [ $(cat * | wc -l) = {open_files} ]; cd ..; rm -r m"
+        ),
         "ln -s s link && [ $(readlink link) = s ] && [ $(cat link) = aXc ] && [ -L link ] && rm link"
             .into(),
         "ln s b; cmp s b; rm b; mkfifo p 2> /dev/null && exit 1; : > new; [ -f new ]".into(),
@@ -601,10 +614,8 @@ async fn background_mount_is_ready_on_return_and_closes_inherited_descriptors() 
     std::fs::create_dir(&dir).unwrap();
     // The reader of the pipe sees end-of-file only if the mount closes its inherited copy.
     let script = "exec 7>&1; \"$0\" fuse mount \"$1\" /data; echo hello > \"$1/f\"";
-    let mut command = Command::new("bash");
-    command
-        .envs(env.environment())
-        .env("XDG_CACHE_HOME", env.path("cache"));
+    let mut command = env.program("bash");
+    command.env("XDG_CACHE_HOME", env.path("cache"));
     command
         .args(["-euc", script, env!("CARGO_BIN_EXE_arustio-under-test")])
         .arg(&dir);
@@ -675,10 +686,8 @@ async fn fd_option_serves_a_descriptor_mounted_by_another_process() {
         mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0 driver \"$1\"
         trap 'umount -clf \"$1\"' EXIT
         \"$0\" fuse mount --fd 7 \"$1\" /data; exec 7>&-; echo hello > \"$1/f\"";
-    let mut command = Command::new("bash");
-    command
-        .envs(env.environment())
-        .env("XDG_CACHE_HOME", env.path("cache"));
+    let mut command = env.program("bash");
+    command.env("XDG_CACHE_HOME", env.path("cache"));
     command
         .args(["-euc", script, env!("CARGO_BIN_EXE_arustio-under-test")])
         .arg(env.path("one"));

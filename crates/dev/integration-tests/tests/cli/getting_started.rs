@@ -71,6 +71,8 @@ impl Machine {
         std::fs::create_dir_all(home).unwrap();
         let mut command = Command::new("sh");
         command.arg("-e").current_dir(home).env_clear();
+        // `cargo xtask test` finds the servers of an interrupted run by this variable.
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "XTASK_RUN_DIR"));
         let path = std::env::var("PATH").unwrap();
         command.env("PATH", format!("{}:{path}", bin.display()));
         command.env("HOME", home).env("ARUSTIO_LOG", "warn");
@@ -156,7 +158,10 @@ async fn every_command_of_getting_started_except_for_the_mount_works() {
 
 /// Runs the code blocks of the page for whose commands `is_selected` returns `true`.
 async fn run_page(is_selected: fn(&str) -> bool) {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/getting-started.md");
+    let page = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../docs/getting-started.md"
+    );
     let page = std::fs::read_to_string(page).unwrap();
     let s3 = S3Server::builder()
         .credentials("your-access-key", "your-secret-key")

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually};
 use rustix::process::Signal;
 
@@ -59,7 +60,7 @@ async fn wait_until_nothing_pending(env: &TestEnv) {
 #[tokio::test]
 async fn ctrl_c_during_an_upload_leaves_no_object_file_or_multipart_upload() {
     let env = TestEnv::mounted().await;
-    let local = env.file("big", &vec![7; 64 << 20]);
+    let local = env.file("big", &vec![7; test_size(17, 64) << 20]);
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart);
     let rule = env.s3.faults().add(hang);
     let parts = RequestCounter::from_now(&env, S3Operation::UploadPart);
@@ -82,8 +83,8 @@ async fn ctrl_c_during_an_upload_leaves_no_object_file_or_multipart_upload() {
 async fn w3_writer_killed_before_the_store_commit_leaves_nothing() {
     let env = TestEnv::mounted().await;
     // The session must last long enough to upload the whole file.
-    env.set_session_ttl("20s");
-    let local = env.file("big", &vec![7; 20 << 20]);
+    env.set_session_ttl(test_size("10s", "20s"));
+    let local = env.file("big", &vec![7; test_size(9, 20) << 20]);
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::CompleteMultipartUpload);
     let rule = env.s3.faults().add(hang);
     let completions = RequestCounter::from_now(&env, S3Operation::CompleteMultipartUpload);
@@ -109,10 +110,9 @@ async fn w3_file_is_published_if_its_writer_is_killed_after_the_store_commit() {
     env.run(&["fs", "ls", "/data"]).await.ok();
     env.s3.faults().add(lost.key_prefix("f").times(1));
     env.s3.faults().add(hang.key_prefix("f").skip(1));
-    let writes = RequestCounter::from_now(&env, S3Operation::PutObject);
     env.set_session_ttl(SHORT_SESSION_TTL);
     let mut child = env.spawn(&["fs", "copy-from-local", &local, "/data/f"]);
-    writes.at_least(1).await;
+    eventually(async || env.s3.backdoor().get(BUCKET, "f").ok_or("no object")).await;
     child.kill().await.unwrap();
     env.s3.faults().clear();
     eventually(async || {
@@ -181,7 +181,7 @@ async fn r1_reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
     let output = child.wait_with_output().await.unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     let bytes = output.stdout;
-    let one_version = bytes.iter().all(|b| *b == b'a') || bytes.iter().all(|b| *b == b'b');
+    let one_version = bytes == vec![b'a'; bytes.len()] || bytes == vec![b'b'; bytes.len()];
     assert!(one_version, "the output mixes two versions");
     match output.status.code() {
         Some(0) => assert_eq!(bytes.len(), size),
@@ -213,5 +213,5 @@ async fn w2_one_of_two_concurrent_writers_wins_and_the_other_fails() {
     );
     let stored = env.s3.backdoor().get(BUCKET, "f").unwrap();
     let winner = if codes[0] == 0 { b'1' } else { b'2' };
-    assert!(stored.iter().all(|b| *b == winner));
+    assert!(stored == vec![winner; 1 << 20]);
 }

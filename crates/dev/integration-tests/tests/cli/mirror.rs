@@ -261,14 +261,12 @@ async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
         .put(BUCKET, &format!("{}f", "a/".repeat(255)), "x");
     env.line("fs sync -r /data").await.ok();
     // Any command of an unoptimized build needs about half of this stack.
-    let mut command = tokio::process::Command::new("sh");
+    let mut command = env.program("sh");
     command.args([
         "-c",
         "ulimit -s 2048 && exec \"$0\" fs du --no-cached --stale-ok -d 255 /data",
     ]);
-    command
-        .arg(env!("CARGO_BIN_EXE_arustio-under-test"))
-        .envs(env.environment());
+    command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
     assert_eq!(env.finish(command).await.ok().lines().count(), 256);
 }
 

@@ -318,7 +318,9 @@ async fn o4_the_cluster_is_degraded_while_such_a_client_is_connected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watching_the_clients_shows_new_traffic() {
-    let env = TestEnv::mounted().await;
+    let env = TestEnv::start().await;
+    // This command is the first client in the list.
+    env.mount("/data", "s3://test-bucket").await.ok();
     let mut command = env.command();
     command.args(["admin", "clients", "--watch", "--json"]);
     let mut watch = command

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually};
 use tokio::io::AsyncWriteExt as _;
 
@@ -159,7 +160,8 @@ async fn tree_copy_continues_after_bad_entries_and_reports_them() {
 #[tokio::test]
 async fn small_file_in_a_new_tree_costs_one_store_request() {
     let env = TestEnv::mounted().await;
-    for number in 0..300 {
+    let files = test_size(42, 300);
+    for number in 0..files {
         env.file(
             &format!("tree/{}/{}/{number}", number % 7, number % 3),
             b"x",
@@ -170,10 +172,10 @@ async fn small_file_in_a_new_tree_costs_one_store_request() {
         .await
         .ok();
     let stats = env.s3.stats().snapshot();
-    assert_eq!(stats.requests(S3Operation::PutObject), 300);
+    assert_eq!(stats.requests(S3Operation::PutObject), files);
     // The extra requests are one sync of the tree's path, and one to find keys that are not valid
     // paths.
-    assert!(stats.total().requests < 310, "{stats:?}");
+    assert!(stats.total().requests < files + 10, "{stats:?}");
 }
 
 #[tokio::test]
@@ -220,8 +222,8 @@ async fn copy_fails_if_the_source_changes_during_the_upload() {
     let env = TestEnv::mounted().await;
     let local = env.file("growing", &vec![1; 40 << 20]);
     // The copy reads only its first part until the upload has started.
-    let slow = FaultRule::new(FaultAction::Hang).on(S3Operation::CreateMultipartUpload);
-    let rule = env.s3.faults().add(slow.times(1));
+    let slow = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CreateMultipartUpload);
+    let rule = env.s3.faults().add(slow);
     let child = env.spawn(&["fs", "copy-from-local", &local, "/data/f"]);
     eventually(async || match env.s3.faults().hits(rule) {
         0 => Err("the upload has not started".to_owned()),

@@ -9,6 +9,7 @@ use arustio_client::object_store::ArustioStore;
 use arustio_client::types::meta::Command;
 use arustio_client::{Client, DeleteOutcome, DeleteTarget, ErrorKind, FileSystem as _, FsError};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use futures::future::{AbortHandle, Abortable};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -27,6 +28,11 @@ fn keys(top: &str, count: usize, dirs: usize) -> Vec<String> {
     let mut keys = Vec::from_iter((0..count).map(key));
     keys.sort_unstable();
     keys
+}
+
+/// Returns a number of keys that a batch checks with a listing, which takes at least 20.
+fn one_page() -> usize {
+    test_size(21, 30)
 }
 
 fn targets(keys: &[String]) -> Vec<DeleteTarget> {
@@ -50,16 +56,20 @@ fn requests(cluster: &TestCluster) -> [u64; 3] {
 
 #[tokio::test]
 async fn p9_p12_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
+    let many = test_size(24, 200);
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         for (origin, count, dirs, expected) in [
-            ("listed", 1000, 1, [2, 0, 4]),
-            ("listed", 200, 100, [2, 0, 1]),
-            ("replaced", 30, 3, [2, 0, 1]),
-            ("written", 30, 3, [2, 0, 1]),
+            test_size(
+                ("listed", 260, 1, [2, 0, 2]),
+                ("listed", 1000, 1, [2, 0, 4]),
+            ),
+            ("listed", many, many / 2, [2, 0, 1]),
+            ("replaced", one_page(), 3, [2, 0, 1]),
+            ("written", one_page(), 3, [2, 0, 1]),
             // The last listing checks for keys before the first one.
-            ("unknown", 200, 1, [3, 0, 1]),
-            ("unknown", 200, 100, [3, 0, 1]),
+            ("unknown", many, 1, [3, 0, 1]),
+            ("unknown", many, many / 2, [3, 0, 1]),
             ("listed", 5, 2, [1, 5, 1]),
             ("written", 5, 2, [1, 5, 1]),
         ] {
@@ -194,10 +204,13 @@ async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_t
 async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_them() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
-        for count in [1, 5, 30] {
+        for count in [1, 5, one_page()] {
             for (top, bytes) in [("rewritten", BYTES), ("replaced", "new")] {
                 let keys = keys(&format!("{top}{count}"), count, 1);
-                for key in &keys {
+                // Only the first key is written again.
+                let (written, external) = keys.split_at(test_size(1, count));
+                external.iter().for_each(|key| cluster.put(key, BYTES));
+                for key in written {
                     fs.write_new(&format!("/data/{key}"), BYTES).await.unwrap();
                 }
                 let bucket = cluster.bucket();
@@ -219,7 +232,7 @@ async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_
 #[tokio::test]
 async fn p7_a_batch_deletes_the_objects_that_were_rewritten_before_it() {
     let (cluster, fs) = mounted(Profile::Aws).await;
-    for count in [1, 30] {
+    for count in [1, one_page()] {
         let keys = keys("t", count, 1);
         for key in &keys {
             fs.write_new(&format!("/data/{key}"), BYTES).await.unwrap();

@@ -3,6 +3,7 @@
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 
 use arustio_client::{Builder, ErrorKind, MountControl as _, blocking};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use tokio::runtime::Runtime;
 
@@ -81,7 +82,7 @@ fn f3_blocking_calls_work_in_spawn_blocking_and_inside_a_runtime() {
     let single_thread = tokio::runtime::Builder::new_current_thread().build();
     single_thread.unwrap().block_on(async move {
         // These are more calls than tokio lets a task make without yielding.
-        for _ in 0..200 {
+        for _ in 0..test_size(130, 200) {
             assert_eq!(
                 io::read_to_string(fs.open("/data/f").unwrap()).unwrap(),
                 "x"

@@ -9,6 +9,7 @@ use arustio_client::{
 };
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p};
 use futures::TryStreamExt as _;
 
@@ -19,7 +20,7 @@ const FILE: u64 = MIB / 4;
 
 /// Configures a node with 8 MiB of disk.
 fn small_cache(config: &mut ServerConfig) {
-    config.metadata.nodes.heartbeat = Duration::from_millis(50);
+    config.metadata.nodes.heartbeat = Duration::from_millis(200);
     config.metadata.nodes.expiry = Duration::from_secs(60);
     config.block.memory.capacity = Some(ByteSize::mib(2));
     config.block.disk.capacity = Some(ByteSize::mib(8));
@@ -109,7 +110,7 @@ async fn q1_a_pinned_tree_stays_cached_through_a_scan_and_a_restart() {
     let (mut cluster, mut nodes) = with_nodes(1, small_cache).await;
     put_tree(&cluster, "pinned", 4 * MIB);
     put_tree(&cluster, "loaded", 2 * MIB);
-    put_tree(&cluster, "scan", 30 * MIB);
+    put_tree(&cluster, "scan", test_size(12, 30) * MIB);
     let fs = cluster.client().await;
     load(&fs, "/data/loaded").await;
     pin(&fs, "/data/pinned").await;
@@ -138,9 +139,8 @@ async fn q1_a_new_leader_keeps_pins_and_expires_them() {
     }
     let fs = cluster.client().await;
     cluster
-        .mount(&fs, "/data", "s3://test-bucket")
-        .await
-        .unwrap();
+        .mount_unprobed(&fs, "/data", "s3://test-bucket")
+        .await;
     put_tree(&cluster, "pinned", MIB);
     pin(&fs, "/data/pinned").await;
     let leader = cluster.leader().await;
@@ -200,7 +200,7 @@ async fn q3_a_pin_follows_replaced_and_deleted_files_within_its_reservation() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, memory_only).await;
     let node = &cluster.servers[0];
     put_tree(&cluster, "pinned", 4 * FILE);
-    put_tree(&cluster, "scan", 24 * MIB);
+    put_tree(&cluster, "scan", test_size(10, 24) * MIB);
     pin(&fs, "/data/pinned").await;
     wait_for_metric(node, PROTECTED_MEMORY, 4 * FILE).await;
 

@@ -126,8 +126,9 @@ async fn f1_a_canceled_rename_is_visible_while_its_object_moves_and_is_never_rev
 async fn f1_a_rename_that_is_canceled_during_a_change_of_leader_loses_no_later_write() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let fs = cluster.client().await;
-    let mounted = cluster.mount(&fs, "/data", "s3://test-bucket").await;
-    mounted.unwrap();
+    cluster
+        .mount_unprobed(&fs, "/data", "s3://test-bucket")
+        .await;
     // Each client is canceled at another message, up to the response to its proposal.
     let mut clients = Vec::new();
     for messages in 0..6 {
@@ -157,13 +158,13 @@ async fn f1_a_rename_that_is_canceled_during_a_change_of_leader_loses_no_later_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_thousands_of_canceled_calls_leave_nothing_behind() {
+async fn f1_many_canceled_calls_leave_nothing_behind() {
     const PATHS: u64 = 16;
     let (cluster, fs) = TestCluster::mounted().await;
     let cancel_calls = async |number: u64| {
         let path = format!("/data/{number}");
         let moved = format!("/data/{number}-moved");
-        for round in 0..test_size(1_000, 10_000) / PATHS {
+        for round in 0..test_size(400, 10_000) / PATHS {
             let call = match round % 5 {
                 0 => fs.write(&path, "canceled").boxed(),
                 1 => fs.rename(&path, &moved).boxed(),
@@ -235,12 +236,12 @@ async fn f1_a_writer_cannot_commit_after_one_of_its_writes_was_canceled() {
 #[tokio::test]
 async fn f2_a_call_inside_a_buffered_loop_completes() {
     let (cluster, fs) = TestCluster::mounted().await;
-    for dir in 0..4 {
+    for dir in 0..test_size(1, 4) {
         for file in 0..200 {
             cluster.put(&format!("{dir}/{file:03}"), "x");
         }
     }
-    for dir in 0..4 {
+    for dir in 0..test_size(1, 4) {
         let read = |file| fs.read(format!("/data/{dir}/{file:03}"));
         let mut files = stream::iter(0..40)
             .map(read)

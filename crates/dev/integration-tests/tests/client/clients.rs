@@ -212,23 +212,39 @@ impl KillableClient {
 pub(crate) struct PausingClient {
     pub(crate) fs: Client,
     link: MetadataLink,
+    /// The number of RPCs up to the first guarded command, for [`Self::count_pause_points`].
+    guarded_at: Arc<AtomicU64>,
 }
 
 impl PausingClient {
     pub(crate) async fn connect(cluster: &TestCluster) -> Self {
         let link = MetadataLink::default();
         let pause_at = Arc::clone(&link.pause_at);
+        let sent = Arc::clone(&link.sent);
+        let guarded_at = Arc::new(AtomicU64::new(u64::MAX));
+        let first_guarded = Arc::clone(&guarded_at);
         let hook = move |command: &Command| {
             // After its guarded command, a client may hold an intent or effect that blocks others.
             if !command.guards().is_empty() {
                 pause_at.store(u64::MAX, Ordering::Relaxed);
+                first_guarded.fetch_min(sent.load(Ordering::Relaxed), Ordering::Relaxed);
             }
         };
         let fs = connect(cluster.client_config(), link.clone(), Box::new(hook));
         Self {
             fs: fs.await.unwrap(),
             link,
+            guarded_at,
         }
+    }
+
+    /// Runs `call`, and returns the number of its RPCs before which the client could have paused.
+    pub(crate) async fn count_pause_points(&self, call: impl Future<Output = ()>) -> u64 {
+        let before = self.link.sent.load(Ordering::Relaxed);
+        self.guarded_at.store(u64::MAX, Ordering::Relaxed);
+        call.await;
+        let after = self.link.sent.load(Ordering::Relaxed);
+        after.min(self.guarded_at.load(Ordering::Relaxed)) - before
     }
 
     /// Makes the client pause after `rpcs` more metadata RPCs.
@@ -239,6 +255,12 @@ impl PausingClient {
     pub(crate) fn pause_after(&self, rpcs: u64) {
         let sent = self.link.sent.load(Ordering::Relaxed);
         self.link.pause_at.store(sent + rpcs, Ordering::Relaxed);
+    }
+
+    /// Cancels a pause that a completed call has not reached.
+    pub(crate) fn cancel_pause(&self) {
+        self.link.pause_at.store(u64::MAX, Ordering::Relaxed);
+        self.resume();
     }
 
     /// Waits until the client has paused.
@@ -255,17 +277,41 @@ impl PausingClient {
 pub(crate) struct DelayingClient {
     pub(crate) fs: Client,
     delay: MessageDelay,
+    /// The position of the request of each applied change, for [`Self::count_messages`].
+    changes: Arc<Mutex<Vec<u64>>>,
 }
 
 impl DelayingClient {
     pub(crate) async fn connect(cluster: &TestCluster) -> Self {
         let link = MetadataLink::default();
         let delay = link.delay.clone();
-        let fs = connect(cluster.client_config(), link, Box::new(|_| ())).await;
+        let changes = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&changes);
+        let counter = delay.clone();
+        let hook = move |command: &Command| {
+            if !matches!(
+                command,
+                Command::Merge(_) | Command::OpenSession { .. } | Command::KeepSession
+            ) {
+                // The last two messages are the command's request and its response.
+                recorded.lock().push(counter.passed().saturating_sub(2));
+            }
+        };
+        let fs = connect(cluster.client_config(), link, Box::new(hook)).await;
         Self {
             fs: fs.unwrap(),
             delay,
+            changes,
         }
+    }
+
+    /// Runs `call` without a delay. Returns the number of its messages, and the positions of those
+    /// that propose a change. Merges and session commands do not count as changes.
+    pub(crate) async fn count_messages(&self, call: impl Future<Output = ()>) -> (u64, Vec<u64>) {
+        self.delay_after(u64::MAX);
+        self.changes.lock().clear();
+        call.await;
+        (self.delay.passed(), self.changes.lock().clone())
     }
 
     /// Delays the message that follows `count` others. Requests, and responses to commands, count as
@@ -297,6 +343,14 @@ enum DelayState {
 }
 
 impl MessageDelay {
+    /// Returns the number of messages since the state was set to `After(u64::MAX)`.
+    fn passed(&self) -> u64 {
+        match *self.0.borrow() {
+            DelayState::After(left) => u64::MAX - left,
+            DelayState::Off | DelayState::Delaying => 0,
+        }
+    }
+
     async fn pass_message(&self) {
         let mut is_delayed = false;
         self.0.send_modify(|state| match state {

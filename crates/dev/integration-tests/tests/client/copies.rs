@@ -10,6 +10,7 @@ use arustio_client::{
 };
 use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, p};
 use arustio_types::access::Access;
 use futures::StreamExt as _;
@@ -28,7 +29,12 @@ async fn two_mounts(profile: Profile) -> (TestCluster, Client) {
     let fs = cluster.client().await;
     for name in ["one", "two"] {
         let uri = format!("s3://{BUCKET}/{name}");
-        cluster.mount(&fs, &format!("/{name}"), &uri).await.unwrap();
+        let path = format!("/{name}");
+        if profile == Profile::Aws {
+            cluster.mount_unprobed(&fs, &path, &uri).await;
+        } else {
+            cluster.mount(&fs, &path, &uri).await.unwrap();
+        }
     }
     cluster.s3.stats().reset();
     (cluster, fs)
@@ -58,7 +64,7 @@ async fn wait_for_parts(cluster: &TestCluster, count: usize) {
 async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        for size in [1 << 20, 100_000_000_000] {
+        for size in [1 << 20, test_size(3 * PART_BYTES + 1, 100_000_000_000)] {
             put_large(&cluster, "a", size);
             let total = Arc::new(AtomicU64::new(0));
             let counter = Arc::clone(&total);
@@ -149,7 +155,7 @@ async fn u12_a_bucket_with_the_same_name_at_another_endpoint_is_another_store() 
     let (cluster, fs) = two_mounts(Profile::Aws).await;
     let other = TestCluster::start().await;
     let uri = format!("s3://{BUCKET}/three");
-    other.mount(&fs, "/three", &uri).await.unwrap();
+    other.mount_unprobed(&fs, "/three", &uri).await;
     cluster
         .bucket()
         .put_with_attributes(BUCKET, "one/a", "bytes", attributes());
@@ -191,13 +197,13 @@ async fn u12_a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_ta
 
 #[tokio::test]
 async fn w2_a_small_copy_spares_an_object_that_appears_before_its_final_request() {
+    let (cluster, _) = two_mounts(Profile::Minio).await;
     for (key, size, last) in [
         ("one/b", 1000, S3Operation::PutObject),
         ("two/b", 1000, S3Operation::PutObject),
-        ("one/b", 1 << 20, S3Operation::CompleteMultipartUpload),
-        ("two/b", 1 << 20, S3Operation::CompleteMultipartUpload),
+        ("one/c", 1 << 20, S3Operation::CompleteMultipartUpload),
+        ("two/c", 1 << 20, S3Operation::CompleteMultipartUpload),
     ] {
-        let (cluster, _) = two_mounts(Profile::Minio).await;
         let fs = default_retry_client(&cluster).await;
         put_large(&cluster, "one/a", size);
         let busy = cluster.fault(FaultRule::new(FaultAction::SlowDown).on(last));

@@ -45,9 +45,9 @@ async fn start() -> (TestCluster, Client) {
 fn t5_recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
         // These operations send requests for each directory, and the server resolves the whole path
-        // of each request. The time therefore grows with the square of the depth: 4 s at 160, and
-        // 30 s at 510, which gives the longest key that S3 accepts.
-        let depth = test_size(160, 510);
+        // of each request. The time therefore grows with the square of the depth. 510 levels give
+        // the longest key that S3 accepts.
+        let depth = test_size(64, 510);
         let (cluster, fs) = start().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
         let top = p("/data/t");
@@ -124,7 +124,8 @@ fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
         let mut deepest = from.clone();
         while deepest.as_os_str().len() < 4050 {
             std::fs::create_dir(&deepest).unwrap();
-            deepest.push("a");
+            // The path has about 500 or 2,000 levels.
+            deepest.push(test_size("aaaaaaa", "a"));
         }
         std::fs::write(deepest, "x").unwrap();
         let runner = TreeRunner::new(&fs, None, &|_| ());

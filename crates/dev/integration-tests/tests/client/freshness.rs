@@ -34,9 +34,8 @@ async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
     let cluster = TestCluster::bootstrapped(1).await;
     let fs = cluster.client().await;
     cluster
-        .mount(&fs, "/data", "s3://test-bucket")
-        .await
-        .unwrap();
+        .mount_unprobed(&fs, "/data", "s3://test-bucket")
+        .await;
     keys.iter().for_each(|key| cluster.put(key, "x"));
     set_interval(&fs, HOUR).await;
     cluster.s3.stats().reset();
@@ -116,20 +115,25 @@ async fn count_keys(fs: &Client, prefix: &str) -> usize {
 
 #[tokio::test]
 async fn r3_shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
-    for (files, files_per_dir, is_reader) in
-        [(1_100, 1, false), (2_500, 50, true), (2_500, 2_500, false)]
-    {
+    // Each data set has several pages, and more lookups than the bounds allow requests.
+    let large = test_size(1_100, 2_500);
+    let lookups = test_size(70, 200);
+    for (files, files_per_dir, is_reader) in [
+        (1_100, 1, false),
+        (large, large / 50, true),
+        (large, large, false),
+    ] {
         let keys = data_set(files, files_per_dir);
         let (mut cluster, mut fs) = cluster_with(&keys).await;
         if is_reader {
             fs = reader(&cluster).await;
         }
-        stat_all(&fs, &keys[..200]).await;
+        stat_all(&fs, &keys[..lookups]).await;
         assert!(heads(&cluster) <= 40);
         assert!(take_lists(&cluster) <= 30, "{files_per_dir}");
 
         restart(&mut cluster).await;
-        stat_all(&fs, &keys[..200]).await;
+        stat_all(&fs, &keys[..lookups]).await;
         assert!(heads(&cluster) <= 30);
         assert!(take_lists(&cluster) <= 5, "{files_per_dir}");
     }
@@ -188,9 +192,13 @@ async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
     let mut rng = StdRng::seed_from_u64(1);
     let (mut cluster, fs) = cluster_with(&[]).await;
     let mut sizes = BTreeMap::<String, Option<u64>>::new();
-    for round in 1..=test_size(3, 20) {
+    for round in 1..=test_size(2, 20) {
         let mut changed = Vec::new();
-        for _ in 0..if round == 1 { 4_500 } else { 400 } {
+        for _ in 0..if round == 1 {
+            test_size(2_000, 4_500)
+        } else {
+            400
+        } {
             let depth = rng.random_range(0..4);
             let dir: String = (0..depth)
                 .flat_map(|_| [*DIRS.choose(&mut rng).unwrap(), "/"])
@@ -204,9 +212,9 @@ async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
             sizes.insert(key.clone(), Some(round as u64));
             changed.push(key);
         }
-        changed.truncate(100);
+        changed.truncate(test_size(40, 100));
         // A run of keys includes whole directories, and the ends of others.
-        for _ in 0..8 {
+        for _ in 0..test_size(4, 8) {
             let start = rng.random_range(0..sizes.len());
             for (key, size) in sizes.iter_mut().skip(start).take(30) {
                 cluster.bucket().delete(BUCKET, key);
@@ -270,7 +278,7 @@ async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_t
 
 #[tokio::test]
 async fn l1_a_range_leaves_a_nested_mount_alone() {
-    let keys = data_set(200, 2);
+    let keys = data_set(test_size(110, 200), 2);
     let (cluster, fs) = cluster_with(&keys).await;
     cluster.put("inner/f", "inner");
     let mut inner = cluster.mount_request("/data/set/0050-inner", "s3://test-bucket/inner");
@@ -307,7 +315,7 @@ async fn r3_credentials_that_cannot_list_the_common_prefix_list_the_ones_below_i
 
 #[tokio::test]
 async fn walking_small_directories_does_not_list_each_of_them() {
-    let (cluster, fs) = cluster_with(&data_set(3_000, 20)).await;
+    let (cluster, fs) = cluster_with(&data_set(test_size(1_200, 3_000), 20)).await;
     for dir in fs.names("/data/set").await {
         assert_eq!(fs.names(&format!("/data/set/{dir}")).await.len(), 20);
     }
@@ -372,7 +380,7 @@ async fn s5_a_short_page_lists_no_further_directories() {
 
 #[tokio::test]
 async fn s5_a_partial_prefix_syncs_only_the_names_that_have_it() {
-    let keys: Vec<_> = (0..2_500)
+    let keys: Vec<_> = test_size(1_000..2_100, 0..2_500)
         .map(|n| format!("{:03}-{}.gz", n / 10, n % 10))
         .collect();
     let (mut cluster, fs) = cluster_with(&keys).await;

@@ -7,6 +7,7 @@ use arustio_client::{
     MountControl as _, Precondition, RenameOptions, Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use arustio_types::FileId;
 use arustio_types::meta::command::AttributeChange;
@@ -127,63 +128,96 @@ impl Request {
     }
 }
 
-/// Runs `request` on a directory repeatedly, pausing it before a different metadata RPC each time.
-/// During each pause, the `other` client renames the directory. If `replace` is `true`, `other`
-/// also creates a new directory at the old path.
-async fn move_directory_at_every_step(
+/// Creates the directory `{key}/d` for a [`Request`], and returns its guard.
+async fn guarded_directory(cluster: &TestCluster, fs: &Client, key: &str) -> Vec<Guard> {
+    cluster.put(&format!("{key}/d/f"), "guarded");
+    cluster.put(&format!("{key}/d/sub/"), "");
+    let path = p(&format!("/data/{key}/d"));
+    let refresh = StatOptions::new().refresh(true);
+    let id = fs.stat(&path, refresh).await.unwrap().id;
+    vec![Guard { path, id }]
+}
+
+/// Runs `request` on a new directory, and pauses it after `step` metadata RPCs. During the pause,
+/// the `other` client renames the directory. If `replace` is `true`, `other` also creates a new
+/// directory at the old path. Returns `false` if the request completed without a pause.
+async fn move_directory_at_step(
     cluster: &TestCluster,
+    client: &PausingClient,
     other: &Client,
     request: Request,
     replace: bool,
-) {
-    let client = PausingClient::connect(cluster).await;
-    for step in 0..100 {
-        let key = format!("{request:?}-{replace}-{step}");
-        let dir = format!("/data/{key}/d");
-        let away = format!("/data/{key}/away");
-        cluster.put(&format!("{key}/d/f"), "guarded");
-        cluster.put(&format!("{key}/d/sub/"), "");
-        let refresh = StatOptions::new().refresh(true);
-        let id = other.stat(&p(&dir), refresh).await.unwrap().id;
-        let guards = vec![Guard { path: p(&dir), id }];
+    step: u64,
+) -> bool {
+    let key = format!("{request:?}-{replace}-{step}");
+    let dir = format!("/data/{key}/d");
+    let away = format!("/data/{key}/away");
+    let guards = guarded_directory(cluster, other, &key).await;
 
-        client.pause_after(step);
-        let mut sending = Box::pin(request.send(&client.fs, guards));
-        let finished = with_timeout(async {
-            tokio::select! {
-                result = &mut sending => Some(result),
-                () = client.paused() => None,
-            }
-        });
-        if let Some(result) = finished.await {
-            assert!(step > 0, "{key} sent no RPC");
-            return result.unwrap();
+    client.pause_after(step);
+    let mut sending = Box::pin(request.send(&client.fs, guards));
+    let finished = with_timeout(async {
+        tokio::select! {
+            result = &mut sending => Some(result),
+            () = client.paused() => None,
         }
-        let interference = async {
-            other.mv(&dir, &away).await.unwrap();
-            if replace {
-                other.write_new(&format!("{dir}/f"), "other").await.unwrap();
-                other
-                    .write_new(&format!("{dir}/sub/g"), "other")
-                    .await
-                    .unwrap();
-            }
-            let before = other.tree(&format!("/data/{key}")).await;
-            client.resume();
-            before
-        };
-        // A store request may be in flight during the pause, and times out unless it is polled.
-        let (result, before) = with_timeout(futures::future::join(sending, interference)).await;
-        match result {
-            Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
-            Ok(()) => assert!(
-                matches!(request, Request::Stat | Request::Refresh | Request::List),
-                "{key}"
-            ),
-        }
-        assert_eq!(other.tree(&format!("/data/{key}")).await, before, "{key}");
+    });
+    if let Some(result) = finished.await {
+        assert!(step > 0, "{key} sent no RPC");
+        result.unwrap();
+        client.cancel_pause();
+        return false;
     }
-    panic!("{request:?} never completes");
+    let interference = async {
+        other.mv(&dir, &away).await.unwrap();
+        if replace {
+            other.write_new(&format!("{dir}/f"), "other").await.unwrap();
+            other
+                .write_new(&format!("{dir}/sub/g"), "other")
+                .await
+                .unwrap();
+        }
+        let before = other.tree(&format!("/data/{key}")).await;
+        client.resume();
+        before
+    };
+    // A store request may be in flight during the pause, and times out unless it is polled.
+    let (result, before) = with_timeout(futures::future::join(sending, interference)).await;
+    match result {
+        Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
+        Ok(()) => assert!(
+            matches!(request, Request::Stat | Request::Refresh | Request::List),
+            "{key}"
+        ),
+    }
+    assert_eq!(other.tree(&format!("/data/{key}")).await, before, "{key}");
+    true
+}
+
+async fn move_directory_at_every_step(cluster: &TestCluster, other: &Client, request: Request) {
+    for replace in [false, true] {
+        let client = PausingClient::connect(cluster).await;
+        let mut step = 0;
+        while move_directory_at_step(cluster, &client, other, request, replace, step).await {
+            step += 1;
+            assert!(step < 100, "{request:?} never completes");
+        }
+    }
+}
+
+/// Moves the directory in the middle of `request`, and replaces it before the last step, when all
+/// earlier checks have passed.
+async fn move_directory_at_two_steps(cluster: &TestCluster, other: &Client, request: Request) {
+    let client = PausingClient::connect(cluster).await;
+    let guards = guarded_directory(cluster, other, &format!("{request:?}")).await;
+    let call = async { request.send(&client.fs, guards).await.unwrap() };
+    let steps = client.count_pause_points(Box::pin(call)).await;
+    for (replace, mut step) in [(false, steps / 2), (true, steps - 1)] {
+        // Later calls of a client can take fewer steps than its first one.
+        while !move_directory_at_step(cluster, &client, other, request, replace, step).await {
+            step -= 1;
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -195,11 +229,15 @@ async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_repla
     let requests = [
         Stat, Refresh, List, Create, Replace, Mkdir, Chmod, Rename, Delete, Rmdir,
     ];
-    let cases = requests
-        .into_iter()
-        .flat_map(|request| [(request, false), (request, true)]);
-    let runs = cases
-        .map(|(request, replace)| move_directory_at_every_step(&cluster, &other, request, replace));
+    let is_sampled = test_size(true, false);
+    let run = async |request: Request| {
+        if is_sampled {
+            Box::pin(move_directory_at_two_steps(&cluster, &other, request)).await;
+        } else {
+            Box::pin(move_directory_at_every_step(&cluster, &other, request)).await;
+        }
+    };
+    let runs = requests.into_iter().map(run);
     futures::future::join_all(runs).await;
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arustio_client::{Builder, Client, ClientConfig, CreateOptions, ErrorKind, FileSystem as _};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock as _};
 use bytes::Bytes;
@@ -15,14 +16,14 @@ use crate::client::clients::{
     FileSystemExt as _, SHORT_SESSION_TTL, assert_fails, client_with_notices, multipart_content,
 };
 
-/// Returns the default of the `late_request` setting: how long after a request's deadline the
+/// Returns a value for the `late_request` setting: how long after a request's deadline the
 /// client assumes that the object store might still execute the request.
-fn default_late_request() -> Duration {
-    ClientConfig::default().late_request
+fn long_late_request() -> Duration {
+    test_size(ARRIVAL_DELAY, ClientConfig::default().late_request)
 }
 
 /// How long the test store waits before it executes a delayed request. The delay exceeds the
-/// sender's deadline, which [`SHORT_SESSION_TTL`] bounds. It is far shorter than the time after
+/// sender's deadline, which [`SHORT_SESSION_TTL`] bounds. It is shorter than the time after
 /// which clients assume that the request can no longer take effect.
 const ARRIVAL_DELAY: Duration = Duration::from_secs(8);
 
@@ -84,7 +85,7 @@ async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
 #[tokio::test]
 async fn p5_upload_that_is_created_after_its_writer_failed_is_aborted() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let writing = short_session_client(&cluster, default_late_request()).await;
+    let writing = short_session_client(&cluster, long_late_request()).await;
     cluster.fault(create_upload_fault(FaultAction::DelayApply(ARRIVAL_DELAY)).times(1));
     cluster.fault(create_upload_fault(FaultAction::SlowDown).skip(1));
     cluster.s3.stats().reset();
@@ -123,7 +124,7 @@ async fn p5_write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
 #[tokio::test]
 async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let writing = short_session_client(&cluster, default_late_request()).await;
+    let writing = short_session_client(&cluster, long_late_request()).await;
     let put = FaultRule::new(FaultAction::DelayApply(ARRIVAL_DELAY)).on(S3Operation::PutObject);
     let put = cluster.fault(put.key_prefix("f").times(1));
     let writer = writing.clone();

@@ -10,6 +10,7 @@ use arustio_client::{
     RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{
     BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
 };
@@ -280,26 +281,35 @@ async fn o3_a_stalled_move_degrades_health_until_it_makes_progress() {
 }
 
 #[tokio::test]
-async fn u12_100_gb_move_in_the_store_and_only_failed_parts_are_retried() {
-    const SIZE: u64 = 100_000_000_000;
+async fn u12_a_huge_object_moves_in_the_store_and_only_failed_parts_are_retried() {
+    // Both sizes exceed the 5 GiB that one request can copy.
+    let size: u64 = test_size(5_400_000_000, 100_000_000_000);
     for profile in PROFILES {
         let (cluster, _) = TestCluster::mounted_with(profile, |_| ()).await;
         let fs = default_retry_client(&cluster).await;
-        put_large(&cluster, "a", SIZE);
+        put_large(&cluster, "a", size);
         let rate = cluster.s3.copy_rate();
         rate.set(NonZeroU64::new(8_000_000_000));
         let before = rate.bytes_started();
-        cluster.fault(on_parts(FaultAction::InternalError).skip(700).times(40));
-        cluster.fault(on_parts(FaultAction::ApplyThenReset).skip(1400).times(3));
+        let failing = on_parts(FaultAction::InternalError).skip(test_size(10, 700));
+        cluster.fault(failing.times(test_size(4, 40)));
+        cluster.fault(
+            on_parts(FaultAction::ApplyThenReset)
+                .skip(test_size(20, 1400))
+                .times(3),
+        );
         let busy = FaultRule::new(FaultAction::SlowDown).times(4);
         cluster.fault(busy.on(S3Operation::CompleteMultipartUpload));
         cluster.s3.stats().reset();
         fs.mv("/data/a", "/data/b").await.unwrap();
-        assert_large(&cluster, "b", SIZE);
+        assert_large(&cluster, "b", size);
         assert_eq!(cluster.keys(), ["b"]);
-        assert_eq!(rate.bytes_started() - before, SIZE + 3 * PART_BYTES);
+        assert_eq!(rate.bytes_started() - before, size + 3 * PART_BYTES);
         let total = cluster.s3.stats().snapshot().total();
-        assert!(total.bytes_in + total.bytes_out < 2 << 20, "{total:?}");
+        assert!(
+            total.bytes_in + total.bytes_out < test_size(128 << 10, 2 << 20),
+            "{total:?}"
+        );
     }
 }
 
@@ -408,16 +418,17 @@ async fn u12_a_store_without_part_copies_still_moves_large_objects() {
 #[tokio::test]
 async fn u12_a_rejected_copy_names_its_cause_and_leaves_no_upload() {
     let causes = [
-        (None, "is archived"),
         (Some(S3Operation::UploadPartCopy), "on the copy source"),
         (Some(S3Operation::GetObjectTagging), "s3:GetObjectTagging"),
         (
             Some(S3Operation::CreateMultipartUpload),
             "s3:PutObjectTagging",
         ),
+        (None, "is archived"),
     ];
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     for (denied, cause) in causes {
-        let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
+        cluster.s3.faults().clear();
         let attributes = ObjectAttributes {
             tags: [("retain".to_owned(), "forever".to_owned())].into(),
             ..ObjectAttributes::default()

@@ -10,6 +10,7 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::{Command, FileStatus};
@@ -220,19 +221,23 @@ const LISTED_FILES: usize = 600;
 /// Returns a cluster with numbered files, starting at `/data/000`, of which every 100th is a
 /// symbolic link. The files were discovered by listing the store, and not written through Arustio.
 async fn listed_directory() -> TestCluster {
+    listed_directory_of(LISTED_FILES).await
+}
+
+async fn listed_directory_of(files: usize) -> TestCluster {
     let (cluster, fs) = TestCluster::mounted().await;
     let never = PathConf {
         sync_interval: Some(SyncInterval::Never),
         ..PathConf::default()
     };
     fs.set_conf(&p("/data"), never, Vec::new()).await.unwrap();
-    for number in 0..LISTED_FILES {
+    for number in 0..files {
         let mode = if number % 100 == 0 { "41471" } else { "33188" };
         let metadata = [("mode".to_owned(), mode.to_owned())].into();
         let bucket = cluster.bucket();
         bucket.put_with_metadata(BUCKET, &format!("{number:03}"), "target", metadata);
     }
-    assert_eq!(fs.names("/data").await.len(), LISTED_FILES);
+    assert_eq!(fs.names("/data").await.len(), files);
     cluster.s3.stats().reset();
     cluster
 }
@@ -252,8 +257,9 @@ async fn scan(fs: &Client, numbers: impl Iterator<Item = usize>) {
 
 #[tokio::test]
 async fn u2_resolving_a_directory_costs_one_head_per_file_and_few_merges() {
-    for callers in [1, 8] {
-        let cluster = listed_directory().await;
+    // Each case has many times more files than it allows merges.
+    for (callers, files) in [(1, test_size(120, LISTED_FILES)), (8, LISTED_FILES)] {
+        let cluster = listed_directory_of(files).await;
         let merges = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&merges);
         let fs = client_with_hook(&cluster, move |command| {
@@ -261,12 +267,12 @@ async fn u2_resolving_a_directory_costs_one_head_per_file_and_few_merges() {
             counter.fetch_add(usize::from(is_merge), Ordering::Relaxed);
         })
         .await;
-        let scans = (0..callers).map(|first| scan(&fs, (first..LISTED_FILES).step_by(callers)));
+        let scans = (0..callers).map(|first| scan(&fs, (first..files).step_by(callers)));
         futures::future::join_all(scans).await;
-        scan(&cluster.client().await, 0..LISTED_FILES).await;
+        scan(&cluster.client().await, 0..files).await;
         let requests = cluster.s3.stats().snapshot();
         let heads = requests.requests(S3Operation::HeadObject);
-        assert_eq!(heads, LISTED_FILES as u64);
+        assert_eq!(heads, files as u64);
         assert_eq!(requests.requests(S3Operation::ListObjectsV2), 0);
         let merges = merges.load(Ordering::Relaxed);
         assert!(merges <= 10 * callers, "{merges} merges");

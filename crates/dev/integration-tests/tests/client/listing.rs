@@ -12,6 +12,7 @@ use arustio_client::{
     ErrorKind, FileSystem as _, ListOptions, MountControl as _, StatOptions, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use futures::{StreamExt as _, TryStreamExt as _};
 
@@ -20,9 +21,9 @@ use crate::client::clients::{FileSystemExt as _, counted_client};
 const DIRS: usize = 3;
 const FILES: usize = 1100;
 
-fn all_names() -> BTreeSet<String> {
+fn all_names(dirs: usize) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    for dir in 0..DIRS {
+    for dir in 0..dirs {
         names.insert(format!("/data/t/d{dir}"));
         for file in 0..FILES {
             names.insert(format!("/data/t/d{dir}/f{file:05}"));
@@ -31,8 +32,8 @@ fn all_names() -> BTreeSet<String> {
     names
 }
 
-fn fill(cluster: &TestCluster) {
-    for name in all_names() {
+fn fill(cluster: &TestCluster, dirs: usize) {
+    for name in all_names(dirs) {
         if name.contains("/f") {
             cluster.put(name.trim_start_matches("/data/"), "x");
         }
@@ -59,9 +60,10 @@ async fn syncing_one_path_reports_whether_it_was_added_changed_or_removed() {
 
 #[tokio::test]
 async fn n5_large_recursive_listing_returns_every_entry_once() {
+    let dirs = test_size(2, DIRS);
     for profile in [Profile::Aws, Profile::Minio] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        fill(&cluster);
+        fill(&cluster, dirs);
         for client in [&fs, &cluster.client().await] {
             let entries = client.list(&p("/data/t"), ListOptions::new().recursive(true));
             let listed: Vec<String> = entries
@@ -69,8 +71,11 @@ async fn n5_large_recursive_listing_returns_every_entry_once() {
                 .try_collect()
                 .await
                 .unwrap();
-            assert_eq!(listed.len(), all_names().len());
-            assert_eq!(listed.iter().cloned().collect::<BTreeSet<_>>(), all_names());
+            assert_eq!(listed.len(), all_names(dirs).len());
+            assert_eq!(
+                listed.iter().cloned().collect::<BTreeSet<_>>(),
+                all_names(dirs)
+            );
             for (at, path) in listed.iter().enumerate() {
                 let parent = p(path).parent().unwrap().to_string();
                 let before = parent == "/data/t" || listed[..at].contains(&parent);
@@ -89,14 +94,12 @@ async fn n5_first_entries_arrive_while_the_store_is_still_being_listed() {
     for i in 0..3500 {
         cluster.put(&format!("flat/f{i:05}"), "x");
     }
-    fs.sync_all("/data").await;
-    let (_server, fresh) = cluster.fresh_namespace().await;
     cluster.s3.stats().reset();
     // Allow the lookup of the directory and three pages, then hang on the fourth page. A retry on a
     // busy machine uses up one of those pages, but not the first.
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2);
     let rule = cluster.fault(hang.skip(4));
-    let mut entries = fresh.list(&p("/data/flat"), ListOptions::default());
+    let mut entries = fs.list(&p("/data/flat"), ListOptions::default());
     let first = with_timeout(entries.next()).await.unwrap().unwrap();
     assert_eq!(first.path.as_str(), "/data/flat/f00000");
     cluster.wait_for_fault(rule).await;
@@ -130,7 +133,7 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
 #[tokio::test]
 async fn n5_unconsumed_listing_sends_few_store_requests() {
     let (cluster, fs) = TestCluster::mounted().await;
-    fill(&cluster);
+    fill(&cluster, DIRS);
     fs.exists("/data/t").await.unwrap();
     cluster.s3.stats().reset();
     let mut entries = fs.list(&p("/data/t"), ListOptions::new().recursive(true));
@@ -168,11 +171,11 @@ async fn l4_clients_that_wait_for_a_sync_see_its_result() {
 #[tokio::test]
 async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     let (cluster, fs) = TestCluster::mounted().await;
-    for i in 0..100 {
+    for i in 0..test_size(30, 100) {
         cluster.put(&format!("d/f{i:02}"), "x");
     }
     cluster.s3.stats().reset();
-    for i in 0..100 {
+    for i in 0..test_size(30, 100) {
         assert_eq!(
             fs.read_to_string(&format!("/data/d/f{i:02}"))
                 .await

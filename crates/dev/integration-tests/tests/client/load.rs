@@ -243,7 +243,8 @@ async fn loaded_blocks_displace_frequently_read_blocks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r5_concurrent_loads_and_reads_fetch_a_cold_file_once() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let content: Vec<u8> = (0..12 * MIB).map(|at| (at / 4096) as u8).collect();
+    let content: Vec<u8> =
+        Vec::from_iter((0..12 * MIB / 4096).map(|page| vec![page as u8; 4096])).concat();
     cluster.put("f", content.clone());
     fs.sync_all("/data").await;
     let delay = FaultAction::Delay(Duration::from_millis(200));

@@ -16,6 +16,7 @@ use arustio_fake_s3::{FaultAction, FaultRule};
 use arustio_proto::node::v1::LoadRequest;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{
     HANG_TIMEOUT, SECRET, TestCluster, TestServer, eventually, p, with_timeout,
 };
@@ -32,12 +33,12 @@ use crate::client::nodes::wait_for_node_state;
 
 const FILES: u64 = 64;
 const FILE_BYTES: u64 = 100_000;
-const TOTAL_BYTES: u64 = FILES * FILE_BYTES;
 
-/// A metadata server, separate block nodes, and [`FILES`] uncached files under `/data/set`.
+/// A metadata server, separate block nodes, and uncached files under `/data/set`.
 struct Fixture {
     cluster: TestCluster,
     admin: Admin,
+    files: u64,
     nodes: Vec<(NodeId, TestServer)>,
     configure: fn(&mut ServerConfig),
 }
@@ -45,20 +46,25 @@ struct Fixture {
 /// Configures a cluster in which no node or fill lease expires, and pins are checked only after a
 /// change of nodes.
 fn without_timers(config: &mut ServerConfig) {
-    config.metadata.nodes.heartbeat = Duration::from_millis(50);
+    config.metadata.nodes.heartbeat = Duration::from_millis(200);
     config.metadata.nodes.expiry = Duration::from_secs(600);
     config.block.fill.lease = Duration::from_secs(60);
 }
 
 impl Fixture {
+    /// Starts a fixture with enough files that each of two nodes owns some.
     async fn start(nodes: usize, configure: fn(&mut ServerConfig)) -> Self {
+        Self::with_files(test_size(20, FILES), nodes, configure).await
+    }
+
+    async fn with_files(files: u64, nodes: usize, configure: fn(&mut ServerConfig)) -> Self {
         let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
             without_timers(config);
             configure(config);
             config.server.role = vec![Role::Metadata];
         })
         .await;
-        for number in 0..FILES {
+        for number in 0..files {
             cluster.put(
                 &format!("set/{number}"),
                 vec![number as u8; FILE_BYTES as usize],
@@ -68,6 +74,7 @@ impl Fixture {
         let mut fixture = Self {
             admin: cluster.admin(),
             cluster,
+            files,
             nodes: Vec::new(),
             configure,
         };
@@ -107,7 +114,7 @@ impl Fixture {
         let fs = self.cluster.client().await;
         fs.pin(&p("/data/set"), PinOptions::new()).await.unwrap();
         load(&fs, "/data/set").await;
-        assert_eq!(self.take_store_bytes(), TOTAL_BYTES);
+        assert_eq!(self.take_store_bytes(), self.total_bytes());
     }
 
     async fn change(&self, node: usize, change: NodeChange) {
@@ -126,6 +133,10 @@ impl Fixture {
         with_timeout(self.admin.wait_for_drain(self.nodes[node].0, |_| ()))
             .await
             .map(drop)
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.files * FILE_BYTES
     }
 
     fn take_store_bytes(&self) -> u64 {
@@ -154,7 +165,7 @@ impl Fixture {
 
     async fn wait_until_cached(&self) {
         eventually(async || match self.cached_bytes().await {
-            TOTAL_BYTES => Ok(()),
+            bytes if bytes == self.total_bytes() => Ok(()),
             bytes => Err(format!("{bytes} bytes are cached")),
         })
         .await;
@@ -169,7 +180,7 @@ impl Fixture {
 
     /// Reads all files, and asserts that the store has sent nothing since the last count.
     async fn assert_served_from_cache(&self) {
-        read_all(&self.cluster.client().await).await;
+        read_all(&self.cluster.client().await, self.files).await;
         assert_eq!(self.take_store_bytes(), 0);
     }
 
@@ -187,8 +198,8 @@ impl Fixture {
     }
 }
 
-async fn read_all(fs: &Client) {
-    for number in 0..FILES {
+async fn read_all(fs: &Client, files: u64) {
+    for number in 0..files {
         let data = fs.read(format!("/data/set/{number}")).await.unwrap();
         assert!(data == vec![number as u8; FILE_BYTES as usize]);
     }
@@ -222,7 +233,10 @@ async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
         .client_with(|config| config.ufs.endpoint_map = [unreachable].into())
         .await;
     load_with(&fs, "/data", LoadOptions::new().replicas(2)).await;
-    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES + large.len() as u64);
+    assert_eq!(
+        fixture.take_store_bytes(),
+        fixture.total_bytes() + large.len() as u64
+    );
     assert!(fs.read("/data/large").await.unwrap() == large);
     fixture.assert_served_from_cache().await;
 }
@@ -248,7 +262,7 @@ async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_repor
     fs.pin(&p("/data/set"), PinOptions::new()).await.unwrap();
     fixture.take_store_bytes();
     load(&fs, "/data/set").await;
-    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES);
+    assert_eq!(fixture.take_store_bytes(), fixture.total_bytes());
 
     fixture.remove(1).await;
     fixture
@@ -361,8 +375,10 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies() {
-    let mut fixture =
-        Fixture::start(2, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
+    let mut fixture = Fixture::with_files(FILES, 2, |config| {
+        config.block.disk.capacity = Some(ByteSize(0))
+    })
+    .await;
     fixture.pin().await;
     fixture.add_node().await;
     fixture.add_node().await;
@@ -372,8 +388,9 @@ async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copi
             let name = "arustio_block_protected_bytes{tier=\"memory\"}";
             protected.push(node.metric_or_zero(name).await as u64);
         }
-        let is_one_copy = (TOTAL_BYTES..TOTAL_BYTES * 21 / 20).contains(&protected.iter().sum());
-        let has_moved = protected[2] + protected[3] > TOTAL_BYTES / 5;
+        let is_one_copy = (fixture.total_bytes()..fixture.total_bytes() * 21 / 20)
+            .contains(&protected.iter().sum());
+        let has_moved = protected[2] + protected[3] > fixture.total_bytes() / 5;
         (is_one_copy && has_moved)
             .then_some(())
             .ok_or(format!("{protected:?}"))
@@ -384,10 +401,10 @@ async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copi
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
-    let mut fixture = Fixture::start(3, |_| ()).await;
+    let mut fixture = Fixture::with_files(FILES, 3, |_| ()).await;
     fixture.pin().await;
     fixture.nodes[2].1.stop().await;
-    let lost_bytes = TOTAL_BYTES - fixture.cached_bytes().await;
+    let lost_bytes = fixture.total_bytes() - fixture.cached_bytes().await;
     assert!(lost_bytes > 0);
     fixture.remove(2).await;
     fixture.wait_until_cached().await;
@@ -398,7 +415,8 @@ async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_lost() {
     let mut fixture = Fixture::start(2, |config| {
-        config.metadata.nodes.expiry = Duration::from_secs(1)
+        config.metadata.nodes.heartbeat = Duration::from_millis(50);
+        config.metadata.nodes.expiry = Duration::from_secs(1);
     })
     .await;
     let fs = fixture.cluster.client().await;
@@ -411,7 +429,7 @@ async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_los
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_that_was_never_loaded_is_reported_while_its_small_files_load_concurrently() {
-    let mut fixture = Fixture::start(1, |_| ()).await;
+    let mut fixture = Fixture::with_files(FILES, 1, |_| ()).await;
     let hang = fixture
         .cluster
         .fault(FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject));
@@ -444,7 +462,7 @@ async fn q4_restarting_every_node_causes_no_repair_traffic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q4_a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits_again() {
-    let mut fixture = Fixture::start(2, |config| {
+    let mut fixture = Fixture::with_files(FILES, 2, |config| {
         config.block.memory.capacity = Some(ByteSize::mib(6));
         config.block.disk.capacity = Some(ByteSize(0));
     })
@@ -483,7 +501,7 @@ async fn q8_a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
     };
     read_range(&fixture.cluster).await;
     load(&fixture.cluster.client().await, "/data/set").await;
-    assert!(fixture.take_store_bytes() < TOTAL_BYTES + (1 << 20));
+    assert!(fixture.take_store_bytes() < fixture.total_bytes() + (1 << 20));
     assert_eq!(
         fixture.wait_for_drain(0).await.unwrap_err().kind(),
         ErrorKind::Conflict
@@ -543,15 +561,15 @@ async fn q4_a_pin_that_cannot_move_is_reported_and_stays_protected_on_its_previo
         .wait_for_reason("pin_incomplete", "cannot reach block node")
         .await;
     // A release of the old copies would arrive with one of these heartbeats.
-    sleep(Duration::from_millis(500)).await;
+    sleep(Duration::from_secs(1)).await;
     let name = "arustio_block_protected_bytes{tier=\"memory\"}";
     let protected = fixture.nodes[0].1.metric_or_zero(name).await as u64;
-    assert!(protected >= TOTAL_BYTES, "{protected}");
+    assert!(protected >= fixture.total_bytes(), "{protected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn q8_a_drain_fails_if_the_other_nodes_cannot_hold_the_pins() {
-    let fixture = Fixture::start(2, |config| {
+    let fixture = Fixture::with_files(FILES, 2, |config| {
         config.block.memory.capacity = Some(ByteSize::mib(6));
         config.block.disk.capacity = Some(ByteSize(0));
     })
@@ -628,24 +646,24 @@ async fn a9_a_readers_misses_are_filled_from_previous_owners_and_despite_a_dead_
     let mut fixture = Fixture::start(0, |_| ()).await;
     fixture.join_node().await;
     let token = fixture.reader_token().await;
-    read_all(&fixture.cluster.connect_as(&token).await).await;
-    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES);
+    read_all(&fixture.cluster.connect_as(&token).await, fixture.files).await;
+    assert_eq!(fixture.take_store_bytes(), fixture.total_bytes());
     fixture.wait_until_cached().await;
 
     fixture.join_node().await;
     let fs = fixture.cluster.connect_as(&token).await;
-    read_all(&fs).await;
+    read_all(&fs, fixture.files).await;
     assert_eq!(fixture.take_store_bytes(), 0);
 
     fixture.nodes[0].1.stop().await;
-    read_all(&fs).await;
-    assert!((1..TOTAL_BYTES).contains(&fixture.take_store_bytes()));
-    read_all(&fs).await;
+    read_all(&fs, fixture.files).await;
+    assert!((1..fixture.total_bytes()).contains(&fixture.take_store_bytes()));
+    read_all(&fs, fixture.files).await;
     assert_eq!(fixture.take_store_bytes(), 0);
 
     fixture.nodes[1].1.stop().await;
-    read_all(&fs).await;
-    assert_eq!(fixture.take_store_bytes(), TOTAL_BYTES);
+    read_all(&fs, fixture.files).await;
+    assert_eq!(fixture.take_store_bytes(), fixture.total_bytes());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -655,7 +673,7 @@ async fn r5_sixteen_readers_of_a_cold_file_cause_one_download() {
         fixture.join_node().await;
     }
     let token = fixture.reader_token().await;
-    let model: Vec<u8> = (0..9_000_001_u32).map(|at| (at / 251) as u8).collect();
+    let model = Vec::from_iter(0..251_u8).repeat(35_857);
     fixture.cluster.put("model", model.clone());
     fixture.cluster.client().await.sync_all("/data").await;
     let read = async |_| {

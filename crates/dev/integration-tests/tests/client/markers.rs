@@ -5,10 +5,12 @@ use arustio_client::{
     Client, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p, with_timeout};
 use tempfile::TempDir;
 
 use crate::client::clients::{FileSystemExt as _, PROFILES, PausingClient};
+use crate::client::quick_clusters::mounted_as;
 
 async fn has_marker(fs: &Client, path: &str) -> bool {
     let status = fs.metadata(path).await.unwrap();
@@ -32,7 +34,7 @@ async fn mount_local(fs: &Client) -> TempDir {
 #[tokio::test]
 async fn u10_only_the_marker_key_is_written_and_deleted() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         fs.write_new("/data/d/f", "bytes").await.unwrap();
         fs.write_marker(&p("/data/d"), Overwrite).await.unwrap();
         fs.write_marker(&p("/data/new/e"), Overwrite).await.unwrap();
@@ -140,7 +142,8 @@ async fn u10_u17_pruning_does_not_wait_for_a_write() {
 async fn u10_a_write_succeeds_at_whatever_step_its_directory_is_pruned() {
     let (cluster, fs) = TestCluster::mounted().await;
     let _store = mount_local(&fs).await;
-    for kind in ["data/new", "data/overwrite", "local/new", "local/overwrite"] {
+    let kinds = ["data/new", "local/overwrite", "data/overwrite", "local/new"];
+    for kind in &kinds[..test_size(2, 4)] {
         for rpcs in 0.. {
             let dir = format!("/{kind}{rpcs}/d");
             let old = format!("{dir}/old");

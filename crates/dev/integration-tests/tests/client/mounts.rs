@@ -341,3 +341,20 @@ async fn m18_a_move_that_a_forced_unmount_abandons_is_not_reported_as_finished()
     fs.wait_for_moves(&to).await.unwrap();
     assert_eq!(cluster.keys(), ["tmp"]);
 }
+
+#[tokio::test]
+async fn the_fixture_records_the_capabilities_that_a_probe_finds() {
+    let cluster = TestCluster::start().await;
+    let fs = cluster.client().await;
+    let assumed = cluster
+        .mount_unprobed(&fs, "/a", "s3://test-bucket/a")
+        .await;
+    let probed = cluster
+        .mount(&fs, "/b", "s3://test-bucket/b")
+        .await
+        .unwrap();
+    assert_eq!(
+        assumed.entry.spec.capabilities,
+        probed.entry.spec.capabilities
+    );
+}

@@ -181,9 +181,8 @@ async fn r11_cached_files_stay_readable_without_a_quorum() {
     node.start().await;
     let admin = cluster.client().await;
     cluster
-        .mount(&admin, "/data", "s3://test-bucket")
-        .await
-        .unwrap();
+        .mount_unprobed(&admin, "/data", "s3://test-bucket")
+        .await;
     create_data_set(&cluster, &admin, HOUR).await;
     admin.close().await.unwrap();
     let fs = reader(&cluster).await;

@@ -13,6 +13,7 @@ use arustio_client::{
 };
 use arustio_meta::testing::history::{self, CallOutcome, linearizable};
 use arustio_testkit::s3::Profile;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::{ContentId, SystemClock};
@@ -24,10 +25,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::client::clients::FileSystemExt as _;
+use crate::client::quick_clusters::mounted_as;
 
 const PATHS: [&str; 3] = ["/data/a", "/data/b", "/data/d/c"];
 const CLIENTS: u64 = 4;
-const CALLS: usize = 16;
 const SYNC_ALWAYS: SyncInterval = SyncInterval::Every(Duration::ZERO);
 /// A dummy content ID for a `Create` call that has not run yet. It is replaced with the ID of the
 /// new file's content when the call returns.
@@ -95,7 +96,7 @@ async fn execute(fs: &Client, call: Call) -> (Call, CallOutcome<ContentId>) {
 async fn run_random_calls(fs: Client, seed: u64, clock: Arc<AtomicU64>) -> Vec<Event> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut events = Vec::new();
-    for _ in 0..CALLS {
+    for _ in 0..test_size(8, 16) {
         let call = random_call(&mut rng);
         let called = clock.fetch_add(1, Ordering::SeqCst);
         let (call, outcome) = execute(&fs, call).await;
@@ -111,7 +112,7 @@ async fn run_random_calls(fs: Client, seed: u64, clock: Arc<AtomicU64>) -> Vec<E
 }
 
 async fn record_history(profile: Profile, interval: SyncInterval, seed: u64) -> Vec<Event> {
-    let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+    let (cluster, fs) = mounted_as(profile).await;
     fs.create_dir_all("/data/d").await.unwrap();
     let conf = PathConf {
         sync_interval: Some(interval),
@@ -182,7 +183,7 @@ async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
     let (cluster, one) = TestCluster::mounted().await;
     let two = cluster.client().await;
     let mut contents = HashMap::new();
-    for i in 0..8 {
+    for i in 0..test_size(2, 8) {
         let path = format!("/data/d/f{i}");
         let moved = format!("/data/d/g{i}");
         // The second client first checks that neither path exists.

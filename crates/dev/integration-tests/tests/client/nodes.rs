@@ -162,8 +162,11 @@ async fn change(admin: &Admin, node: NodeId, change: NodeChange) {
 
 /// Returns test content for a file in which every block is different.
 fn bytes(seed: u8) -> Bytes {
-    let block = |index: u64| (0..BLOCK).map(move |at| seed ^ (index as u8) ^ (at as u8));
-    (0..BLOCKS).flat_map(block).collect()
+    let block = |index: u64| {
+        let period: Vec<u8> = (0..=u8::MAX).map(|at| seed ^ (index as u8) ^ at).collect();
+        period.repeat(BLOCK as usize / period.len())
+    };
+    (0..BLOCKS).map(block).collect::<Vec<_>>().concat().into()
 }
 
 /// Reads `path` with a new client, asserts that it equals `expected`, and returns the read

@@ -16,6 +16,7 @@ use crate::client::clients::{
     FileSystemExt as _, KillableClient, assert_fails, client_with_hook, counted_client,
     multipart_content,
 };
+use crate::client::quick_clusters::mounted_as;
 
 fn metadata(pairs: &[(&str, &str)]) -> ObjectHeaders {
     let pairs = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
@@ -87,7 +88,7 @@ fn heads(cluster: &TestCluster) -> u64 {
 #[tokio::test]
 async fn s8_headers_are_recorded_by_a_write_and_survive_a_rename_and_a_rebuild() {
     for profile in [Profile::Aws, Profile::Minio] {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         set_interval(&fs, SyncInterval::Never).await;
         for (name, bytes) in [("small", "x".to_owned()), ("large", multipart_content())] {
             let path = format!("/data/{name}.html");

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::{Client, MountControl as _, MountRequest};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::TryStreamExt as _;
 use object_store::path::Path;
@@ -303,6 +304,8 @@ async fn listings_are_in_key_order_and_paging_with_an_offset_skips_nothing() {
 
 #[tokio::test]
 async fn listing_many_directories_takes_few_store_requests() {
+    // One request per directory would exceed every bound.
+    let files = test_size(128, 256);
     let (cluster, fs, store) = start().await;
     let key_of = |shape: &str, n: usize| match shape {
         "wide" | "wide-offset" => format!("{shape}/{n:03}/f"),
@@ -321,7 +324,7 @@ async fn listing_many_directories_takes_few_store_requests() {
         ("deep-offset", 100),
     ];
     for (shape, _) in shapes {
-        (0..256).for_each(|n| cluster.put(&key_of(shape, n), "x"));
+        (0..files).for_each(|n| cluster.put(&key_of(shape, n), "x"));
     }
     for (shape, max_requests) in shapes {
         let before = fs.traffic().ufs_total().requests;
@@ -331,7 +334,7 @@ async fn listing_many_directories_takes_few_store_requests() {
         } else {
             store.list(Some(&prefix))
         };
-        assert_eq!(listing.try_collect::<Vec<_>>().await.unwrap().len(), 256);
+        assert_eq!(listing.try_collect::<Vec<_>>().await.unwrap().len(), files);
         let requests = fs.traffic().ufs_total().requests - before;
         assert!(requests <= max_requests, "{shape}: {requests}");
     }

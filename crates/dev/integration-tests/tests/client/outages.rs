@@ -21,6 +21,7 @@ use crate::client::clients::{
     CommandLoss, FileSystemExt as _, KillableClient, assert_fails, client_with_hook,
     client_with_loss, multipart_content,
 };
+use crate::client::quick_clusters::mounted_as;
 
 /// The number of store requests that fail in a simulated outage. It exceeds the three attempts that
 /// every request gets.
@@ -208,7 +209,7 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
         (Profile::Aws, "old".to_owned()),
         (Profile::Minio, multipart_content()),
     ] {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         // The writer's own client has the headers cached; the other one has to request them.
         for client in [fs.clone(), cluster.client().await] {
             let options = CreateOptions::new().precondition(Precondition::Version(

@@ -5,12 +5,14 @@ use std::time::Duration;
 use arustio_client::types::meta::Command;
 use arustio_client::{CreateOptions, ErrorKind, FileSystem as _, PendingKind, Precondition};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
 use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
     client_with_hook, client_with_notices,
 };
+use crate::client::quick_clusters::mounted_as;
 
 #[tokio::test]
 async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
@@ -169,7 +171,7 @@ async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
 #[tokio::test]
 async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         let (deleted_tx, deleted_rx) = tokio::sync::oneshot::channel();
         let deleted_tx = parking_lot::Mutex::new(Some(deleted_tx));
         let removing = client_with_hook(&cluster, move |command| {
@@ -181,7 +183,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
             }
         })
         .await;
-        for i in 0..30 {
+        for i in 0..test_size(8, 30) {
             fs.write_new(&format!("/data/d/sub/f{i}"), "old")
                 .await
                 .unwrap();
@@ -208,7 +210,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
 #[tokio::test]
 async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         for i in 0..20 {
             cluster.put(&format!("d/f{i:02}"), "old");
         }

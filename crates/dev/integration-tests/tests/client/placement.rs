@@ -56,8 +56,6 @@ impl Fixture {
         };
         fixture.set("block.size", "128KiB").await;
         fixture.add_nodes(nodes).await;
-        // Mounting has probed the store.
-        fixture.take_store_bytes();
         fixture
     }
 

@@ -111,7 +111,7 @@ async fn r12_a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once(
         reader.read_at(0, 128 * KIB).await.unwrap();
         let mut read = Vec::new();
         while read.len() < length {
-            read.extend(reader.read_at(read.len() as u64, step).await.unwrap());
+            read.extend_from_slice(&reader.read_at(read.len() as u64, step).await.unwrap());
         }
         assert!(read == bytes);
         assert_eq!(reader.stats().ufs_requests, requests, "{length} bytes");

@@ -10,6 +10,7 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
     CacheControl as _, Client, ErrorKind, LoadOptions, MountControl as _, Principal, SyncOptions,
 };
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, p};
 use futures::TryStreamExt as _;
 
@@ -89,9 +90,10 @@ async fn two_nodes() -> (TestCluster, TestServer) {
 
 #[tokio::test]
 async fn r7_batch_takes_one_metadata_request_and_one_request_per_node() {
+    let batches: u64 = test_size(2, 3);
     let (cluster, node) = two_nodes().await;
     let servers = [&cluster.servers[0], &node];
-    let paths = cached_files(&cluster, &cluster.client().await, 3 * 64).await;
+    let paths = cached_files(&cluster, &cluster.client().await, batches as usize * 64).await;
     let fs = client_with_fixed_view(&cluster).await;
     // The first read opens the mount.
     assert_reads_all(&fs, &paths[..1]).await;
@@ -113,7 +115,7 @@ async fn r7_batch_takes_one_metadata_request_and_one_request_per_node() {
         .zip(before)
         .map(|(now, before)| now - before)
         .collect();
-    assert_eq!(sent, [3, 3, 3, 0, 0, 0, 0]);
+    assert_eq!(sent, [batches, batches, batches, 0, 0, 0, 0]);
     assert_eq!(take_store_requests(&cluster), 0);
 }
 
@@ -126,7 +128,7 @@ async fn r7_each_path_gets_the_result_of_a_single_read() {
     };
     fs.set_conf(&p("/data"), conf, vec![]).await.unwrap();
     let two_blocks: Vec<u8> = (0..10).flat_map(contents).collect();
-    let large: Vec<u8> = (0..1700).flat_map(contents).collect();
+    let large: Vec<u8> = (0..1700).map(contents).collect::<Vec<_>>().concat();
     cluster.put("two-blocks", two_blocks.clone());
     cluster.put("empty", "");
     cached_files(&cluster, &fs, 2).await;

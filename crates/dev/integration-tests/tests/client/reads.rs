@@ -8,6 +8,7 @@ use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
     ByteSize, Client, ErrorKind, FileSystem as _, MountControl as _, OpenOptions, StatOptions,
 };
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::StreamExt as _;
 
@@ -33,13 +34,7 @@ async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
     }
     // After a sync, a new handle reads the complete new version.
     fs.sync_all("/data").await;
-    assert!(
-        fs.read_to_string("/data/f")
-            .await
-            .unwrap()
-            .bytes()
-            .all(|b| b == b'b')
-    );
+    assert!(fs.read_to_string("/data/f").await.unwrap() == "b".repeat(3 * MIB));
 }
 
 #[tokio::test]
@@ -136,7 +131,7 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
         let reading = read_until_stopped(reader, Arc::clone(&acknowledged), Arc::clone(&stop));
         readers.push(tokio::spawn(reading));
     }
-    for version in 1..=25u64 {
+    for version in 1..=test_size(8u64, 25) {
         // Vary the length, so that a mix of two versions would not parse.
         let text = format!("{}{version}", "x".repeat(version as usize % 7));
         fs.overwrite("/data/f", &text).await.unwrap();
@@ -160,9 +155,8 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
         block_size: BlockSize::from_bytes(kib << 10),
         ..PathConf::default()
     };
-    let pattern: String = (0..3 * MIB)
-        .map(|i| char::from(b'a' + (i * 7 % 23) as u8))
-        .collect();
+    let mut pattern = "abcdefghijklmnopqrstuvw".repeat((3 * MIB).div_ceil(23));
+    pattern.truncate(3 * MIB);
     fs.set_conf(&p("/data"), size(1024), Vec::new())
         .await
         .unwrap();

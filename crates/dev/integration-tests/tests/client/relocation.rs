@@ -13,13 +13,15 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
+use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
 const MIB: usize = 1 << 20;
 const SIZE: usize = 3 * MIB;
 
 /// Returns `SIZE` bytes in which a misplaced range, or one with another `seed`, is noticed.
 fn content(seed: u8) -> Bytes {
-    (0..SIZE).map(|index| (index % 251) as u8 ^ seed).collect()
+    let period: Vec<u8> = (0..251_u8).map(|byte| byte ^ seed).collect();
+    Bytes::from(period.repeat(SIZE.div_ceil(251))).slice(..SIZE)
 }
 
 /// Connects a client that reads every byte from the store, one MiB at a time.
@@ -61,9 +63,9 @@ async fn cache_start(fs: &Client, length: usize) {
 
 #[tokio::test]
 async fn r8_a_handle_follows_renames_of_its_file_and_its_directories() {
-    // A directory with more than 256 entries is moved in batches.
-    for siblings in [0, 300] {
-        let (cluster, other) = TestCluster::mounted().await;
+    // The larger directory is moved in batches.
+    for siblings in [0, batched_files()] {
+        let (cluster, other) = mounted_for_moves().await;
         cluster.put("a/b/f", content(0));
         for number in 0..siblings {
             cluster.put(&format!("a/{number}"), "");

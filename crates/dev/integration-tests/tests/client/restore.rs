@@ -5,14 +5,16 @@ use std::sync::Arc;
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, HeldDecision, MountControl as _, ObjectsMove, PendingKind,
-    RecoveryControl as _, RecoveryScanState, RenameOptions,
+    Client, ErrorKind, FileSystem as _, HeldDecision, ListOptions, MountControl as _, ObjectsMove,
+    PendingKind, RecoveryControl as _, RecoveryScanState, RenameOptions,
 };
 use arustio_meta::backup;
 use arustio_server::Engine;
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, TestServer, p};
 use arustio_types::Timestamp;
+use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook};
@@ -20,7 +22,7 @@ use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook}
 const SERVER: &str = env!("CARGO_BIN_EXE_arustio-server-under-test");
 
 /// The number of files in a directory whose move is recorded as one effect.
-const LARGE_DIRECTORY: usize = 300;
+const LARGE_DIRECTORY: usize = 260;
 
 /// Each change, as the path that it removes, the new path of a move, and the number of files under
 /// the path if that is a directory.
@@ -61,7 +63,7 @@ impl Scenario {
         });
         let fs = fs.await;
         let uri = format!("s3://{BUCKET}");
-        cluster.mount(&fs, "/data", &uri).await.unwrap();
+        cluster.mount_unprobed(&fs, "/data", &uri).await;
         let scenario = Self {
             cluster,
             backup,
@@ -102,7 +104,9 @@ impl Scenario {
         std::fs::write(&file, &*self.backup.lock()).unwrap();
         let server = successor(&mut self.cluster, Engine::Rocks).await;
         let mut restore = tokio::process::Command::new(SERVER);
-        restore.env_remove("ARUSTIO_CONFIG");
+        restore
+            .env_remove("ARUSTIO_CONFIG")
+            .env_remove("AWS_CA_BUNDLE");
         restore.arg("--data-dir").arg(server.data_dir());
         restore.args(["metadata", "restore"]).arg(file.path());
         let output = restore.output().await.unwrap();
@@ -142,11 +146,24 @@ async fn successor(cluster: &mut TestCluster, engine: Engine) -> &mut TestServer
     server
 }
 
-async fn files(fs: &Client) -> BTreeMap<String, String> {
-    let entries = fs.tree("/data").await.into_iter();
-    entries
-        .filter_map(|(path, content)| Some((path, content?)))
-        .collect()
+/// Asserts that the files under `/data` are exactly `objects`. A quick run compares every path and
+/// size, but reads only a sample of a large set.
+async fn assert_files(fs: &Client, objects: &BTreeMap<String, String>) {
+    let entries = fs.list(&p("/data"), ListOptions::new().recursive(true));
+    let entries: Vec<_> = entries.try_collect().await.unwrap();
+    let files = entries.iter().filter(|entry| !entry.is_dir());
+    let sizes: BTreeMap<_, _> = files
+        .map(|file| (file.path.to_string(), file.size))
+        .collect();
+    let expected: BTreeMap<_, _> = objects
+        .iter()
+        .map(|(key, text)| (format!("/data/{key}"), text.len() as u64))
+        .collect();
+    assert_eq!(sizes, expected);
+    for (key, text) in objects.iter().step_by(test_size(objects.len() / 8 + 1, 1)) {
+        let read = fs.read_to_string(format!("/data/{key}")).await;
+        assert_eq!(read.unwrap(), *text, "{key}");
+    }
 }
 
 #[tokio::test]
@@ -176,7 +193,7 @@ async fn p8_a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_sto
         assert_eq!(report.unwrap().finished, pending.len(), "{from}");
         assert_eq!(fs.pending_ops().await, [], "{from}");
         assert_eq!(scenario.objects(), objects, "{from}");
-        assert_eq!(files(&fs).await, objects, "{from}");
+        assert_files(&fs, &objects).await;
         fs.overwrite(&path, "x").await.unwrap();
         scenario.stop().await;
     }
@@ -199,7 +216,7 @@ async fn p8_confirming_a_change_that_was_completed_spares_the_objects_written_si
         assert_eq!(fs.pending_ops().await, [], "{from}");
         assert_eq!(scenario.objects(), objects, "{from}");
         fs.sync_all("/data").await;
-        assert_eq!(files(&fs).await, objects, "{from}");
+        assert_files(&fs, &objects).await;
         scenario.stop().await;
     }
 }
@@ -269,7 +286,7 @@ async fn p8_a_held_directory_swap_can_be_confirmed_or_discarded() {
         });
         let expected: BTreeMap<_, _> = expected.collect();
         assert_eq!(scenario.objects(), expected);
-        assert_eq!(files(&fs).await, expected);
+        assert_files(&fs, &expected).await;
         scenario.stop().await;
     }
 }

@@ -5,9 +5,11 @@ use std::time::Duration;
 use arustio_client::Client;
 use arustio_client::types::meta::Command;
 use arustio_testkit::s3::S3Operation;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster};
 
 use crate::client::clients::{FileSystemExt as _, PROFILES, client_with_hook};
+use crate::client::quick_clusters::mounted_as;
 
 const BYTES: &str = "the same bytes";
 /// The time after which a listing of the test store shows another modification time.
@@ -36,11 +38,13 @@ fn keys(dir: &str, count: usize) -> Vec<String> {
 
 #[tokio::test]
 async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head_for_each() {
+    let files = test_size(9, 30);
+    let rewritten = files / 3;
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         for dir in ["moved", "deleted"] {
             // The namespace knows these files from a write, a `HEAD` and a listing.
-            for (number, key) in keys(dir, 30).iter().enumerate() {
+            for (number, key) in keys(dir, files).iter().enumerate() {
                 let path = format!("/data/{key}");
                 if number % 3 == 0 {
                     fs.write_new(&path, BYTES).await.unwrap();
@@ -53,9 +57,9 @@ async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head
             }
             fs.sync_all("/data").await;
         }
-        let mover = client_with_rewrites(&cluster, keys("moved", 10)).await;
+        let mover = client_with_rewrites(&cluster, keys("moved", rewritten)).await;
         mover.mv("/data/moved", "/data/old").await.unwrap();
-        let remover = client_with_rewrites(&cluster, keys("deleted", 10)).await;
+        let remover = client_with_rewrites(&cluster, keys("deleted", rewritten)).await;
         cluster.s3.stats().reset();
         remover.rm_r("/data/deleted").await.unwrap();
         let requests = cluster.s3.stats().snapshot();
@@ -64,10 +68,14 @@ async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head
             "{requests:?}"
         );
 
-        let expected = [keys("deleted", 10), keys("moved", 10), keys("old", 30)];
+        let expected = [
+            keys("deleted", rewritten),
+            keys("moved", rewritten),
+            keys("old", files),
+        ];
         assert_eq!(cluster.keys(), expected.concat(), "{profile:?}");
         fs.sync_all("/data").await;
-        assert_eq!(fs.names("/data/moved").await.len(), 10);
+        assert_eq!(fs.names("/data/moved").await.len(), rewritten);
         assert_eq!(fs.pending_ops().await, []);
     }
 }
@@ -75,7 +83,7 @@ async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head
 #[tokio::test]
 async fn p7_the_move_or_delete_of_a_file_spares_a_rewritten_object() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         // Only the time distinguishes these objects from their rewrites.
         for key in ["direct-moved", "direct-deleted", "dir/only"] {
             cluster.put(key, BYTES);
@@ -112,7 +120,7 @@ async fn p7_an_object_that_was_rewritten_before_a_delete_or_move_is_removed() {
         .into_iter()
         .zip([HEADER_PRECISION, LISTING_PRECISION])
     {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         let mut cases = Vec::new();
         for origin in ["written", "listed", "probed"] {
             for sync in ["unseen", "listed", "probed"] {
@@ -122,6 +130,13 @@ async fn p7_an_object_that_was_rewritten_before_a_delete_or_move_is_removed() {
                 }
             }
         }
+        // Every sixth case still includes each origin, each sync and each verb.
+        let offset = test_size(3 * usize::from(profile == PROFILES[0]), 0);
+        let cases: Vec<_> = cases
+            .into_iter()
+            .skip(offset)
+            .step_by(test_size(6, 1))
+            .collect();
         let observe = async |how: &str, dir: &str, key: &str| match how {
             "listed" => fs.sync_all(&format!("/data/{dir}")).await,
             "probed" => fs.sync_all(&format!("/data/{key}")).await,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use arustio_client::types::client_usage::{BypassReason, FillDropReason};
 use arustio_client::{Client, ClientConfig};
 use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{
     HANG_TIMEOUT, TestCluster, eventually, free_address, with_timeout,
 };
@@ -45,7 +46,6 @@ impl Fixture {
         .await;
         let content: Bytes = (0..FILE_BYTES).map(|at| (at % 251) as u8).collect();
         cluster.put("f", content.clone());
-        let _mount_probes = cluster.s3.stats().snapshot_and_reset();
         let bytes_per_tick = Arc::new(AtomicUsize::new(FREE_BYTES_PER_TICK));
         tokio::spawn(proxy(listener, target, Arc::clone(&bytes_per_tick)));
         Self {
@@ -184,7 +184,7 @@ async fn fill_that_closing_cancels_is_counted() {
 async fn r4_flapping_node_is_left_while_silent_and_used_again_afterward() {
     let fixture = Fixture::start().await;
     let clients = [fixture.client().await];
-    for _ in 0..3 {
+    for _ in 0..test_size(2, 3) {
         fixture.set_link(FREE_BYTES_PER_TICK);
         fixture.wait_for_cache_hit(&clients).await;
         let before = clients[0].traffic();

@@ -7,14 +7,25 @@ use arustio_client::{
     RecoveryControl as _, RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
 use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
     client_with_hook, client_with_notices,
 };
+use crate::client::quick_clusters::{batched_files, mounted_as, mounted_for_moves};
 
 const NO_ENTRIES: [&str; 0] = [];
+
+/// Returns all profiles in an exhaustive run. A quick run gets AWS and `deviating`, which represent
+/// the stores that differ from it in the behavior under test.
+fn profiles(deviating: &[Profile]) -> Vec<Profile> {
+    test_size(
+        [&[Profile::Aws][..], deviating].concat(),
+        Profile::ALL.to_vec(),
+    )
+}
 
 #[tokio::test]
 async fn l3_unsynced_directory_is_removed_with_all_its_objects() {
@@ -37,8 +48,8 @@ async fn l3_unsynced_directory_is_not_assumed_to_be_empty() {
 
 #[tokio::test]
 async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
-    for profile in Profile::ALL {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+    for profile in profiles(&[Profile::MinioKms, Profile::SeaweedFs]) {
+        let (cluster, fs) = mounted_as(profile).await;
         for key in ["d/f", "d/sub/g", "d/sub/"] {
             cluster.put(key, if key.ends_with('/') { "" } else { "bytes" });
         }
@@ -102,9 +113,9 @@ async fn rename_with_hook(
 
 #[tokio::test]
 async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss() {
-    for profile in Profile::ALL {
+    for profile in profiles(&[Profile::Minio, Profile::Ceph, Profile::B2]) {
         for replace in [false, true] {
-            let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+            let (cluster, fs) = mounted_as(profile).await;
             fs.write_new("/data/a", "moving").await.unwrap();
             if replace {
                 fs.write_new("/data/b", "replaced").await.unwrap();
@@ -133,33 +144,38 @@ async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss(
 async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
     let large = "x".repeat(300 << 10);
     let cases = PROFILES.map(|profile| [(profile, "moving"), (profile, large.as_str())]);
-    for (profile, bytes) in cases.into_iter().flatten() {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        fs.write_new("/data/a", bytes).await.unwrap();
-        let copies = FaultRule::new(FaultAction::Hang)
-            .on(S3Operation::CopyObject)
-            .on(S3Operation::PutObject)
-            .on(S3Operation::CompleteMultipartUpload)
-            .key_prefix("b");
-        let rule = cluster.fault(copies.times(1));
-        let short_lived = cluster
-            .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
-            .await;
-        let moving = tokio::spawn(async move { short_lived.mv("/data/a", "/data/b").await });
-        cluster.wait_for_fault(rule).await;
-        cluster.put("b", "foreign");
-        assert_fails(moving.await.unwrap(), ErrorKind::Conflict);
-        assert_eq!(cluster.object("b").unwrap(), "foreign");
-        assert_eq!(fs.read_to_string("/data/a").await.unwrap(), bytes);
-        assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    }
+    // The cases run concurrently, because each waits for the deadline of a request.
+    let runs = cases
+        .into_iter()
+        .flatten()
+        .map(|(profile, bytes)| async move {
+            let (cluster, fs) = mounted_as(profile).await;
+            fs.write_new("/data/a", bytes).await.unwrap();
+            let copies = FaultRule::new(FaultAction::Hang)
+                .on(S3Operation::CopyObject)
+                .on(S3Operation::PutObject)
+                .on(S3Operation::CompleteMultipartUpload)
+                .key_prefix("b");
+            let rule = cluster.fault(copies.times(1));
+            let short_lived = cluster
+                .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
+                .await;
+            let moving = tokio::spawn(async move { short_lived.mv("/data/a", "/data/b").await });
+            cluster.wait_for_fault(rule).await;
+            cluster.put("b", "foreign");
+            assert_fails(moving.await.unwrap(), ErrorKind::Conflict);
+            assert_eq!(cluster.object("b").unwrap(), "foreign");
+            assert_eq!(fs.read_to_string("/data/a").await.unwrap(), bytes);
+            assert_eq!(cluster.bucket().uploads(BUCKET), []);
+        });
+    futures::future::join_all(runs).await;
 }
 
 #[tokio::test]
 async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
-    for profile in Profile::ALL {
+    for profile in profiles(&[Profile::R2, Profile::NoPreconditions]) {
         for replaced in [true, false] {
-            let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+            let (cluster, fs) = mounted_as(profile).await;
             fs.write_new("/data/a", "moving").await.unwrap();
             let bucket = cluster.bucket();
             let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
@@ -190,9 +206,9 @@ async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
 
 #[tokio::test]
 async fn u4_directory_moves_even_if_its_marker_was_deleted_or_replaced() {
-    for profile in Profile::ALL {
+    for profile in profiles(&[Profile::MinioKms, Profile::SeaweedFs]) {
         for replaced in [true, false] {
-            let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+            let (cluster, fs) = mounted_as(profile).await;
             fs.create_dir_all("/data/a/in").await.unwrap();
             fs.write_new("/data/a/in/file", "moving").await.unwrap();
             for marker in ["a/", "a/in/"] {
@@ -220,8 +236,8 @@ fn background_move() -> RenameOptions {
 
 #[tokio::test]
 async fn u4_background_move_returns_before_a_server_moves_the_objects() {
-    for count in [3, 300] {
-        let (cluster, fs) = TestCluster::mounted().await;
+    for count in [3, batched_files()] {
+        let (cluster, fs) = mounted_for_moves().await;
         let keys = |dir: &str| {
             (0..count)
                 .map(|n| format!("{dir}/{n:03}"))
@@ -290,8 +306,8 @@ async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
 #[tokio::test]
 async fn u4_undo_changes_only_the_rejected_moves_under_its_path() {
     // The larger directory moves in batches.
-    for count in [3, 300] {
-        let (cluster, fs) = TestCluster::mounted().await;
+    for count in [3, batched_files()] {
+        let (cluster, fs) = mounted_for_moves().await;
         (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "moving"));
         cluster.put("d2", "outside");
         for (from, to) in [("/data/d", "/data/e"), ("/data/d2", "/data/e2")] {
@@ -455,8 +471,8 @@ async fn u4_a_full_store_delays_a_move_until_it_is_undone() {
 #[tokio::test]
 async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settled() {
     // The larger directory moves in batches.
-    for count in [4, 300] {
-        let (cluster, fs) = TestCluster::mounted().await;
+    for count in [4, batched_files()] {
+        let (cluster, fs) = mounted_for_moves().await;
         (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "old"));
         let moved = fs
             .rename_with(&p("/data/d"), &p("/data/e"), background_move())
@@ -536,7 +552,7 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
 #[tokio::test]
 async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         fs.write_new("/data/a", "moving").await.unwrap();
         let bucket = cluster.bucket();
         let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
@@ -556,8 +572,8 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
 #[tokio::test]
 async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
     for profile in Profile::ALL {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        let bytes = "0123456789abcdef".repeat(1 << 20);
+        let (cluster, fs) = mounted_as(profile).await;
+        let bytes = "0123456789abcdef".repeat(test_size(9 << 16, 1 << 20));
         fs.write_new("/data/a", &bytes).await.unwrap();
         let before = fs.stat(&p("/data/a"), Default::default()).await.unwrap();
         fs.mv("/data/a", "/data/d").await.unwrap();
@@ -572,8 +588,8 @@ async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
 #[tokio::test]
 async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_changes() {
     // The larger directory moves in batches.
-    for count in [1, 300] {
-        let (cluster, fs) = TestCluster::mounted().await;
+    for count in [1, batched_files()] {
+        let (cluster, fs) = mounted_for_moves().await;
         let deep = format!("{}/", "d".repeat(200)).repeat(4);
         let key = |dir: &str| format!("{dir}/{deep}{}", "f".repeat(100));
         cluster.put(&key("s"), "keep");

@@ -10,9 +10,13 @@ use arustio_testkit::test_cluster::{TestCluster, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
 use crate::client::large_moves::{PART_BYTES, assert_large, on_parts, put_large};
+use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
-/// The numbers of files in a directory that is moved by one command, and in one that needs batches.
-const SIZES: [usize; 2] = [3, 300];
+/// Returns the numbers of files in a directory that is moved by one command, and in one that needs
+/// batches.
+fn sizes() -> [usize; 2] {
+    [3, batched_files()]
+}
 
 async fn rename(fs: &Client, from: &str, to: &str, objects: ObjectsMove) -> Result<()> {
     let from = p(&format!("/data/{from}"));
@@ -42,7 +46,7 @@ fn assert_bucket(cluster: &TestCluster, count: usize, versions: &[(&str, &str)])
 
 /// Returns a cluster in which `current` and `new` have been swapped, and no object has moved.
 async fn swapped_cluster(count: usize) -> (TestCluster, Client) {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted_for_moves().await;
     put_version(&cluster, "current", "one", count);
     put_version(&cluster, "new", "two", count);
     for (from, to) in [("current", "old"), ("new", "current")] {
@@ -54,7 +58,7 @@ async fn swapped_cluster(count: usize) -> (TestCluster, Client) {
 
 #[tokio::test]
 async fn p6_a_swap_is_readable_before_any_object_has_moved() {
-    for count in SIZES {
+    for count in sizes() {
         let (cluster, fs) = swapped_cluster(count).await;
         fs.sync_all("/data").await;
         assert_eq!(fs.names("/data").await, ["current", "old"]);
@@ -74,7 +78,7 @@ async fn p6_a_swap_is_readable_before_any_object_has_moved() {
 
 #[tokio::test]
 async fn p6_the_next_version_can_be_written_while_a_move_is_queued() {
-    for count in SIZES {
+    for count in sizes() {
         let (cluster, fs) = swapped_cluster(count).await;
         fs.write_new("/data/new/001", "three").await.unwrap();
         for (key, contents) in [
@@ -93,8 +97,8 @@ async fn p6_the_next_version_can_be_written_while_a_move_is_queued() {
 
 #[tokio::test]
 async fn p6_three_swaps_in_a_row_keep_every_version() {
-    for count in SIZES {
-        let (cluster, fs) = TestCluster::mounted().await;
+    for count in sizes() {
+        let (cluster, fs) = mounted_for_moves().await;
         put_version(&cluster, "current", "0", count);
         for version in ["1", "2", "3"] {
             put_version(&cluster, &format!("new-{version}"), version, count);

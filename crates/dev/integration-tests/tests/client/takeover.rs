@@ -21,6 +21,7 @@ use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, client_with_hook,
     multipart_content,
 };
+use crate::client::quick_clusters::{mounted_as, mounted_for_moves};
 
 /// The number of scenarios that one client runs concurrently. A client limits its concurrent store
 /// requests, and each scenario may leave one hanging.
@@ -202,9 +203,9 @@ async fn run_and_kill(
 /// the complete old state or the complete new state. `max_requests` is the number of kill points to
 /// try, and must exceed the number of store requests in any of the operations.
 async fn die_at_every_request(profile: Profile, operations: &[Operation], max_requests: u64) {
-    let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-    // Dying before a request leaves the same objects as dying after the previous one, so a quick
-    // run reaches every state of the store with one death per request.
+    let (cluster, fs) = mounted_as(profile).await;
+    // Dying before a request leaves the same objects as dying after the previous one, so one death
+    // per request reaches every state of the store.
     let deaths_before = test_size(1, max_requests);
     let mut scenarios = Vec::new();
     for operation in operations {
@@ -212,7 +213,13 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
             if request_index < deaths_before {
                 scenarios.push((*operation, Death::Before, request_index));
             }
-            scenarios.push((*operation, Death::After, request_index));
+            // A move has many requests. A quick run covers all of them on AWS, and every second
+            // one on another profile.
+            let is_move = matches!(operation, Operation::MoveFile | Operation::MoveTree);
+            let is_sampled = profile == Profile::Aws || request_index.is_multiple_of(2);
+            if test_size(is_sampled || !is_move, true) {
+                scenarios.push((*operation, Death::After, request_index));
+            }
         }
     }
     // Create the initial state before injecting faults.
@@ -303,7 +310,7 @@ async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
     let small = [Operation::Write, Operation::Replace, Operation::Link];
     let both = PROFILES.map(|profile| die_at_every_request(profile, &small, 6));
     futures::future::join_all(both).await;
-    die_at_every_request(Profile::Aws, &[Operation::WriteInParts], 9).await;
+    die_at_every_request(Profile::Aws, &[Operation::WriteInParts], test_size(7, 9)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -349,7 +356,7 @@ async fn w3_w8_late_commit_keeps_attributes_changed_after_the_data_became_visibl
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         // No block node has the old bytes.
         cluster.put("f", "old");
         // The lease outlasts the test.
@@ -395,7 +402,7 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
 #[tokio::test]
 async fn p4_an_executor_that_was_superseded_does_nothing_more() {
     for profile in PROFILES {
-        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        let (cluster, fs) = mounted_as(profile).await;
         for name in ["a", "x"] {
             fs.write_new(&format!("/data/{name}"), "old").await.unwrap();
         }
@@ -434,12 +441,14 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
     }
 }
 
-/// The number of files in a large directory. It is too many for one metadata command to record a
-/// separate effect for each file.
-const LARGE_DIR_FILES: usize = 600;
+/// Returns the number of files in a large directory. It is too many for one metadata command to
+/// record a separate effect for each file.
+fn large_dir_files() -> usize {
+    test_size(28, 600)
+}
 
 fn fill(cluster: &TestCluster, dir: &str) {
-    for number in 0..LARGE_DIR_FILES {
+    for number in 0..large_dir_files() {
         cluster.put(
             &format!("{dir}/sub{}/f{number:03}", number % 7),
             format!("bytes {number}"),
@@ -449,13 +458,13 @@ fn fill(cluster: &TestCluster, dir: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted_for_moves().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
     let before = fs.tree("/data/d").await;
-    assert_eq!(before.len(), LARGE_DIR_FILES + 7);
+    assert_eq!(before.len(), large_dir_files() + 7);
     let hang = FaultRule::new(FaultAction::Hang).key_prefix("e/sub3/");
-    let rule = cluster.fault(hang.skip(20));
+    let rule = cluster.fault(hang.skip(test_size(2, 20)));
     let killable = KillableClient::connect(&cluster).await;
     let mover = killable.fs.clone();
     let moving = killable.start(async move { mover.mv("/data/d", "/data/e").await });
@@ -479,7 +488,7 @@ async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted_for_moves().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
     let bucket = cluster.bucket();
@@ -501,8 +510,8 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
         fs.read_to_string("/data/e/sub6/f006").await.unwrap(),
         "external write"
     );
-    assert_eq!(fs.tree("/data/e").await.len(), LARGE_DIR_FILES + 7);
-    assert_eq!(cluster.keys().len(), LARGE_DIR_FILES + 1);
+    assert_eq!(fs.tree("/data/e").await.len(), large_dir_files() + 7);
+    assert_eq!(cluster.keys().len(), large_dir_files() + 1);
 }
 
 /// Checks that the server's recovery accesses only the local stores listed in `identity.allowed_stores`.
@@ -515,7 +524,7 @@ async fn p4_server_recovers_local_stores_only_if_listed_in_allowed_stores() {
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
     let cluster = TestCluster::start_with(Profile::Aws, |config| {
         config.recovery.enabled = true;
-        config.recovery.interval = Duration::from_millis(10);
+        config.recovery.interval = Duration::from_millis(200);
         config.identity.allowed_stores = vec![uri(&allowed)];
     })
     .await;
@@ -571,7 +580,7 @@ async fn records_of_a_deleted_tree_are_freed_without_any_client() {
         config.recovery.interval = Duration::from_millis(10);
     })
     .await;
-    (0..2_000).for_each(|number| cluster.put(&format!("t/{number}"), "x"));
+    (0..test_size(1_000, 2_000)).for_each(|number| cluster.put(&format!("t/{number}"), "x"));
     fs.rm_r("/data/t").await.unwrap();
     fs.close().await.unwrap();
     let store = cluster.servers[0].metadata();

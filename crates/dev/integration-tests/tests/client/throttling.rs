@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use arustio_client::{CacheControl as _, Client, ClientConfig, ErrorKind, LoadEvent, LoadOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{
     BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
 };
@@ -14,6 +15,7 @@ use crate::client::clients::{
     FileSystemExt as _, KillableClient, SHORT_SESSION_TTL, assert_fails, builder_with_hook,
     multipart_content,
 };
+use crate::client::quick_clusters::{mounted_for_moves, move_batch_entries};
 
 /// Returns a client that retries a store for the default time, unlike other test clients.
 pub(super) async fn default_retry_client(cluster: &TestCluster) -> Client {
@@ -25,10 +27,10 @@ pub(super) async fn default_retry_client(cluster: &TestCluster) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn u6_a_load_and_an_upload_succeed_with_30_percent_of_requests_throttled() {
-    const FILES: u64 = 200;
+    let files: u64 = test_size(60, 200);
     let (cluster, _) = TestCluster::mounted().await;
     let fs = default_retry_client(&cluster).await;
-    (0..FILES).for_each(|number| cluster.put(&format!("set/{number}"), "x"));
+    (0..files).for_each(|number| cluster.put(&format!("set/{number}"), "x"));
     cluster.s3.stats().reset();
     let rule = cluster.fault(FaultRule::new(FaultAction::SlowDown).probability(0.3, 1));
     let mut events = fs.load(vec![p("/data/set")], LoadOptions::default());
@@ -39,17 +41,17 @@ async fn u6_a_load_and_an_upload_succeed_with_30_percent_of_requests_throttled()
             loaded += 1;
         }
     }
-    assert_eq!(loaded, FILES);
+    assert_eq!(loaded, files);
     fs.write_new("/data/f", &multipart_content()).await.unwrap();
     assert!(cluster.object("f").unwrap() == multipart_content());
-    assert!(cluster.s3.faults().hits(rule) > FILES / 4);
+    assert!(cluster.s3.faults().hits(rule) > files / 4);
     assert!(
         cluster
             .s3
             .stats()
             .snapshot()
             .requests(S3Operation::GetObject)
-            < 2 * FILES
+            < 2 * files
     );
 }
 
@@ -131,14 +133,15 @@ async fn w3_recovery_needs_no_permission_to_list_uploads() {
 
 #[tokio::test]
 async fn u6_one_throttled_object_does_not_hold_back_the_rest_of_a_directory_move() {
-    let (cluster, _) = TestCluster::mounted().await;
+    let files = move_batch_entries() + 4;
+    let (cluster, _) = mounted_for_moves().await;
     let fs = default_retry_client(&cluster).await;
-    (0..260).for_each(|number| cluster.put(&format!("a/{number:03}"), "x"));
+    (0..files).for_each(|number| cluster.put(&format!("a/{number:03}"), "x"));
     cluster.fault(FaultRule::new(FaultAction::SlowDown).key_prefix("b/000"));
     let release = async {
         eventually(async || {
             cluster
-                .object("b/259")
+                .object(&format!("b/{:03}", files - 1))
                 .ok_or("the second batch has not started")
         })
         .await;
@@ -149,14 +152,15 @@ async fn u6_one_throttled_object_does_not_hold_back_the_rest_of_a_directory_move
         .unwrap();
     assert_eq!(
         cluster.keys(),
-        Vec::from_iter((0..260).map(|number| format!("b/{number:03}")))
+        Vec::from_iter((0..files).map(|number| format!("b/{number:03}")))
     );
 }
 
 #[tokio::test]
 async fn u6_the_batches_of_a_directory_move_do_not_overlap_in_a_slow_store() {
-    let (cluster, _) = TestCluster::mounted().await;
-    (0..260).for_each(|number| cluster.put(&format!("a/{number:03}"), "x"));
+    let files = move_batch_entries() + 4;
+    let (cluster, _) = mounted_for_moves().await;
+    (0..files).for_each(|number| cluster.put(&format!("a/{number:03}"), "x"));
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_millis(1500)));
     cluster.fault(slow.on(S3Operation::DeleteObjects));
     let bucket = cluster.bucket();
@@ -169,5 +173,5 @@ async fn u6_the_batches_of_a_directory_move_do_not_overlap_in_a_slow_store() {
     let fs = builder.connect().await.unwrap();
     fs.mv("/data/a", "/data/b").await.unwrap();
     // No object is at both of its keys when a batch starts.
-    assert_eq!(object_counts.try_iter().max(), Some(260));
+    assert_eq!(object_counts.try_iter().max(), Some(files));
 }

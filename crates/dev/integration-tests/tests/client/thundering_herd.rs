@@ -15,6 +15,7 @@ use arustio_client::{
 };
 use arustio_server::ServerConfig;
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, p, with_timeout};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -41,8 +42,9 @@ fn pattern(salt: u64, length: usize) -> Bytes {
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
             .to_le_bytes()
     };
-    let words = (0..length.div_ceil(8) as u64).flat_map(word);
-    words.take(length).collect()
+    // The period is a prime number of words, so no two blocks or chunks are equal.
+    let period: Vec<u8> = (0..8_191).flat_map(word).collect();
+    Bytes::from(period.repeat(length.div_ceil(period.len()))).slice(..length)
 }
 
 /// Starts a cluster with a bucket mounted at `/data` and long fill leases (rights to fetch a
@@ -128,7 +130,7 @@ async fn r5_r6_eight_concurrent_cold_reads_of_a_file_cost_one_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r5_a_large_file_is_read_from_the_store_once() {
     let cluster = cluster(|_| ()).await;
-    let bytes = pattern(2, 24 * MIB);
+    let bytes = pattern(2, test_size(17, 24) * MIB);
     put(&cluster, bytes.clone()).await;
     delay_gets(&cluster);
     let readers = open_all(&herd(&cluster).await).await;
@@ -145,7 +147,7 @@ async fn r5_a_large_file_is_read_from_the_store_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r5_small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
     let cluster = cluster(|_| ()).await;
-    let bytes = pattern(9, 24 * MIB);
+    let bytes = pattern(9, test_size(17, 24) * MIB);
     put(&cluster, bytes.clone()).await;
     delay_gets(&cluster);
     let small_buffer_client = |_| {

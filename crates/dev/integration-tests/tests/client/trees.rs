@@ -63,16 +63,20 @@ async fn with_pages_of(page_size: usize) -> (TestCluster, Client) {
         .page_size(page_size);
     cluster.s3 = s3.start().await.unwrap();
     let fs = cluster.client().await;
-    let mounted = cluster.mount(&fs, "/data", "s3://test-bucket").await;
-    mounted.unwrap();
+    cluster
+        .mount_unprobed(&fs, "/data", "s3://test-bucket")
+        .await;
     (cluster, fs)
 }
 
 #[tokio::test]
 async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
+    let (dirs, files_per_dir): (u64, u64) = test_size((100, 11), (700, 4));
+    let files = dirs * files_per_dir;
+    let pages = files.div_ceil(1_000);
     let (cluster, first) = TestCluster::mounted().await;
-    for dir in 0..700 {
-        for file in 0..4 {
+    for dir in 0..dirs {
+        for file in 0..files_per_dir {
             cluster.put(&format!("t/{:02}/{dir:03}/f{file}", dir % 20), "x");
         }
     }
@@ -81,11 +85,11 @@ async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
     let usage = fs.usage(&p("/data"), UsageOptions::default()).await;
     let usage = usage.unwrap();
     // The count includes the queried directory itself.
-    assert_eq!((usage.files, usage.directories), (2_800, 722));
+    assert_eq!((usage.files, usage.directories), (files, dirs + 22));
     let stats = cluster.s3.stats().snapshot_and_reset();
-    assert_eq!(stats.total().requests, 3, "{stats:?}");
+    assert_eq!(stats.total().requests, pages, "{stats:?}");
     let sent = sent.load(Ordering::Relaxed);
-    assert!(sent < 2 * 722 + 50, "{sent} metadata RPCs");
+    assert!(sent < 2 * (dirs + 22) + 50, "{sent} metadata RPCs");
     // Other clients do not need to sync again.
     assert_eq!(
         listed(&first, false).await,
@@ -101,17 +105,22 @@ async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
         expected_tree(&cluster.bucket())
     );
     let stats = cluster.s3.stats().snapshot();
-    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 3, "{stats:?}");
+    assert_eq!(
+        stats.requests(S3Operation::ListObjectsV2),
+        pages,
+        "{stats:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn r3_subdirectories_of_a_synced_directory_are_synced_together() {
+    let dirs = test_size(80, 200);
     let (cluster, fs) = TestCluster::mounted().await;
-    for dir in 0..200 {
+    for dir in 0..dirs {
         cluster.put(&format!("t/{dir:03}/f"), "x");
     }
     assert_eq!(fs.names("/data").await, ["t"]);
-    assert_eq!(fs.names("/data/t").await.len(), 200);
+    assert_eq!(fs.names("/data/t").await.len(), dirs);
     cluster.s3.stats().reset();
     assert_eq!(listed(&fs, false).await, expected_tree(&cluster.bucket()));
     let stats = cluster.s3.stats().snapshot();
@@ -121,12 +130,13 @@ async fn r3_subdirectories_of_a_synced_directory_are_synced_together() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
+    let files: u64 = test_size(1_500, 3_500);
     let (cluster, fs) = TestCluster::mounted().await;
-    for number in 0..3_500 {
+    for number in 0..files {
         cluster.put(&format!("t/{:02}/{number}", number % 30), "x");
     }
     fs.names("/data/t").await;
-    let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(1)));
+    let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(4)));
     cluster.fault(slow.on(S3Operation::DeleteObjects));
     cluster.s3.stats().reset();
     let options = DeleteOptions::new().recursive(true);
@@ -135,12 +145,16 @@ async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
     assert_eq!((removed.done, removed.failed), (1, 0), "{removed:?}");
     assert!(cluster.keys().is_empty());
     let stats = cluster.s3.stats().snapshot();
-    assert_eq!(stats.requests(S3Operation::DeleteObjects), 14, "{stats:?}");
+    assert_eq!(
+        stats.requests(S3Operation::DeleteObjects),
+        files / 250,
+        "{stats:?}"
+    );
     assert!(stats.peak_in_flight > 4, "{stats:?}");
-    // One listing checks the path, four fetch the pages of the tree, and one precedes each 1,000
+    // One listing checks the path, one fetches each page of the tree, and one precedes each 1,000
     // deletes.
     let listings = stats.requests(S3Operation::ListObjectsV2);
-    assert_eq!(listings, 1 + 4 + 4, "{stats:?}");
+    assert_eq!(listings, 1 + 2 * files.div_ceil(1_000), "{stats:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,9 +210,9 @@ async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
         let page = rng.random_range(1..12);
         let (cluster, fs) = with_pages_of(page).await;
         let bucket = cluster.bucket();
-        for round in 0..4 {
+        for round in 0..test_size(2, 4) {
             let context = format!("seed {seed}, round {round}, pages of {page}");
-            for _ in 0..40 {
+            for _ in 0..test_size(20, 40) {
                 let depth = rng.random_range(1..6);
                 // Valid names are chosen more often.
                 let mut name = || NAMES[11 - rng.random_range(0..144_usize).isqrt()];

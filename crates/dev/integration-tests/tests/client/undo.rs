@@ -9,6 +9,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
+use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
 /// Renames `from` to `to`, and leaves the move of the objects pending.
 async fn rename_in_background(fs: &Client, from: &str, to: &str) {
@@ -68,7 +69,7 @@ const PRIVATE_TREE: [(&str, u32); 4] = [
 
 /// Returns a cluster that has [`TREE`], and `extra_files` further files in `d/s`.
 async fn cluster_with_tree(extra_files: usize) -> (TestCluster, Client) {
-    let (cluster, fs) = TestCluster::mounted().await;
+    let (cluster, fs) = mounted_for_moves().await;
     fs.create_dir_all("/data/d/empty").await.unwrap();
     fs.write_new("/data/d/s/f", "secret").await.unwrap();
     (0..extra_files).for_each(|number| cluster.put(&format!("d/s/{number:04}"), "extra"));
@@ -107,7 +108,7 @@ async fn u11_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
 #[tokio::test]
 async fn u11_undo_restores_sources_that_cannot_be_deleted_as_private() {
     // The larger directory is moved in several batches.
-    for extra_files in [0, 300] {
+    for extra_files in [0, batched_files()] {
         let (cluster, fs) = cluster_with_tree(extra_files).await;
         deny_deletes(&cluster);
         rename_in_background(&fs, "/data/d", "/data/e").await;
@@ -122,7 +123,7 @@ async fn u11_undo_restores_sources_that_cannot_be_deleted_as_private() {
 #[tokio::test]
 async fn u11_a_file_that_leaves_a_large_move_returns_with_its_directories() {
     for is_deleted in [false, true] {
-        let (cluster, fs) = cluster_with_tree(300).await;
+        let (cluster, fs) = cluster_with_tree(batched_files()).await;
         fs.create_dir_all("/data/public/s").await.unwrap();
         rename_in_background(&fs, "/data/d", "/data/e").await;
         deny_deletes(&cluster);
@@ -226,7 +227,7 @@ async fn u11_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() 
     for (extra_files, denied) in [
         (0, S3Operation::CopyObject),
         (0, S3Operation::DeleteObjects),
-        (300, S3Operation::CopyObject),
+        (batched_files(), S3Operation::CopyObject),
     ] {
         let (cluster, fs) = cluster_with_tree(extra_files).await;
         fs.create_dir("/data/vault").await.unwrap();
@@ -293,7 +294,7 @@ async fn u11_undo_restores_an_entry_as_private_under_a_public_directory() {
     for (from, to, extra_files) in [
         ("/data/d/s/f", "/data/f", 0),
         ("/data/d/s", "/data/t", 0),
-        ("/data/d/s", "/data/t", 300),
+        ("/data/d/s", "/data/t", batched_files()),
         ("/data/new", "/data/d/s/f", 0),
     ] {
         let (cluster, fs) = cluster_with_tree(extra_files).await;
@@ -409,11 +410,11 @@ async fn u4_undo_cancels_a_marker_that_the_store_rejects() {
 
 #[tokio::test]
 async fn u4_undo_inside_an_unfinished_large_move_names_the_whole_directory() {
-    let (cluster, fs) = TestCluster::mounted().await;
-    (0..300).for_each(|number| cluster.put(&format!("d/{number:03}"), "moving"));
+    let (cluster, fs) = mounted_for_moves().await;
+    (0..batched_files()).for_each(|number| cluster.put(&format!("d/{number:03}"), "moving"));
     rename_in_background(&fs, "/data/d", "/data/e").await;
-    for path in ["/data/d/299", "/data/e/299"] {
-        let error = assert_fails(fs.undo_pending(&p(path)).await, ErrorKind::InvalidArgument);
+    for path in ["d", "e"].map(|dir| format!("/data/{dir}/{:03}", batched_files() - 1)) {
+        let error = assert_fails(fs.undo_pending(&p(&path)).await, ErrorKind::InvalidArgument);
         assert!(error.message().contains("/data/d to /data/e"), "{error}");
     }
 }

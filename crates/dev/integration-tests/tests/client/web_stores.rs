@@ -232,7 +232,7 @@ async fn four_clients_that_load_a_model_concurrently_download_it_once() {
     const TIMEOUT: Duration = Duration::from_secs(60);
     let cluster = TestCluster::start_with(Profile::Aws, |it| it.block.fill.lease = TIMEOUT).await;
     let hub = FakeWebServer::start().await.unwrap();
-    let weights: Vec<u8> = (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect();
+    let weights = (0..250).collect::<Vec<u8>>().repeat(48_000);
     let files: [(&str, &[u8]); 2] = [("config.json", b"{}"), ("model.safetensors", &weights)];
     hub.commit("org/model", "main", &files);
     let connect = |_| cluster.client_with(|config| config.read.fill_wait = TIMEOUT);

@@ -13,12 +13,18 @@ use arustio_client::{
     Precondition, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook, counted_client};
 
 const MIB: usize = 1 << 20;
+
+/// Returns the size of a file that is uploaded in several parts.
+fn multipart_bytes() -> usize {
+    test_size(9, 20) * MIB
+}
 
 fn overwrite() -> CreateOptions {
     CreateOptions::new().precondition(Precondition::Any)
@@ -34,7 +40,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
     };
     fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
     let other = cluster.client().await;
-    for size in [100, 20 * MIB] {
+    for size in [100, multipart_bytes()] {
         let mut writer = fs
             .create_with(&p("/data/f"), CreateOptions::default())
             .await
@@ -54,7 +60,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
         assert_eq!(written.status.size, size as u64);
         for client in [&fs, &other] {
             let read = client.read_to_string("/data/f").await.unwrap();
-            assert!(read.len() == size && read.bytes().all(|b| b == b'x'));
+            assert!(read == "x".repeat(size));
         }
         fs.rm("/data/f").await.unwrap();
     }
@@ -78,14 +84,7 @@ async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
         .unwrap();
     assert!(other.read_to_string("/data/f").await.unwrap() == old);
     writer.commit().await.unwrap();
-    assert!(
-        other
-            .read_to_string("/data/f")
-            .await
-            .unwrap()
-            .bytes()
-            .all(|b| b == b'n')
-    );
+    assert!(other.read_to_string("/data/f").await.unwrap() == "n".repeat(2 * MIB));
     for at in [0, MIB, 2 * MIB - 5] {
         match handle.read_at(at as u64, 5).await {
             Ok(bytes) => assert_eq!(bytes, "ooooo"),
@@ -196,7 +195,7 @@ async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
 #[tokio::test]
 async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
     let (cluster, fs) = TestCluster::mounted().await;
-    for size in [10, 20 * MIB] {
+    for size in [10, multipart_bytes()] {
         fs.write_new("/data/f", "seen at open").await.unwrap();
         let mut replacing = fs.create_with(&p("/data/f"), overwrite()).await.unwrap();
         let mut creating = fs
@@ -226,7 +225,7 @@ async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
 async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dropped in [true, false] {
-        for size in [10, 20 * MIB] {
+        for size in [10, multipart_bytes()] {
             let mut writer = fs
                 .create_with(&p("/data/f"), CreateOptions::default())
                 .await
@@ -254,7 +253,7 @@ async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
         .await
         .unwrap();
     writer
-        .write(Bytes::from(vec![b'x'; 20 * MIB]))
+        .write(Bytes::from(vec![b'x'; multipart_bytes()]))
         .await
         .unwrap();
     drop(writer);
@@ -277,7 +276,7 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
         .await
         .unwrap();
     writer
-        .write(Bytes::from(vec![b'x'; 20 * MIB]))
+        .write(Bytes::from(vec![b'x'; multipart_bytes()]))
         .await
         .unwrap();
     let commit = tokio::spawn(writer.commit());

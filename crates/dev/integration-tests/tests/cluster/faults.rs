@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use arustio_client::{Client, FileSystem as _, StatOptions};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::p;
 use arustio_testkit::wait::eventually;
 use rustix::process::Signal;
@@ -14,10 +15,6 @@ use crate::cluster::clients::{
 };
 
 const WRITERS: usize = 6;
-const KILLS: usize = 2;
-/// Number of directories that the writers create in each phase of a test. A new phase starts each
-/// time the test kills a server.
-const DIRS_PER_PHASE: usize = 10 * WRITERS;
 
 /// State shared by all writers: the stop flag and the number of directories created.
 #[derive(Debug, Default)]
@@ -27,9 +24,9 @@ struct Workload {
 }
 
 impl Workload {
-    /// Waits until the writers have created `DIRS_PER_PHASE` more directories.
+    /// Waits until the writers have created several more directories each, on average.
     async fn wait_for_progress(&self) {
-        let target = self.created.load(Ordering::Acquire) + DIRS_PER_PHASE;
+        let target = self.created.load(Ordering::Acquire) + test_size(3, 10) * WRITERS;
         eventually(async || {
             let is_done = self.created.load(Ordering::Acquire) >= target;
             is_done.then_some(()).ok_or("the writers made no progress")
@@ -66,7 +63,7 @@ async fn n2_n3_killing_the_leader_under_load_loses_and_duplicates_nothing() {
         let writer_task = write(fs, format!("/w{writer}"), Arc::clone(&workload));
         writers.push(tokio::spawn(writer_task));
     }
-    for _ in 0..KILLS {
+    for _ in 0..test_size(1, 2) {
         workload.wait_for_progress().await;
         let leader = leader(&cluster).await;
         cluster.signal(&leader, Signal::KILL).await.unwrap();

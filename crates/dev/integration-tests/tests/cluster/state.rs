@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_client::{Builder, Client, FileSystem as _, StatOptions};
+use arustio_client::{Builder, Client, FileSystem as _, MkdirOptions, StatOptions};
 use arustio_testkit::cluster::{LocalCluster, ServerProcess};
 use arustio_testkit::processes::Process;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, p};
@@ -175,12 +175,15 @@ async fn failed_backup_reports_the_reason_and_leaves_no_file() {
 async fn cluster_with_slow_backups() -> LocalCluster {
     let mut cluster = start(1, 0).await;
     let fs = client(&cluster).await;
-    // Long names make the state large with few commands.
-    let names = (0..5000).map(|number| format!("/{number}-{}", "x".repeat(240)));
+    // Long names and deep paths make the state large with few commands.
+    let names = (0..313).map(|number| format!("/{number}-{}", "x".repeat(240)).repeat(16));
     stream::iter(names)
         .for_each_concurrent(64, |name| {
             let fs = &fs;
-            async move { create_dir(fs, &name).await.unwrap() }
+            let options = MkdirOptions::new().parents(true);
+            async move {
+                fs.mkdir(&p(&name), options).await.unwrap();
+            }
         })
         .await;
     fs.close().await.unwrap();

@@ -21,7 +21,7 @@ async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
         cluster.put(&format!("{name}/{name}.bin"), name);
         let path = format!("/{name}");
         let uri = format!("s3://test-bucket/{name}");
-        cluster.mount(&root, &path, &uri).await.unwrap();
+        cluster.mount_unprobed(&root, &path, &uri).await;
     }
     let _writer = root.create("/hidden/unfinished").await.unwrap();
     root.read("/hidden/hidden.bin").await.unwrap();

@@ -167,9 +167,8 @@ async fn n1_n2_a_client_that_reaches_only_a_follower_works_across_leader_changes
         tokio::join!(write, elect(&cluster, 1 + round % 2));
     }
     cluster
-        .mount(&writer, "/data", "s3://test-bucket")
-        .await
-        .unwrap();
+        .mount_unprobed(&writer, "/data", "s3://test-bucket")
+        .await;
     cluster.put("external", "written directly to the bucket");
     let synced = reader
         .stat(&p("/data/external"), StatOptions::default())

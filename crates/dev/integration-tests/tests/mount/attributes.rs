@@ -12,6 +12,7 @@ use std::time::Duration;
 use arustio_testkit::direct_s3;
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::ObjectAttributes;
+use arustio_testkit::size::test_size;
 use object_store::{Attribute, Attributes, GetOptions, ObjectStore as _, PutOptions, TagSet};
 use rustix::fs::Dir;
 
@@ -126,7 +127,7 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
         dir.rewind();
         let mut seen = Vec::new();
         for read_past in [usize::MAX, 1].into_iter().cycle().take(6) {
-            let batch = take_entries(&mut dir, 50);
+            let batch = take_entries(&mut dir, test_size(4, 50));
             let offset = batch.last().expect("the listing ended early").1;
             take_entries(&mut dir, read_past);
             for (name, _) in batch {
@@ -136,6 +137,8 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
             }
             dir.seek(offset).unwrap();
         }
+        let rest = take_entries(&mut dir, usize::MAX);
+        seen.extend(rest.into_iter().map(|(name, _)| name));
         assert_eq!(seen, names);
         assert_eq!(take_entries(&mut dir, 1), []);
     });

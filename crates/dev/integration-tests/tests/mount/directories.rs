@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::thread;
 
+use arustio_testkit::size::test_size;
 use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, flock, openat, statat, unlinkat};
 use rustix::io::Errno;
 
@@ -22,7 +23,7 @@ fn list(dir: &File) -> Vec<String> {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m11_appends_survive_concurrent_renames_of_their_directory() {
     isolated(|| {
-        const RENAMES: usize = 30;
+        let renames: usize = test_size(8, 30);
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         fs::create_dir(mount.path("d0")).unwrap();
@@ -40,7 +41,7 @@ fn m11_appends_survive_concurrent_renames_of_their_directory() {
         });
         thread::scope(|scope| {
             let renamer = scope.spawn(|| {
-                for index in 0..RENAMES {
+                for index in 0..renames {
                     let [from, to] = [index, index + 1].map(|n| mount.path(&format!("d{n}")));
                     fs::rename(from, to).unwrap();
                 }
@@ -53,7 +54,7 @@ fn m11_appends_survive_concurrent_renames_of_their_directory() {
             }
         });
         cluster.wait_until_idle();
-        let stored = names.map(|name| cluster.text(&format!("d{RENAMES}/{name}")));
+        let stored = names.map(|name| cluster.text(&format!("d{renames}/{name}")));
         assert_eq!(stored, expected);
     });
 }
@@ -215,7 +216,6 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
     isolated(|| {
-        const FILES: usize = 50;
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -231,7 +231,7 @@ fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() 
             file.write_all_at(b"x", end).unwrap();
             close(file).unwrap();
         };
-        for name in (0..FILES).map(|index| index.to_string()) {
+        for name in (0..test_size(10_usize, 50)).map(|index| index.to_string()) {
             thread::scope(|scope| {
                 scope.spawn(|| append_under_lock(&old, &name));
                 append_under_lock(&new, &name);
@@ -260,7 +260,9 @@ fn m11_a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one
             ("ln -s f $d/g", "f=new; g=f"),
         ];
         for (index, (change, expected)) in changes.into_iter().enumerate() {
-            for (rotated, below) in [(format!("a{index}"), "."), (format!("b{index}"), "sub")] {
+            let mut depths = [(format!("a{index}"), "."), (format!("b{index}"), "sub")];
+            depths.rotate_left(index % 2);
+            for (rotated, below) in depths.into_iter().take(test_size(1, 2)) {
                 cluster.report_progress();
                 let d = format!("d={rotated}/{below}");
                 here.shell(&format!("{d}; mkdir -p $d; echo old > $d/f; ls -l $d"));

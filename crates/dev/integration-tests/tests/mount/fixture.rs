@@ -13,11 +13,12 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use arustio_client::{Builder, RecoveryControl as _};
 use arustio_testkit::cluster::{LocalCluster, ServerProcess};
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::S3Server;
 pub(crate) use arustio_testkit::test_cluster::BUCKET;
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, metric};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, client_config, metric, mount_data};
 pub(crate) use arustio_testkit::wait::blocking::eventually;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -149,7 +150,8 @@ impl Cluster {
             temp,
         };
         cluster.set_session_ttl("60s");
-        cluster.mount_bucket("/data", &[]);
+        let mounted = mount_data(&cluster.address, &cluster.s3, &format!("s3://{BUCKET}"));
+        cluster.runtime.block_on(mounted);
         cluster
     }
 
@@ -277,10 +279,16 @@ impl Cluster {
     /// Waits until no write or store operation is pending, so the bucket matches the namespace.
     #[track_caller]
     pub(crate) fn wait_until_idle(&self) {
-        eventually(|| match self.cli(&["fs", "pending"]) {
+        let config = client_config(self.address.split(',').map(str::to_owned).collect());
+        let builder = Builder::isolated().config(config);
+        let client = self.runtime.block_on(builder.connect()).unwrap();
+        eventually(|| match self.runtime.block_on(client.pending()).unwrap() {
             pending if pending.is_empty() => Ok(()),
             pending => Err(pending),
         });
+        self.runtime
+            .block_on(async move { client.close().await })
+            .unwrap();
     }
 
     /// Writes an object directly to the bucket.

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule};
+use arustio_testkit::size::test_size;
 
 use crate::fixture::{BUCKET, Cluster, MIB, append, random_bytes, read, write};
 use crate::isolation::{isolated, verify_mapped};
@@ -73,14 +74,19 @@ fn m10_listings_report_the_same_inode_numbers_as_stat() {
     isolated(|| {
         let cluster = Cluster::start();
         // The kernel switches from READDIRPLUS to READDIR in a long listing.
-        for index in 0..2000 {
+        let count = test_size(1100, 2000);
+        for index in 0..count {
             cluster.put(&format!("wide/{index:04}"), "");
         }
         let mount = cluster.mount("mount");
         write(mount.path("wide/new"), "x").unwrap();
         let entries: Vec<_> = fs::read_dir(mount.path("wide")).unwrap().collect();
-        assert_eq!(entries.len(), 2001);
-        for entry in entries.into_iter().map(Result::unwrap) {
+        assert_eq!(entries.len(), count + 1);
+        for entry in entries
+            .into_iter()
+            .map(Result::unwrap)
+            .step_by(test_size(50, 1))
+        {
             let stat = fs::metadata(entry.path()).unwrap();
             assert_eq!(entry.ino(), stat.ino(), "{entry:?}");
             cluster.report_progress();
@@ -168,7 +174,7 @@ fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
         for (seed, (unlink, mapped)) in (0..).zip([(false, false), (true, true)]) {
             // Larger than any read-ahead that the first read can start.
             let name = format!("f{seed}");
-            let content = random_bytes(seed, 48 * MIB);
+            let content = random_bytes(seed, test_size(4, 48) * MIB);
             cluster.put_and_sync(&name, content.clone());
             let mut file = File::open(mount.path(&name)).unwrap();
             let mut bytes = vec![0; 4096];

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use rustix::fs::{FlockOperation, OFlags, RawDir, flock};
 use rustix::io::Errno;
 use rustix::process::Signal;
@@ -46,7 +47,8 @@ fn r8_a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
-        let content = random_bytes(1, 8 * MIB);
+        // Larger than the files that `open` fetches completely.
+        let content = random_bytes(1, test_size(3 * MIB / 2, 8 * MIB));
         let check = |name: &str, change: &str| {
             cluster.put_and_sync(name, content.clone());
             let file = File::open(here.path(name)).unwrap();
@@ -253,11 +255,13 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
     isolated(|| {
         let cluster = Cluster::start();
         let name = |index: usize| format!("{index:04}{}", "x".repeat(200));
-        (0..100).for_each(|index| cluster.put(&format!("d/{}", name(index)), ""));
+        // One call returns at most 18 of these entries.
+        let total = test_size(40, 100);
+        (0..total).for_each(|index| cluster.put(&format!("d/{}", name(index)), ""));
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
         let mount = cluster.mount("mount");
         let count = || fs::read_dir(mount.path("d")).unwrap().count();
-        assert_eq!(count(), 100);
+        assert_eq!(count(), total);
 
         let mut buffer = [std::mem::MaybeUninit::uninit(); 4_096];
         let mut entries = RawDir::new(File::open(mount.path("d")).unwrap(), &mut buffer);
@@ -267,10 +271,10 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
             if !name.starts_with('.') {
                 fs::remove_file(mount.path(&format!("d/{name}"))).unwrap();
                 seen += 1;
-                assert_eq!(count(), 100 - seen, "this refills the kernel's cache");
+                assert_eq!(count(), total - seen, "this refills the kernel's cache");
             }
         }
-        assert_eq!(seen, 100);
+        assert_eq!(seen, total);
     });
 }
 
@@ -292,7 +296,7 @@ fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_with_option(&cluster, "cache_size=12MiB");
-        let content = random_bytes(0, 40 * MIB);
+        let content = random_bytes(0, test_size(14, 40) * MIB);
         let file = File::create(mount.path("f")).unwrap();
         (&file).write_all(&content[..10 * MIB]).unwrap();
         thread::scope(|scope| {
@@ -400,8 +404,9 @@ fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
-        let mount = mount_with_option(&cluster, "cache_size=12MiB");
-        let content = random_bytes(0, 30 * MIB);
+        let mount = mount_with_option(&cluster, test_size("cache_size=4MiB", "cache_size=12MiB"));
+        // Larger than the cache, and than one part.
+        let content = random_bytes(0, test_size(9, 30) * MIB);
         write(mount.path("f"), "old").unwrap();
         cluster.put("f", "newer");
         write(mount.path("f"), &content).unwrap();

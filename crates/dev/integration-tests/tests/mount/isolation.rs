@@ -62,6 +62,8 @@ pub(crate) fn test_name() -> &'static str {
 fn spawn(test: &str, role: &str, stdin: Stdio, stderr: Stdio) -> Child {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--include-ignored", "--nocapture"]);
+    // Every client would parse these certificates, and no test uses TLS.
+    command.env_remove("AWS_CA_BUNDLE");
     command.env(ROLE, role).stdin(stdin).stderr(stderr);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }

@@ -11,6 +11,7 @@ use arustio_admin::Admin;
 use arustio_client::ClientConfig;
 use arustio_testkit::cluster::LocalCluster;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use rustix::fs::FlockOperation::{
     LockExclusive, LockShared, NonBlockingLockExclusive, NonBlockingLockShared, Unlock,
 };
@@ -61,7 +62,11 @@ fn restart_leader(cluster: &Cluster, group: &mut LocalCluster) {
     let old = eventually(|| leader().ok_or("no leader"));
     let name = format!("meta-{old}");
     runtime.block_on(group.signal(&name, Signal::KILL)).unwrap();
-    eventually(|| leader().filter(|new| *new != old).ok_or("no new leader"));
+    eventually(|| {
+        // Frequent queries would take CPU time from the election.
+        thread::sleep(Duration::from_millis(250));
+        leader().filter(|new| *new != old).ok_or("no new leader")
+    });
     runtime.block_on(group.start(&name)).unwrap();
 }
 
@@ -349,7 +354,8 @@ fn m8_many_locks_are_held_together_and_all_released() {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
-        let count: i64 = parameter("ARUSTIO_MOUNT_LOCKS", 100);
+        // A mount releases up to 32 locks concurrently.
+        let count: i64 = parameter("ARUSTIO_MOUNT_LOCKS", test_size(36, 100));
         let names: Vec<_> = (0..count).map(|index| index.to_string()).collect();
         let lock_all = |mount| -> Vec<_> {
             let files = names.iter().map(|name| locked(mount, name));
@@ -371,7 +377,7 @@ fn m8_many_locks_are_held_together_and_all_released() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m8_four_hosts_lose_no_increment_through_leader_failures() {
     isolated(|| {
-        let per_host: u64 = parameter("ARUSTIO_MOUNT_INCREMENTS", 60) / 4;
+        let per_host: u64 = parameter("ARUSTIO_MOUNT_INCREMENTS", test_size(24_u64, 60)) / 4;
         let mut cluster = Cluster::start();
         let mut group = cluster.use_metadata_group();
         let mounts = ["a", "b", "c", "d"].map(|name| cluster.mount(name));

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use rustix::io::Errno;
 
 use crate::fixture::{Cluster, append, assert_errno, eventually, open_log, read};
@@ -18,7 +19,8 @@ fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
     isolated(|| {
         let cluster = Cluster::start();
         let mounts = ["x", "y"].map(|host| (host, cluster.mount(host)));
-        let lines = |host| (0..40).map(move |index| format!("{host}{index}\n"));
+        let count: usize = test_size(10, 40);
+        let lines = move |host| (0..count).map(move |index| format!("{host}{index}\n"));
         thread::scope(|scope| {
             for (host, mount) in &mounts {
                 let log = mount.path("log");
@@ -30,7 +32,7 @@ fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
             let own = log.split_inclusive('\n').filter(|l| l.starts_with(host));
             assert_eq!(own.collect::<String>(), lines(host).collect::<String>());
         }
-        assert_eq!(log.lines().count(), 80);
+        assert_eq!(log.lines().count(), 2 * count);
     });
 }
 

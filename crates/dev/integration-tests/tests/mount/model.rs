@@ -28,8 +28,6 @@ const OPS: &str = "ARUSTIO_MOUNT_OPS";
 const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
 
 const FEATURES: &str = "default,names-ttl,passthrough,pid-namespace,faults";
-/// The configurations that need nothing but FUSE.
-const PORTABLE_CONFIGS: &str = "default,names-ttl,faults";
 const THREADS: u64 = 4;
 /// The size of a large test file, in bytes. It is just above 1 MiB, the minimum file size for FUSE
 /// passthrough.
@@ -38,19 +36,19 @@ const LARGE_BYTES: usize = (1 << 20) + 8192;
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory() {
-    isolated(|| run_configs(PORTABLE_CONFIGS, one_mount_ops(), one_mount::run));
+    isolated(|| run_configs(portable_configs(), one_mount_ops(), one_mount::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
-    isolated(|| run_configs(PORTABLE_CONFIGS, two_mounts_ops(), two_mounts::run));
+    isolated(|| run_configs(portable_configs(), two_mounts_ops(), two_mounts::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m1_p7_p8_no_data_is_lost_across_interfaces_kills_and_restores() {
-    isolated(|| run_configs("default", test_size(380, 100_000), interfaces::run));
+    isolated(|| run_configs("default", test_size(96, 100_000), interfaces::run));
 }
 
 #[test]
@@ -75,6 +73,11 @@ fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory_in_a_pid_namespace() {
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_in_a_pid_namespace() {
     isolated_as_root(|| run_configs("pid-namespace", two_mounts_ops(), two_mounts::run));
+}
+
+/// Returns the configurations that need nothing but FUSE. `faults` uses the default settings too.
+fn portable_configs() -> &'static str {
+    test_size("names-ttl,faults", "default,names-ttl,faults")
 }
 
 /// Returns the number of operations per configuration with one mount.

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::thread;
+use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::io::Errno;
@@ -45,6 +46,8 @@ fn keys_after(cluster: &Cluster, prefix: &str, job: impl FnOnce() + Send) -> Vec
 
 /// Returns the message of the health reason `code`, if the cluster has that reason.
 fn health_reason(cluster: &Cluster, code: &str) -> Option<String> {
+    // Limits the processes that polling starts. A mount reports its health only every 5 seconds.
+    thread::sleep(Duration::from_secs(1));
     let report = cluster.try_cli(&["--json", "admin", "report"]).stdout;
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     let mut reasons = report["reasons"].as_array().unwrap().iter();

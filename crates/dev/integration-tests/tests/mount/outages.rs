@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -18,8 +19,8 @@ use crate::isolation::isolated;
 use crate::syscalls::close;
 
 /// Starts one system call of each kind while every store request fails with `action`, and checks
-/// that all succeed once the outage ends.
-fn assert_calls_outlast(action: FaultAction) {
+/// that all succeed once the outage ends. A file grows from 9 to `large_mib` MiB during the outage.
+fn assert_calls_outlast(action: FaultAction, large_mib: usize) {
     let outage = Duration::from_secs(parameter("ARUSTIO_MOUNT_OUTAGE_SECS", 3));
     let cluster = Cluster::start();
     // One directory per call, because the kernel locks a directory while it changes.
@@ -28,7 +29,7 @@ fn assert_calls_outlast(action: FaultAction) {
     }
     let mount = cluster.mount("mount");
     mount.shell("ls cold unlink rename mkdir symlink append");
-    let content = random_bytes(0, 17 * MIB);
+    let content = random_bytes(0, large_mib * MIB);
     let mut small = File::create(mount.path("small")).unwrap();
     small.write_all(b"small").unwrap();
     let mut large = File::create(mount.path("large")).unwrap();
@@ -68,13 +69,13 @@ fn assert_calls_outlast(action: FaultAction) {
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_calls_outlast_a_store_that_responds_503() {
-    isolated(|| assert_calls_outlast(FaultAction::SlowDown));
+    isolated(|| assert_calls_outlast(FaultAction::SlowDown, 17));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m14_calls_outlast_a_store_that_resets_every_connection() {
-    isolated(|| assert_calls_outlast(FaultAction::Reset));
+    isolated(|| assert_calls_outlast(FaultAction::Reset, test_size(10, 17)));
 }
 
 #[test]
@@ -134,7 +135,7 @@ fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let store = cluster.s3.backdoor();
-        let content = random_bytes(0, 20 * MIB);
+        let content = random_bytes(0, test_size(17, 20) * MIB);
         let mut file = File::create(mount.path("f")).unwrap();
         file.write_all(&content).unwrap();
         let upload = eventually(|| store.uploads(BUCKET).pop().ok_or("no upload"));

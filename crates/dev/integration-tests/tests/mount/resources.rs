@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use arustio_testkit::s3::S3Operation;
+use arustio_testkit::size::test_size;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -62,15 +63,20 @@ fn disk_usage(dir: &Path) -> usize {
     sizes.sum()
 }
 
-/// Writes 100 MiB sequentially to the file `checkpoint`, through a mount with 64 MiB of local disk.
+/// Returns the size in MiB of a local disk that holds at least one part of an upload.
+fn disk_mib() -> usize {
+    test_size(12, 64)
+}
+
+/// Writes the file `checkpoint` sequentially, through a mount with [`disk_mib`] of local disk.
 /// Returns the open file and its content.
 fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
-    let content = random_bytes(0, 100 * MIB);
+    let content = random_bytes(0, test_size(15, 100) * MIB);
     let mut file = File::create(mount.path("checkpoint")).unwrap();
     for chunk in content.chunks(MIB) {
         file.write_all(chunk).unwrap();
         // Files are not measured at the same instant, and they occupy whole blocks.
-        assert!(disk_usage(&mount.cache_dir) <= 65 * MIB);
+        assert!(disk_usage(&mount.cache_dir) <= (disk_mib() + 1) * MIB);
     }
     (file, content)
 }
@@ -80,7 +86,7 @@ fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
 fn m15_sequential_file_can_be_larger_than_the_local_disk() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
-        let _disk = SmallDisk::for_mount(&cluster, "mount", 64);
+        let _disk = SmallDisk::for_mount(&cluster, "mount", disk_mib());
         cluster.put("checkpoint", "old");
         let mount = cluster.mount("mount");
         let (file, content) = write_more_than_fits(&mount);
@@ -96,7 +102,7 @@ fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("checkpoint", "old");
-        let mount = mount_with_cache_size(&cluster, 64);
+        let mount = mount_with_cache_size(&cluster, disk_mib());
         let (file, _) = write_more_than_fits(&mount);
         assert_errno(file.write_all_at(b"header", 0), Errno::IO);
         close(file).unwrap_err();
@@ -216,7 +222,7 @@ fn m15_thousands_of_partly_read_files_use_bounded_memory_and_block_no_writer() {
 }
 
 fn assert_walk_uses_bounded_memory(names_ttl: bool) {
-    let count = parameter("ARUSTIO_MOUNT_WALK_ENTRIES", 3000);
+    let count = parameter("ARUSTIO_MOUNT_WALK_ENTRIES", test_size(1100, 3000));
     let cluster = Cluster::start();
     for index in 0..count {
         cluster.put(&format!("{:04}/sample-{index:08}.jpg", index / 1000), "");
@@ -324,7 +330,7 @@ fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
             ..MountOptions::default()
         };
         let mount = cluster.mount_with("mount", &options);
-        let content = random_bytes(0, 20 * MIB);
+        let content = random_bytes(0, test_size(15, 20) * MIB);
         let mut file = File::create(mount.path("f")).unwrap();
         file.write_all(&content[..6 * MIB]).unwrap();
         file.sync_all().unwrap();

@@ -4,15 +4,19 @@ use std::fs;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 
 use crate::fixture::{BUCKET, Cluster, append, eventually, read};
 use crate::isolation::isolated;
 use crate::syscalls::truncate;
 
-const FILES: u64 = 200;
+/// Returns the number of files per directory. Only a directory with more than 64 is sampled.
+fn file_count() -> u64 {
+    test_size(80, 200)
+}
 
 fn put_labels(cluster: &Cluster, dir: &str) {
-    for number in 0..FILES {
+    for number in 0..file_count() {
         cluster.put(&format!("{dir}/{number:03}.txt"), "label");
     }
 }
@@ -41,11 +45,12 @@ fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
-        put_link(&cluster, "set/190-latest", "000.txt");
+        let link = format!("set/{:03}-latest", file_count() - 10);
+        put_link(&cluster, &link, "000.txt");
         list_bucket(&cluster);
         let mount = cluster.mount("mount");
         let started = tokio::time::Instant::now();
-        assert!(mount.shell("ls -l set").contains("190-latest -> 000.txt"));
+        assert!(mount.shell("ls -l set").contains("-latest -> 000.txt"));
         // One lookup per second is checked, and so are the ten files after the link.
         let heads = requests(&cluster, S3Operation::HeadObject);
         assert!(heads <= 32 + started.elapsed().as_secs(), "{heads}");
@@ -59,13 +64,13 @@ fn m16_the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
-        put_link(&cluster, "set/120.txt", "..");
+        put_link(&cluster, "set/070.txt", "..");
         list_bucket(&cluster);
         assert!(
             cluster
                 .mount("mount")
                 .shell("ls -l set")
-                .contains("120.txt -> ..")
+                .contains("070.txt -> ..")
         );
     });
 }
@@ -77,13 +82,13 @@ fn m16_m29_a_link_that_the_sample_missed_is_followed() {
         let cluster = Cluster::start();
         for dir in ["read", "append", "truncate", "stat", "mirror"] {
             put_labels(&cluster, dir);
-            put_link(&cluster, &format!("{dir}/120.txt"), "000.txt");
+            put_link(&cluster, &format!("{dir}/070.txt"), "000.txt");
         }
         list_bucket(&cluster);
         let mount = cluster.mount("mount");
         let scanned_link = |dir: &str| {
             mount.shell(&format!("ls -l {dir}"));
-            mount.path(&format!("{dir}/120.txt"))
+            mount.path(&format!("{dir}/070.txt"))
         };
         assert_eq!(read(scanned_link("read")), "label");
         append(scanned_link("append"), "!").unwrap();
@@ -98,7 +103,7 @@ fn m16_m29_a_link_that_the_sample_missed_is_followed() {
         cluster.put("mirror/new", "new");
         cluster.cli(&["fs", "mirror", "--links", &from, &to]);
         assert_eq!(read(cluster.path("copy/new")), "new");
-        assert!(cluster.path("copy/120.txt").is_symlink());
+        assert!(cluster.path("copy/070.txt").is_symlink());
     });
 }
 
@@ -108,7 +113,7 @@ fn m16_shuffled_cold_reads_cost_one_request_per_file() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "flat");
-        for number in 0..FILES {
+        for number in 0..file_count() {
             cluster.put(&format!("samples/{number}/label"), "label");
         }
         put_link(&cluster, "samples/latest", "7");
@@ -117,14 +122,14 @@ fn m16_shuffled_cold_reads_cost_one_request_per_file() {
         let check = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::HeadObject);
         let checks = cluster.s3.faults().add(check.key_glob("*.arustio-check"));
         let mount = cluster.mount("mount");
-        for number in (0..FILES).map(|index| index * 77 % FILES) {
+        for number in (0..file_count()).map(|index| index * 37 % file_count()) {
             assert_eq!(read(mount.path(&format!("flat/{number:03}.txt"))), "label");
             assert_eq!(
                 read(mount.path(&format!("samples/{number}/label"))),
                 "label"
             );
         }
-        assert_eq!(requests(&cluster, S3Operation::GetObject), 2 * FILES);
+        assert_eq!(requests(&cluster, S3Operation::GetObject), 2 * file_count());
         // The first eight reads, and one sample.
         let heads = requests(&cluster, S3Operation::HeadObject);
         let heads = heads.saturating_sub(cluster.s3.faults().hits(checks));

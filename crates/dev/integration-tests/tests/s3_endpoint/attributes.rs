@@ -31,6 +31,10 @@ const ATTRIBUTES: [(&str, &str); 5] = [
 ];
 const DIGITS: &str = "123456789";
 const DIGITS_CRC32: &str = "y/Q5Jg==";
+/// The size of the smallest object that the endpoint always streams.
+const STREAMED_PUT_BYTES: usize = (8 << 20) + 1;
+/// The CRC32 of [`STREAMED_PUT_BYTES`] zeros.
+const STREAMED_PUT_CRC32: &str = "1K6ILg==";
 /// The size of a body that the endpoint streams, also as a part.
 const LARGE_BYTES: usize = 17 << 20;
 /// The CRC32 of that many zeros.
@@ -97,7 +101,7 @@ async fn write(s3: &Fixture, way: &str, headers: &[(&str, &str)]) -> Response {
     let put = with(s3.request("PUT", KEY), headers);
     let request = match way {
         "put" => put.body(DIGITS),
-        "large put" => put.body(vec![0; LARGE_BYTES]),
+        "large put" => put.body(vec![0; STREAMED_PUT_BYTES]),
         "copy" => {
             s3.cluster.bucket().put(BUCKET, "source", DIGITS);
             let put = put.header("x-amz-tagging-directive", "REPLACE");
@@ -213,7 +217,7 @@ async fn s11_bad_attributes_get_the_error_of_s3_and_store_nothing() {
 #[tokio::test]
 async fn s11_a_checksum_is_stored_and_a_warm_read_returns_it_without_a_request() {
     let s3 = plain().await;
-    for (way, checksum) in [("large put", LARGE_CRC32), ("put", DIGITS_CRC32)] {
+    for (way, checksum) in [("large put", STREAMED_PUT_CRC32), ("put", DIGITS_CRC32)] {
         let written = write(&s3, way, &[(CRC32, checksum)]).await.success();
         assert_eq!(written.header(CRC32), Some(checksum));
         assert_eq!(stored(&s3, "key").storage[CRC32], checksum);
@@ -537,11 +541,11 @@ async fn s11_an_upload_works_if_the_store_lacks_its_checksum_algorithm() {
     let algorithm = [("x-amz-checksum-algorithm", "CRC32")];
     write(&s3, "upload", &algorithm).await.success();
     assert_eq!(read(&s3, "GET", KEY).await.header(CRC32), None);
-    write(&s3, "large put", &[(CRC32, LARGE_CRC32)])
+    write(&s3, "large put", &[(CRC32, STREAMED_PUT_CRC32)])
         .await
         .success();
     assert_eq!(
         read(&s3, "HEAD", KEY).await.header(CRC32),
-        Some(LARGE_CRC32)
+        Some(STREAMED_PUT_CRC32)
     );
 }

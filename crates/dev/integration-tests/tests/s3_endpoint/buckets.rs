@@ -79,9 +79,8 @@ async fn without_a_root_mount_the_buckets_are_the_granted_mounts() {
         let uri = format!("s3://test-bucket{path}");
         fixture
             .cluster
-            .mount(&fixture.fs, path, &uri)
-            .await
-            .unwrap();
+            .mount_unprobed(&fixture.fs, path, &uri)
+            .await;
     }
     fixture.put("/one", "").await.success();
     for (response, advice) in [

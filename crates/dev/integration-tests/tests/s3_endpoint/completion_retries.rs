@@ -1,5 +1,6 @@
 //! S7: a retried `CompleteMultipartUpload` returns the result of the successful one.
 
+use arustio_testkit::size::test_size;
 use futures::future::join_all;
 
 use crate::s3_endpoint::fixture::Fixture;
@@ -8,7 +9,7 @@ use crate::s3_endpoint::fixture::Fixture;
 async fn s7_concurrent_retries_of_a_conditional_completion_all_succeed() {
     let fixture = Fixture::start().await;
     let path = "/bucket/key";
-    for round in 0..10 {
+    for round in 0..test_size(3, 10) {
         let old = fixture.put(path, "old").await.success();
         let create = fixture.request("POST", path).query("uploads", "");
         let id = create.send().await.success().elements("UploadId").remove(0);

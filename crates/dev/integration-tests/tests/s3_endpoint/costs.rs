@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
 use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, S3Operation, SyntheticDataSet};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
@@ -58,7 +59,11 @@ impl Requests {
 
 /// Starts an endpoint whose store has `keys` in the bucket, and whose namespace has none of them.
 pub(crate) async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fixture {
-    let s3 = Fixture::start().await;
+    add_unlisted(Fixture::start().await, keys).await
+}
+
+/// Adds `keys` to the bucket in the store only, and resets the request counters.
+pub(crate) async fn add_unlisted(s3: Fixture, keys: impl IntoIterator<Item = String>) -> Fixture {
     // A bucket that is not a mount point is revalidated like any directory.
     s3.request("HEAD", "/bucket").send().await.success();
     for key in keys {
@@ -216,9 +221,9 @@ async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s15_mixed_conditional_reads_cost_at_most_half_as_much_again() {
-    for access in [Access::Read, Access::Write] {
+    for (access, periods) in [(Access::Read, [2, 5]), (Access::Write, [5, 2])] {
         // With a period of 5, every condition that holds is unexpected.
-        for period in [2, 5] {
+        for period in periods.into_iter().take(test_size(1, 2)) {
             let s3 = with_unlisted((0..RUN).map(|n| format!("{n}.txt"))).await;
             let user = s3.user_key("user", &[("/", access)]).await;
             let heads = count_heads(&s3, "*.txt");
@@ -344,7 +349,8 @@ async fn s15_a_run_of_new_keys_costs_at_most_half_as_much_again() {
         |n| format!("old/{n}/file"),
     ];
     for (layout, key) in layouts.into_iter().enumerate() {
-        for (concurrency, condition) in [(1, None), (8, None), (1, Some("*"))] {
+        let modes = [(8, None), (1, None), (1, Some("*"))].into_iter().cycle();
+        for (concurrency, condition) in modes.skip(layout).take(test_size(1, 3)) {
             let old = (0..RUN).map(|n| format!("old/{n}/earlier"));
             let s3 = with_unlisted(old.chain(["flat/earlier".to_owned()])).await;
             let put = |n| {
@@ -365,19 +371,25 @@ async fn s15_a_run_of_new_keys_costs_at_most_half_as_much_again() {
     }
 }
 
-/// Starts an endpoint whose store has 1,000 unlisted keys for each of `pages`, and returns one key of
-/// each page.
+/// Returns the number of keys in a page of [`with_pages`]. A range of fewer than 100 keys would be
+/// listed again with its neighbors.
+fn page_keys() -> u32 {
+    test_size(125, 1_000)
+}
+
+/// Starts an endpoint whose store has `pages` pages of unlisted keys, and returns one key of each.
 async fn with_pages(pages: u32) -> (Fixture, Vec<String>) {
-    let s3 = Fixture::without_mounts(|_| ()).await;
+    let s3 = Fixture::with_page_size(page_keys() as usize).await;
     let data_set = SyntheticDataSet {
         layout: DataSetLayout::Flat,
-        objects: pages * 1_000,
+        objects: pages * page_keys(),
         object_bytes: 10,
     };
     s3.cluster.bucket().put_synthetic(BUCKET, data_set);
-    let mounted = s3.cluster.mount(&s3.fs, "/bucket", "s3://test-bucket");
-    mounted.await.unwrap();
-    let key = |page| format!("/bucket/set/{:010}.jpg", page * 1_000);
+    s3.cluster
+        .mount_unprobed(&s3.fs, "/bucket", "s3://test-bucket")
+        .await;
+    let key = |page| format!("/bucket/set/{:010}.jpg", page * page_keys());
     (s3, (0..pages).map(key).collect())
 }
 
@@ -392,9 +404,9 @@ async fn s15_scattered_new_keys_stop_listing_their_neighbors() {
     let lists = stats.of(S3Operation::ListObjectsV2);
     // Only a key that relies on a page needs a `HEAD`.
     assert!(stats.requests(S3Operation::HeadObject) <= 2);
-    // A page has over 100 KB. The 16 keys earn one scan, which has up to two pages.
+    // A listed key has over 100 bytes. The 16 keys earn one scan, which has up to two pages.
     assert!(
-        lists.requests <= 17 && lists.bytes_out < 1 << 20,
+        lists.requests <= 17 && lists.bytes_out < 1_000 * u64::from(page_keys()),
         "{lists:?}"
     );
 }
@@ -532,7 +544,8 @@ async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
 #[tokio::test]
 async fn l3_the_library_writes_a_new_tree_with_one_head_for_each_file() {
     let s3 = with_unlisted([]).await;
-    for n in 0..RUN {
+    let files = test_size(10, RUN);
+    for n in 0..files {
         let options = CreateOptions::new()
             .parents(true)
             .precondition(Precondition::Any);
@@ -543,9 +556,9 @@ async fn l3_the_library_writes_a_new_tree_with_one_head_for_each_file() {
         writer.unwrap().commit().await.unwrap();
     }
     let expected = Requests {
-        heads: RUN,
+        heads: files,
         lists: 1,
-        puts: RUN,
+        puts: files,
         ..Requests::default()
     };
     assert_eq!(Requests::take(&s3), expected);

@@ -4,6 +4,7 @@ use arustio_client::{
     CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::SyncInterval;
@@ -219,7 +220,7 @@ async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
     let key = &fixture.user_key("writer", &[("/", Access::Write)]).await;
     let worker = |name: &'static str| async move {
         let path = format!("/bucket/p/q/{name}");
-        for _ in 0..25 {
+        for _ in 0..test_size(4, 25) {
             for method in ["PUT", "GET", "DELETE"] {
                 fixture
                     .request(method, &path)
@@ -367,7 +368,7 @@ async fn deleting_a_marker_in_a_local_store_succeeds_while_its_directory_is_prun
     let uri = format!("file://{}", store.path().display());
     let request = arustio_client::MountRequest::new(p("/local"), uri);
     fixture.fs.mount(request).await.unwrap();
-    for round in 0..40 {
+    for round in (0..40).step_by(test_size(6, 1)) {
         fixture.put("/local/d/f", "").await.success();
         let marker = async {
             // The delay varies which step of the other delete this one overlaps.

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use arustio_client::{Client, FileSystem as _, MkdirOptions, S3KeyControl as _, S3KeyOptions};
 use arustio_server::{Role, ServerConfig};
-use arustio_testkit::s3::Profile;
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, p};
+use arustio_testkit::s3::{Profile, S3Server};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, SECRET, TestCluster, TestServer, p};
 use arustio_types::access::Access;
 use bytes::Bytes;
 
@@ -32,12 +32,25 @@ impl Fixture {
     }
 
     pub(crate) async fn start_with(configure: impl FnOnce(&mut ServerConfig)) -> Self {
-        let fixture = Self::without_mounts(configure).await;
-        let mounted = fixture.cluster.mount(&fixture.fs, "/", "s3://test-bucket");
-        mounted.await.unwrap();
+        Self::without_mounts(configure).await.mount_root().await
+    }
+
+    /// Mounts the store at the root, and creates [`BUCKET`].
+    pub(crate) async fn mount_root(self) -> Self {
+        let Self { cluster, fs, .. } = &self;
+        cluster.mount_unprobed(fs, "/", "s3://test-bucket").await;
         let path = p(&format!("/{BUCKET}"));
-        let created = fixture.fs.mkdir(&path, MkdirOptions::default());
+        let created = fs.mkdir(&path, MkdirOptions::default());
         created.await.unwrap();
+        self
+    }
+
+    /// Starts a server whose namespace is empty, and a store that lists `keys` keys in a page.
+    pub(crate) async fn with_page_size(keys: usize) -> Self {
+        let mut fixture = Self::without_mounts(|_| ()).await;
+        let store = S3Server::builder().credentials("test", SECRET);
+        let store = store.bucket("test-bucket").page_size(keys);
+        fixture.cluster.s3 = store.start().await.unwrap();
         fixture
     }
 

@@ -279,7 +279,8 @@ impl Connection {
     /// Appends the next `length` bytes to `body`.
     pub(crate) async fn read_exact(&mut self, length: usize, body: &mut Vec<u8>) {
         let start = body.len();
-        body.resize(start + length, 0);
+        // Without optimization, `resize` writes one byte at a time.
+        body.append(&mut vec![0; length]);
         let read = self.0.read_exact(&mut body[start..]);
         with_timeout(read).await.unwrap();
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arustio_client::MountControl as _;
 use arustio_testkit::s3::{Profile, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
@@ -208,15 +209,15 @@ fn random_listing(rng: &mut StdRng, keys: &[String]) -> Listing {
 
 #[tokio::test]
 async fn s5_random_listings_equal_those_of_a_sorted_set() {
-    const COLD_BUCKETS: usize = 8;
+    let cold_buckets = test_size(4, 8);
     let fixture = Fixture::start().await;
     let reader = fixture.user_key("reader", &[("/", Access::Read)]).await;
-    let trees = (0..3).map(|seed| {
+    let trees = (0..test_size(1, 3)).map(|seed| {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut keys = BTreeSet::new();
         add_random_tree(&mut rng, "", NAMES.len(), &mut keys);
         for key in &keys {
-            for copy in 0..COLD_BUCKETS {
+            for copy in 0..cold_buckets {
                 fixture
                     .cluster
                     .put(&format!("cold-{seed}-{copy}/{key}"), "");
@@ -235,7 +236,7 @@ async fn s5_random_listings_equal_those_of_a_sorted_set() {
                 .await
                 .success();
         }
-        for copy in 0..COLD_BUCKETS {
+        for copy in 0..cold_buckets {
             // The first listing finds nothing loaded, and the second one some of the directories.
             let cold = format!("cold-{seed}-{copy}");
             for bucket in [&cold, &cold, &written] {
@@ -280,9 +281,8 @@ async fn s5_paging_through_a_cold_directory_lists_the_store_a_constant_number_of
         let uri = format!("s3://test-bucket/{bucket}");
         fixture
             .cluster
-            .mount(&fixture.fs, &path, &uri)
-            .await
-            .unwrap();
+            .mount_unprobed(&fixture.fs, &path, &uri)
+            .await;
         set_sync_interval(&fixture, SyncInterval::Every(interval)).await;
         let listing = Listing {
             api,
@@ -357,9 +357,8 @@ async fn s5_a_nested_mount_is_listed_only_with_a_grant_on_it() {
         let uri = format!("s3://test-bucket/{prefix}");
         fixture
             .cluster
-            .mount(&fixture.fs, path, &uri)
-            .await
-            .unwrap();
+            .mount_unprobed(&fixture.fs, path, &uri)
+            .await;
     }
     let outer = fixture.user_key("outer", &[("/data", Access::Read)]).await;
     let inner = fixture

@@ -144,7 +144,7 @@ async fn s1_a_copy_needs_grants_on_its_source_and_its_destination() {
         let path = format!("/{name}");
         let uri = format!("s3://test-bucket/{name}");
         s3.cluster.put(&format!("{name}/key"), name);
-        s3.cluster.mount(&s3.fs, &path, &uri).await.unwrap();
+        s3.cluster.mount_unprobed(&s3.fs, &path, &uri).await;
     }
     let grants = [("/own", Access::Write), ("/shared", Access::Read)];
     let key = s3.user_key("alice", &grants).await;

@@ -2,6 +2,7 @@
 
 use arustio_client::{CacheControl as _, MountControl as _, SyncOptions};
 use arustio_fake_s3::S3Operation;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
 
@@ -66,7 +67,10 @@ async fn s9_the_first_request_of_a_client_finds_a_replacement() {
             s3.cluster.bucket().enable_versioning(BUCKET);
         }
         for (user_name, user) in User::both(&s3).await {
-            for (index, range) in ["head", "", "0-99", "-100"].into_iter().enumerate() {
+            // By default, each user sends each request to one of the two kinds of buckets.
+            let first = test_size(usize::from(is_versioned == (user_name == "admin")), 0);
+            let ranges = ["head", "", "0-99", "-100"].into_iter().enumerate();
+            for (index, range) in ranges.skip(first).step_by(test_size(2, 1)) {
                 let name = format!("{user_name}/{index}");
                 user.put(&name, b'a', SIZE);
                 let cached = if range == "-100" { range } else { "0-99" };
@@ -77,7 +81,7 @@ async fn s9_the_first_request_of_a_client_finds_a_replacement() {
                     assert_eq!(response.header("content-length"), Some("4194305"), "{name}");
                 } else {
                     let body = user.get(&name, range).await.success().body;
-                    assert!(body.iter().all(|byte| *byte == b'b'), "{name}");
+                    assert!(body == vec![b'b'; body.len()], "{name}");
                 }
                 assert_eq!(user.get(&name, "4194304-").await.body, "b", "{name}");
             }

@@ -7,6 +7,7 @@ use arustio_admin::JoinRoles;
 use arustio_client::{MountControl as _, MountRequest};
 use arustio_fake_s3::S3Server;
 use arustio_server::Role;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, eventually, p, with_timeout};
 use arustio_types::access::Access;
 use arustio_types::cluster::NodeChange;
@@ -257,14 +258,15 @@ async fn an_evicted_client_finishes_its_requests_and_is_then_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_slow_clients_do_not_lock_out_others() {
+async fn many_slow_clients_do_not_lock_out_others() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum;
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
-    let fixture = Fixture::start_with(|config| config.s3.connections = 1_100).await;
+    let clients = test_size(200, 1_000);
+    let fixture = Fixture::start_with(|config| config.s3.connections = clients + 100).await;
     let server = &fixture.cluster.servers[0];
     let mut slow = Vec::new();
-    for number in 0..1_000 {
+    for number in 0..clients {
         let put = fixture.request("PUT", &format!("/bucket/{}", number % 2));
         let put = put.header("expect", "100-continue").body(vec![0; 1_000]);
         let mut upload = put.start().await;

@@ -2,19 +2,31 @@
 
 use arustio_client::{CreateOptions, FileSystem as _, Precondition};
 use arustio_fake_s3::S3Operation;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::p;
 use arustio_types::{ByteSize, ErrorKind};
 
-use crate::s3_endpoint::costs::{Requests, eventually_cached, with_unlisted};
+use crate::s3_endpoint::costs::{Requests, add_unlisted, eventually_cached, with_unlisted};
 use crate::s3_endpoint::fixture::Fixture;
 use crate::s3_endpoint::objects::pattern;
 use crate::s3_endpoint::uploads::Upload;
 
 const MIB: usize = 1 << 20;
 
+/// Returns the number of keys in a page of [`with_large_tree`].
+fn page_keys() -> usize {
+    test_size(100, 1_000)
+}
+
+/// Starts an endpoint like [`with_unlisted`], for `keys` that include a [`large_directory`].
+async fn with_large_tree(keys: impl Iterator<Item = String>) -> Fixture {
+    let s3 = Fixture::with_page_size(page_keys()).await;
+    add_unlisted(s3.mount_root().await, keys).await
+}
+
 /// Returns more keys under `dir` than fit in one page.
 fn large_directory(dir: &str) -> impl Iterator<Item = String> {
-    (0..1_100).map(move |n| format!("{dir}/{n:04}"))
+    (0..page_keys() + 10).map(move |n| format!("{dir}/{n:04}"))
 }
 
 /// Writes an empty file as fsspec does, with a client that has not seen the bucket yet.
@@ -35,8 +47,13 @@ fn heads_and_lists(s3: &Fixture) -> [u64; 2] {
 
 #[tokio::test]
 async fn s15_a_lone_write_into_a_large_tree_lists_once() {
-    for (key, heads) in [("set/1050.new", 0), ("set/z", 1), ("set/x/y/new", 0)] {
-        let s3 = with_unlisted(large_directory("set").chain(["set/x/old".to_owned()])).await;
+    let in_second_page = format!("set/{:04}.new", page_keys() + 5);
+    for (key, heads) in [
+        (in_second_page.as_str(), 0),
+        ("set/z", 1),
+        ("set/x/y/new", 0),
+    ] {
+        let s3 = with_large_tree(large_directory("set").chain(["set/x/old".to_owned()])).await;
         s3.put(&format!("/bucket/{key}"), "new").await.success();
         assert_eq!(heads_and_lists(&s3), [heads, 1], "{key}");
         // The directory has not been taken for a new one.
@@ -64,7 +81,7 @@ async fn l3_a_second_list_checks_all_levels_beyond_the_first_page() {
     for is_library in [false, true] {
         let earlier = ["a/b/0", "a/b/c/0", "a/b/c/d/0", "a/b/c/d/e/0"];
         let keys = earlier.into_iter().flat_map(large_directory);
-        let s3 = with_unlisted(keys.chain(["a/b/c/d/e/old".to_owned()])).await;
+        let s3 = with_large_tree(keys.chain(["a/b/c/d/e/old".to_owned()])).await;
         let path = "/bucket/a/b/c/d/e/new";
         if is_library {
             write_file(&s3, path).await.unwrap();
@@ -87,9 +104,9 @@ async fn l3_a_shared_listing_finds_the_file_or_directory_in_the_way() {
     ] {
         let keys = || large_directory("a/b/c-").chain([old.to_owned()]);
         let path = format!("/bucket/{new}");
-        let s3 = with_unlisted(keys()).await;
+        let s3 = with_large_tree(keys()).await;
         (s3.put(&path, "new").await).assert_error(400, "InvalidRequest");
-        let s3 = with_unlisted(keys()).await;
+        let s3 = with_large_tree(keys()).await;
         let kind = write_file(&s3, &path).await.unwrap_err().kind();
         let is_conflict = matches!(kind, ErrorKind::NotADirectory | ErrorKind::IsADirectory);
         assert!(is_conflict, "{new}: {kind:?}");

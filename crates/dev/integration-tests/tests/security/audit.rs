@@ -11,6 +11,7 @@ use arustio_proto::convert;
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_testkit::s3::Profile;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, TestServer, eventually, p};
 use arustio_types::access::Access;
 use arustio_types::meta::users::AccessChange;
@@ -170,9 +171,9 @@ async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records()
 
 #[tokio::test]
 async fn a8_a_mount_with_audit_opens_records_cached_reads_without_raft_writes() {
-    const FILES: usize = 64;
+    let files: usize = test_size(24, 64);
     let (mut cluster, root) = TestCluster::mounted().await;
-    let paths: Vec<_> = (0..FILES).map(|number| format!("/data/{number}")).collect();
+    let paths: Vec<_> = (0..files).map(|number| format!("/data/{number}")).collect();
     for path in &paths {
         root.write(path, "text").await.unwrap();
     }
@@ -206,12 +207,12 @@ async fn a8_a_mount_with_audit_opens_records_cached_reads_without_raft_writes() 
     for contents in ann.read_many(&paths).await {
         assert_eq!(contents.unwrap(), b"text");
     }
-    assert!(requests("record_opens").await < FILES as f64);
-    for _ in 0..FILES {
+    assert!(requests("record_opens").await < files as f64);
+    for _ in 0..files {
         ann.read("/data/0").await.unwrap();
     }
     // Sessions and usage totals write a few entries at any time.
-    assert!(applied() - before < FILES as u64 / 2);
+    assert!(applied() - before < files as u64 / 2);
     let options = OpenOptions::new().version(Arc::clone(&version));
     ann.open_with(&version.path, options).await.unwrap();
     let copier = cluster.client().await;
@@ -249,13 +250,13 @@ async fn a8_a_mount_with_audit_opens_records_cached_reads_without_raft_writes() 
     let count = |line: &str| records.iter().filter(|it| summary(it) == line).count();
     // A report that is retried after a timeout is recorded again.
     for (line, expected) in [
-        ("ann | open | /data/0 | ok", FILES + 1),
+        ("ann | open | /data/0 | ok", files + 1),
         ("ann | open | /data/1 | ok", 2),
-        ("ann | open | /data/63 | ok", 1),
+        ("ann | open | /data/23 | ok", 1),
         ("ann | open | /other | denied", 1),
         ("system | open | /data/2 | ok", 1),
     ] {
-        let allowed = expected..expected + FILES / 2;
+        let allowed = expected..expected + files / 2;
         assert!(allowed.contains(&count(line)), "{line}: {}", count(line));
     }
     for line in cache_reads {

@@ -66,7 +66,7 @@ impl Fixture {
         for name in ["a", "b"] {
             let path = format!("/{name}");
             let uri = format!("s3://test-bucket/{name}");
-            cluster.mount(&admin, &path, &uri).await.unwrap();
+            cluster.mount_unprobed(&admin, &path, &uri).await;
             ids.push(admin.metadata(&path).await.unwrap().mount.unwrap());
         }
         admin.metadata(FILE).await.unwrap();
@@ -722,7 +722,9 @@ async fn a9_a_plain_reader_uses_the_cache_but_never_tries_to_change_it() {
 #[tokio::test]
 async fn a_large_file_is_filled_and_read_over_tls() {
     let fixture = Fixture::start(|_| ()).await;
-    let data: Vec<u8> = (0..20_000_003_u32).map(|at| (at / 251) as u8).collect();
+    let period = Vec::from_iter((0..251 * 256_u32).map(|at| (at / 251) as u8));
+    let mut data = period.repeat(312);
+    data.truncate(20_000_003);
     fixture.cluster.put("b/large", data.clone());
     let token = fixture.user("alice", &[("/b", Access::Write)]).await;
     let fs = fixture.cluster.connect_as(&token).await;

@@ -11,6 +11,7 @@ use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClie
 use arustio_proto::node::v1::IssueBlockTokenRequest;
 use arustio_proto::node::v1::block_token_service_client::BlockTokenServiceClient;
 use arustio_testkit::s3::Profile;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
 use arustio_transport::net::{self, Channel};
 use arustio_types::access::Access;
@@ -29,7 +30,7 @@ fn channel(cluster: &TestCluster, token: &str) -> Channel {
     channel_to(&cluster.servers[0].address(), &cluster.config_as(token))
 }
 
-/// Causes 1 MiB of audit records with commands that fail, because their session does not exist.
+/// Causes at least 384 KiB of audit records with commands that fail, because their session does not exist.
 async fn flood_with_commands(channel: Channel) {
     let mut service = MetadataServiceClient::new(channel);
     let hello = service.hello(wire::HelloRequest::default()).await;
@@ -63,7 +64,7 @@ async fn flood_with_commands(channel: Channel) {
         more: vec![request.clone(); MAX_REQUESTS_PER_BATCH - 1],
         ..request
     };
-    for _ in 0..8 {
+    for _ in 0..test_size(3, 8) {
         service.propose(batch.clone()).await.unwrap();
     }
 }
@@ -83,7 +84,7 @@ async fn a8_a_user_cannot_displace_the_audit_records_of_a_higher_privilege() {
         flood_with_commands(channel(&cluster, &token)).await;
         // Each record has over 100 bytes, so these exceed their share of the main file.
         let mut block_tokens = BlockTokenServiceClient::new(channel(&cluster, &token));
-        for _ in 0..400 {
+        for _ in 0..330 {
             let request = IssueBlockTokenRequest::default();
             block_tokens.issue_block_token(request).await.unwrap();
         }

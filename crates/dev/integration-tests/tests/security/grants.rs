@@ -33,7 +33,7 @@ async fn nested_mounts() -> (TestCluster, Client, String) {
     ] {
         cluster.put(&format!("{prefix}/f"), prefix);
         let uri = format!("s3://test-bucket/{prefix}");
-        cluster.mount(&root, path, &uri).await.unwrap();
+        cluster.mount_unprobed(&root, path, &uri).await;
     }
     let token = cluster.add_user("ann", false, &[]).await;
     cluster.grant("ann", "/org/team", Access::Write).await;

@@ -81,6 +81,8 @@ impl Machine {
     pub(crate) fn command(&self, program: &str, arguments: &str) -> Command {
         let mut command = Command::new(program);
         command.args(arguments.split_whitespace()).env_clear();
+        // `cargo xtask test` finds the servers of an interrupted run by this variable.
+        command.envs(std::env::vars_os().filter(|(name, _)| name == "XTASK_RUN_DIR"));
         let home = self.home.path();
         command
             .current_dir(home)

@@ -11,6 +11,7 @@ use arustio_client::{
     StatOptions, SyncOptions, UsageOptions,
 };
 use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
@@ -121,9 +122,8 @@ async fn a11_a_reader_finds_and_reads_objects_that_were_put_into_the_bucket() {
     let cluster = TestCluster::start().await;
     let admin = cluster.client().await;
     cluster
-        .mount(&admin, "/data", "s3://test-bucket/team")
-        .await
-        .unwrap();
+        .mount_unprobed(&admin, "/data", "s3://test-bucket/team")
+        .await;
     let names = ["a/b/one", "a/two", "odd %2F+&?#\u{e9}", "usage/x/y"];
     for name in names {
         cluster.put(&format!("team/{name}"), name);
@@ -448,8 +448,9 @@ async fn a11_a_rejected_url_is_renewed_even_after_the_file_was_renamed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_readers_load_and_read_many_fill_the_cache_through_the_loader() {
     let (cluster, admin) = TestCluster::mounted().await;
-    let paths: Vec<_> = (0..64).map(|number| format!("/data/{number}")).collect();
-    (0..64).for_each(|number| cluster.put(&number.to_string(), "data"));
+    let files = test_size(16, 64);
+    let paths: Vec<_> = (0..files).map(|number| format!("/data/{number}")).collect();
+    (0..files).for_each(|number| cluster.put(&number.to_string(), "data"));
     let token = user(&cluster, "job", "/data", Access::Read).await;
     let fs = cluster.connect_as(&token).await;
     let loaded = fs.load(vec![p("/data/7")], LoadOptions::default().verify(true));
@@ -466,7 +467,7 @@ async fn a_readers_load_and_read_many_fill_the_cache_through_the_loader() {
     let url_requests = requests(&cluster, "sign_reads").await;
     assert!(fs.read_many(&paths).await.iter().all(Result::is_ok));
     assert_eq!(requests(&cluster, "sign_reads").await, url_requests);
-    let file = [admin.metadata("/data/63").await.unwrap()];
+    let file = [admin.metadata(&paths[files - 1]).await.unwrap()];
     eventually(async || {
         let cached = admin.cached_bytes(&file).await.unwrap();
         (cached == [Some(4)]).then_some(()).ok_or("not cached")

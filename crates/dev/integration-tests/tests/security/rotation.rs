@@ -26,9 +26,8 @@ async fn cluster_with_mount() -> (TestCluster, Admin) {
     cluster.put("f", "contents");
     let fs = cluster.client().await;
     cluster
-        .mount(&fs, "/data", "s3://test-bucket/")
-        .await
-        .unwrap();
+        .mount_unprobed(&fs, "/data", "s3://test-bucket/")
+        .await;
     let admin = Admin::new(&cluster.client_config()).unwrap();
     (cluster, admin)
 }

@@ -20,6 +20,7 @@ use futures::future::try_join_all;
 use serde_json::Value;
 
 use crate::security::rpcs::hostile::RawClient;
+use crate::security::search::find;
 use crate::security::users::present;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -35,8 +36,9 @@ async fn user(cluster: &TestCluster, name: &str) -> Client {
 /// Mounts the bucket, adds a user who can read it, and returns that user's client.
 async fn reader_of_new_mount(cluster: &TestCluster, name: &str) -> Client {
     let root = cluster.client().await;
-    let mounted = cluster.mount(&root, "/data", "s3://test-bucket/data");
-    mounted.await.unwrap();
+    cluster
+        .mount_unprobed(&root, "/data", "s3://test-bucket/data")
+        .await;
     let client = user(cluster, name).await;
     cluster.grant(name, "/data", Access::Read).await;
     client
@@ -110,8 +112,9 @@ async fn s6_a_reader_gets_fill_rights_only_through_the_endpoint() {
 async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
     let cluster = TestCluster::bootstrapped(3).await;
     let endpoint = cluster.client().await;
-    let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/data");
-    mounted.await.unwrap();
+    cluster
+        .mount_unprobed(&endpoint, "/data", "s3://test-bucket/data")
+        .await;
     let admin = cluster.add_user("admin", true, &[]).await;
     for owner in [cluster.connect_as(&admin).await, endpoint.clone()] {
         let resolved = resolve(&endpoint, &default_key(&owner).await).await;
@@ -298,8 +301,9 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
     cluster.servers[0].engine = Engine::Rocks;
     cluster.start_all().await;
     let endpoint = cluster.client().await;
-    let mounted = cluster.mount(&endpoint, "/data", "s3://test-bucket/");
-    mounted.await.unwrap();
+    cluster
+        .mount_unprobed(&endpoint, "/data", "s3://test-bucket/")
+        .await;
     let ann = user(&cluster, "ann").await;
     let bob = user(&cluster, "bob").await;
     cluster.grant("ann", "/data", Access::Write).await;
@@ -335,7 +339,7 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
     read_tree(cluster.servers[0].data_dir(), &mut stored);
     // The sealed form is there, so the search below would also find a plaintext secret in the log.
     let sealed = record.unwrap().unwrap().sealed;
-    assert!(stored.windows(sealed.len()).any(|part| part == sealed));
+    assert!(find(&stored, &sealed).is_some());
 
     let secret = key.secret.reveal();
     let token = resolved.token.reveal();
@@ -355,7 +359,7 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
         ("the backup", &backed_up, false),
         ("the data directory", &stored, true),
     ] {
-        let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        let contains = |part: &[u8]| find(bytes, part).is_some();
         assert_eq!(contains(id.as_bytes()), has_id, "{place}");
         assert!(!secrets.into_iter().any(contains), "{place}");
     }

@@ -12,6 +12,7 @@ use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::users::v1::WhoAmIRequest;
 use arustio_proto::users::v1::user_service_client::UserServiceClient;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net::{self, Channel};
@@ -352,7 +353,8 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
     // The dump has several chunks, and flow control stops it until the test reads them.
     let root = cluster.client().await;
     let tail = format!("/{}", "x".repeat(200)).repeat(4);
-    let paths = (0..2_000).map(|number| root.create_dir_all(format!("/{number}{tail}")));
+    let paths =
+        (0..test_size(1_000, 2_000)).map(|number| root.create_dir_all(format!("/{number}{tail}")));
     try_join_all(paths).await.unwrap();
     let token = cluster.add_user("ops", true, &[]).await;
     let endpoint = endpoint(&cluster.servers[0].address()).initial_stream_window_size(16 << 10);

@@ -3,6 +3,7 @@
 use arustio_client::{CreateOptions, FileSystem as _};
 use arustio_proto::convert::decode_outcome;
 use arustio_proto::meta::v1 as meta;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
@@ -12,7 +13,9 @@ use arustio_types::{ErrorKind, LogIndex};
 use crate::security::rpcs::hostile::{RawClient, proposal};
 
 /// The number of denied commands per case. The server's own jobs add only a few log entries.
-const DENIED_COMMANDS: u64 = 100;
+fn denied_commands() -> u64 {
+    test_size(30, 100)
+}
 
 fn connect(cluster: &TestCluster, token: &str) -> RawClient {
     let credentials = cluster.config_as(token).credentials().unwrap();
@@ -61,7 +64,7 @@ async fn n13_denied_commands_and_users_without_grants_add_nothing_to_the_log() {
     let before = applied_index(&client).await;
     let inside = delete("/data");
     let outside = delete("/other");
-    for sequence in 1..=DENIED_COMMANDS {
+    for sequence in 1..=denied_commands() {
         let denial = client.propose(session, sequence, &inside).await;
         assert_eq!(denial.unwrap_err().kind, ErrorKind::PermissionDenied);
         let denial = client.propose(session, sequence, &outside).await;
@@ -69,7 +72,7 @@ async fn n13_denied_commands_and_users_without_grants_add_nothing_to_the_log() {
     }
     let ann = "ann".parse().unwrap();
     cluster.admin().revoke(&ann, &p("/data")).await.unwrap();
-    for sequence in 1..=DENIED_COMMANDS {
+    for sequence in 1..=denied_commands() {
         let denial = client.open_session().await.unwrap_err();
         assert_eq!(denial.kind, ErrorKind::PermissionDenied);
         for command in [&inside, &Command::KeepSession] {
@@ -78,14 +81,17 @@ async fn n13_denied_commands_and_users_without_grants_add_nothing_to_the_log() {
         }
     }
     let after = applied_index(&client).await;
-    assert!(after - before < DENIED_COMMANDS / 2, "{before} to {after}");
+    assert!(
+        after - before < denied_commands() / 2,
+        "{before} to {after}"
+    );
 
     cluster.grant("ann", "/data", Access::Write).await;
     let session = client.open_session().await.unwrap();
-    for sequence in 1..=DENIED_COMMANDS {
+    for sequence in 1..=denied_commands() {
         client.propose(session, sequence, &inside).await.unwrap();
     }
-    assert!(applied_index(&client).await - after >= DENIED_COMMANDS);
+    assert!(applied_index(&client).await - after >= denied_commands());
 }
 
 #[tokio::test(flavor = "multi_thread")]

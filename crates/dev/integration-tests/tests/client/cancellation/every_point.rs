@@ -1,5 +1,6 @@
 //! Interrupts each operation at each of its steps, runs a conflicting write and an unrelated one,
-//! and compares the namespace and the store with a model.
+//! and compares the namespace and the store with a model. Only the exhaustive run covers all
+//! steps; the default run covers those of [`Scenario::sample_steps`].
 //!
 //! A dropped call must have taken effect before the conflicting write, or not at all. A call that is
 //! left unpolled is concurrent with that write, and must not block the unrelated one.
@@ -18,9 +19,10 @@ use arustio_client::{
     SyncOptions, UploadOptions, UsageOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p, with_timeout};
 use futures::future::LocalBoxFuture;
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use object_store::ObjectStoreExt as _;
 
 use super::poll_until_wake_up;
@@ -30,6 +32,9 @@ use crate::client::freshness::set_interval;
 /// How long the message at the point of interruption is delayed, which gives the conflicting write
 /// the time to overtake it. On a slow machine the test detects less, but still passes.
 const DELAY: Duration = Duration::from_millis(60);
+
+/// A call with more store requests, such as a probe, is also sampled at its middle request.
+const MAX_REQUESTS_OF_SHORT_CALL: u64 = 10;
 
 /// The model: the contents of each key. Its only directory marker is `new/`.
 type Files = BTreeMap<String, String>;
@@ -91,7 +96,7 @@ struct Scenario {
     call: for<'a> fn(Context<'a>) -> LocalBoxFuture<'a, Result<()>>,
 }
 
-/// Interrupts `call` in every way at every step. `effect` applies it to the model.
+/// Interrupts `call` in every way. `effect` applies it to the model.
 async fn check(
     conflict: &'static str,
     effect: fn(&mut Files),
@@ -108,35 +113,101 @@ async fn check(
         call,
     };
     let mut interrupted = 0;
-    for interruption in [
-        Interruption::UnpolledAtWakeUp,
-        Interruption::DroppedAtWakeUp,
-        Interruption::DroppedAtMetadataMessage,
-        Interruption::DroppedAtStoreRequest,
-    ] {
-        let mut step = 0;
-        while with_timeout(Box::pin(scenario.run(interruption, step))).await {
-            step += 1;
-            interrupted += 1;
+    let is_sampled = test_size(true, false);
+    if is_sampled {
+        let mut tried = Vec::new();
+        for (interruption, sampled) in with_timeout(Box::pin(scenario.sample_steps())).await {
+            // A run can take fewer steps than the counted one.
+            for step in (0..=sampled).rev() {
+                if tried.contains(&(interruption, step)) {
+                    break;
+                }
+                tried.push((interruption, step));
+                if with_timeout(Box::pin(scenario.run(interruption, step))).await {
+                    interrupted += 1;
+                    break;
+                }
+            }
+        }
+    } else {
+        for interruption in [
+            Interruption::UnpolledAtWakeUp,
+            Interruption::DroppedAtWakeUp,
+            Interruption::DroppedAtMetadataMessage,
+            Interruption::DroppedAtStoreRequest,
+        ] {
+            let mut step = 0;
+            while with_timeout(Box::pin(scenario.run(interruption, step))).await {
+                step += 1;
+                interrupted += 1;
+            }
         }
     }
     assert!(interrupted > 0);
 }
 
 impl Scenario {
+    /// Writes the initial files of the model to `dir` in the store.
+    async fn create_files(&self, dir: &str) {
+        for (key, contents) in initial_files() {
+            self.cluster.put(&format!("{dir}/{key}"), contents);
+        }
+        self.cluster.put(&format!("{dir}/empty/"), "");
+        // The namespace learns of the directory, but not of its entries.
+        let top = p(&format!("/data/{dir}"));
+        let found = self.observer.stat(&top, StatOptions::new().refresh(true));
+        found.await.unwrap();
+    }
+
+    /// Runs the call once to count its steps, and returns a sample of them: the middle wake-up, the
+    /// last store request, and the first and last proposals of a change, which the conflicting write
+    /// could overtake. A call without a change is interrupted at its middle message instead.
+    async fn sample_steps(&self) -> Vec<(Interruption, u64)> {
+        let cluster = &self.cluster;
+        self.create_files("counted").await;
+        let client = DelayingClient::connect(cluster).await;
+        let fs = &client.fs;
+        let path = |key: &str| format!("/data/counted/{key}");
+        let mut call = (self.call)(Context {
+            fs,
+            cluster,
+            path: &path,
+        });
+        let mut polls = 0_u64;
+        let counted = std::future::poll_fn(|context| {
+            polls += 1;
+            call.poll_unpin(context).map(|result| result.unwrap())
+        });
+        cluster.s3.stats().reset();
+        let (messages, changes) = client.count_messages(counted).await;
+        let requests = cluster.s3.stats().snapshot().total().requests;
+        fs.wait_until_no_pending_ops().await;
+        fs.close().await.unwrap();
+
+        let wake_up = (polls - 1) / 2;
+        let mut steps = vec![
+            (Interruption::UnpolledAtWakeUp, wake_up),
+            (Interruption::DroppedAtWakeUp, wake_up),
+        ];
+        for change in [changes.first(), changes.last()] {
+            let message = change.copied().unwrap_or(messages / 2);
+            steps.push((Interruption::DroppedAtMetadataMessage, message));
+        }
+        if requests > MAX_REQUESTS_OF_SHORT_CALL {
+            steps.push((Interruption::DroppedAtStoreRequest, requests / 2));
+        }
+        if requests > 0 {
+            steps.push((Interruption::DroppedAtStoreRequest, requests - 1));
+        }
+        steps
+    }
+
     /// Runs the call in a new directory with a new client. Returns `false` if it completed before
     /// `step`.
     async fn run(&self, interruption: Interruption, step: u64) -> bool {
         let cluster = &self.cluster;
         let dir = format!("{interruption:?}-{step}");
-        for (key, contents) in initial_files() {
-            cluster.put(&format!("{dir}/{key}"), contents);
-        }
-        cluster.put(&format!("{dir}/empty/"), "");
-        // The namespace learns of the directory, but not of its entries.
-        let top = p(&format!("/data/{dir}"));
-        let found = self.observer.stat(&top, StatOptions::new().refresh(true));
-        found.await.unwrap();
+        self.create_files(&dir).await;
         let client = DelayingClient::connect(cluster).await;
         let fs = &client.fs;
         let path = |key: &str| format!("/data/{dir}/{key}");

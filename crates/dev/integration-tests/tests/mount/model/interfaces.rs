@@ -6,7 +6,8 @@
 //! an outcome depends on that timing, a [`Gate`] stops the work.
 //!
 //! Each round has a new directory. It runs every kind of operation in a random order, and then
-//! compares the bucket and all interfaces with the oracle.
+//! compares the bucket and all interfaces with the oracle. Every run has at least one round for each
+//! disruption. A short run divides the operations among these rounds.
 
 mod actors;
 mod disruptions;
@@ -53,6 +54,7 @@ pub(super) fn run(run: &Run) -> Checked {
     let mut actors = Actors::start(run);
     let mut seeds = StdRng::seed_from_u64(run.seed);
     let mut remaining = run.target_ops;
+    let min_rounds = disruptions::ALL.len();
     for number in 0.. {
         let mut round = Round {
             run,
@@ -67,6 +69,10 @@ pub(super) fn run(run: &Run) -> Checked {
             directories: 0,
         };
         let mut operations = operations::all();
+        if run.target_ops < (min_rounds * operations.len()) as u64 {
+            let share = operations.into_iter().skip(number % min_rounds);
+            operations = share.step_by(min_rounds).collect();
+        }
         operations.shuffle(&mut round.rng);
         operations.extend(disruption(number));
         remaining = remaining.saturating_sub(operations.len() as u64);
@@ -76,7 +82,7 @@ pub(super) fn run(run: &Run) -> Checked {
         }
         let elapsed = round.started.elapsed();
         eprintln!("round {number} passed in {elapsed:.1?}; {remaining} operations remain");
-        if remaining == 0 {
+        if remaining == 0 && number + 1 >= min_rounds {
             break;
         }
     }

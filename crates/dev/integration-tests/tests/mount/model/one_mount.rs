@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use arustio_testkit::size::test_size;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -686,7 +687,7 @@ fn model_accepts_a_local_directory_and_rejects_a_corrupted_one() {
         let temp = tempfile::tempdir().unwrap();
         let roots = ["subject", "oracle"].map(|name| temp.path().join(name));
         let model = Model::new(roots.clone());
-        model.run(1, 5000, &|| {}).unwrap();
+        model.run(1, test_size(1000, 5000), &|| {}).unwrap();
         let [subject, oracle] = roots.map(|root| Snapshot::of_directory(&root).unwrap());
         subject.check("the subject", &oracle).unwrap();
 

@@ -116,7 +116,7 @@ impl Flow {
 
     /// Returns the position of `marker` in the flow.
     pub(super) fn find(&self, marker: &[u8]) -> Option<usize> {
-        (self.bytes.windows(marker.len())).position(|window| window == marker)
+        crate::security::search::find(&self.bytes, marker)
     }
 
     /// Returns whether the flow consists of one TLS hello and then only encrypted records (RFC 8446,

@@ -1,12 +1,17 @@
 //! Sends one request as every kind of caller, to the leader and to a follower.
+//!
+//! By default, the callers of a row alternate between the two servers. The exhaustive variant sends
+//! every request to both.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_proto::failure::Failure;
 use arustio_server::ServerTls;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually};
 use arustio_types::ErrorKind;
 use arustio_types::access::Access;
@@ -79,6 +84,7 @@ pub(super) struct Matrix {
     node: Arc<ServerTls>,
     /// The open connections, by caller and member ID.
     connections: Mutex<HashMap<(Caller, u64), RawClient>>,
+    started_rows: AtomicUsize,
     tested_rpcs: Mutex<BTreeSet<String>>,
     mismatches: Mutex<Vec<String>>,
 }
@@ -91,7 +97,7 @@ impl Matrix {
             cluster.put(&format!("{name}/file"), name);
             let path = format!("/{name}");
             let uri = format!("s3://test-bucket/{name}");
-            cluster.mount(&root, &path, &uri).await.unwrap();
+            cluster.mount_unprobed(&root, &path, &uri).await;
         }
         let mut tokens = Vec::new();
         for (caller, name, grant) in [
@@ -114,6 +120,7 @@ impl Matrix {
             cluster,
             tokens,
             connections: Mutex::default(),
+            started_rows: AtomicUsize::new(0),
             tested_rpcs: Mutex::default(),
             mismatches: Mutex::default(),
         }
@@ -169,10 +176,13 @@ impl Matrix {
         };
         let leader = self.cluster.leader().await;
         let follower = self.cluster.follower().await;
-        for (route, index) in [("the leader", leader), ("a follower", follower)] {
+        let row = self.started_rows.fetch_add(1, Ordering::Relaxed);
+        let step = test_size(2, 1);
+        for (route, index, shift) in [("the leader", leader, 0), ("a follower", follower, 1)] {
             let expected = expected.replace(' ', "");
             assert_eq!(expected.len(), CALLERS.len(), "{rpc}");
-            for (caller, expected) in CALLERS.into_iter().zip(expected.chars()) {
+            let cells = CALLERS.into_iter().zip(expected.chars());
+            for (caller, expected) in cells.skip((row + shift) % step).step_by(step) {
                 let result = Box::pin(eventually(async || {
                     let mut result = send(caller, index).await;
                     // The requests that only members send are not forwarded.
