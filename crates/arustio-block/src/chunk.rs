@@ -112,6 +112,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(32, 256)))]
+
         #[test]
         fn combined_chunk_checksums_equal_the_checksum_of_the_bytes(
             content in any::<u64>(), len in 1u64..200_000,

@@ -372,6 +372,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(24, 256)))]
+
         #[test]
         fn merged_ranges_read_back_exactly(
             ranges in proptest::collection::vec((0..LEN, 0..LEN), 1..12),

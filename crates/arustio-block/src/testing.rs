@@ -38,8 +38,16 @@ impl Parts {
     pub fn contiguous(self) -> Option<Bytes> {
         let are_adjacent = |pair: &[Part]| pair[0].range.end == pair[1].range.start;
         let whole = !self.is_empty() && self.parts.windows(2).all(are_adjacent);
-        whole.then(|| self.parts.into_iter().flat_map(|part| part.bytes).collect())
+        let slices: Vec<&[u8]> = self.parts.iter().map(|part| &part.bytes[..]).collect();
+        whole.then(|| slices.concat().into())
     }
+}
+
+/// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`.
+#[cfg(test)]
+pub(crate) fn test_size<T>(quick: T, exhaustive: T) -> T {
+    let is_exhaustive = std::env::var_os("ARUSTIO_EXHAUSTIVE").is_some_and(|value| value == "1");
+    if is_exhaustive { exhaustive } else { quick }
 }
 
 /// Returns a block key with the smallest block size.

@@ -16,3 +16,10 @@ pub mod fuzz;
 pub mod history;
 pub mod register;
 pub mod sim;
+
+/// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`.
+#[cfg(test)]
+pub(crate) fn test_size<T>(quick: T, exhaustive: T) -> T {
+    let is_exhaustive = std::env::var_os("ARUSTIO_EXHAUSTIVE").is_some_and(|value| value == "1");
+    if is_exhaustive { exhaustive } else { quick }
+}

@@ -567,7 +567,11 @@ fn assert_no_file_has(dir: &std::path::Path, secret: &[u8]) {
             continue;
         }
         let bytes = std::fs::read(&path).unwrap();
-        let found = bytes.windows(secret.len()).any(|part| part == secret);
+        // Without optimization, `contains` skips a page much faster than `windows`.
+        let found = (0..bytes.len()).step_by(4096).any(|start| {
+            let page = &bytes[start..bytes.len().min(start + 4096 + secret.len())];
+            page.contains(&secret[0]) && page.windows(secret.len()).any(|part| part == secret)
+        });
         assert!(!found, "{} contains the secret", path.display());
     }
 }

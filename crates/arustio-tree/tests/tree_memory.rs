@@ -35,12 +35,22 @@ use futures::{FutureExt as _, StreamExt as _};
 
 /// The number of files in each of the two directories of the small tree.
 const SMALL_TREE_FILES: usize = 500;
-const LARGE_TREE_FILES: usize = 50_000;
-/// The maximum extra memory, in bytes, that an operation on 100,000 files may use compared with one
-/// on 1,000 files. This allows 30 bytes per file, so keeping every 60-byte path in memory would
-/// exceed it.
+/// The maximum extra memory, in bytes, that an operation on the large tree may use compared with one
+/// on the small tree. Keeping every path in memory would exceed it: there are 10,000 paths of 500
+/// bytes, or 100,000 paths of 60 bytes in an exhaustive run.
 const MAX_EXTRA_BYTES: u64 = 3 << 20;
 const DEPTH: usize = 100;
+
+/// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`.
+fn test_size<T>(quick: T, exhaustive: T) -> T {
+    let is_exhaustive = std::env::var_os("ARUSTIO_EXHAUSTIVE").is_some_and(|value| value == "1");
+    if is_exhaustive { exhaustive } else { quick }
+}
+
+/// Returns the number of files in each of the two directories of the large tree.
+fn large_tree_files() -> usize {
+    test_size(5_000, 50_000)
+}
 
 /// A file system that generates a tree for any listing under `/many` or `/few`, and accepts every
 /// change.
@@ -59,12 +69,14 @@ fn status(path: &str, kind: FileKind) -> FileStatus {
 /// contents.
 fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
     let count = if top.as_str().starts_with("/many") {
-        LARGE_TREE_FILES
+        large_tree_files()
     } else {
         SMALL_TREE_FILES
     };
+    let padding: usize = test_size(240, 0);
+    let digits = 6 + padding;
     // Include the top directory's name, so that different trees have no relative path in common.
-    let suffix = top.name().unwrap_or_default().to_owned();
+    let suffix = top.name().unwrap_or_default().repeat(1 + padding);
     let top = top.clone();
     let deep = (0..DEPTH).flat_map({
         let top = top.clone();
@@ -73,7 +85,7 @@ fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
             let dir = format!("{top}/deep-{suffix}{}", "/z".repeat(depth));
             let file = {
                 let dir = dir.clone();
-                move |n| status(&format!("{dir}/f{n:06}"), FileKind::File)
+                move |n| status(&format!("{dir}/f{n:0digits$}"), FileKind::File)
             };
             let files = (0..count / DEPTH).map(file);
             std::iter::once(status(&dir, FileKind::Directory)).chain(files)
@@ -81,7 +93,7 @@ fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
     });
     let wide = format!("{top}/wide-{suffix}");
     let wide_dir = std::iter::once(status(&wide, FileKind::Directory));
-    let files = (0..count).map(move |n| status(&format!("{wide}/f{n:06}"), FileKind::File));
+    let files = (0..count).map(move |n| status(&format!("{wide}/f{n:0digits$}"), FileKind::File));
     deep.chain(wide_dir).chain(files)
 }
 
@@ -296,7 +308,7 @@ async fn tree_operations_use_constant_memory_regardless_of_file_count() {
             .await;
         let extra_bytes = take_peak_rss().saturating_sub(before);
         assert_eq!(
-            (many.failed, many.done > 90_000),
+            (many.failed, many.done > large_tree_files() as u64 * 18 / 10),
             (0, true),
             "{operation}: {many:?}"
         );

@@ -275,7 +275,16 @@ mod tests {
         assert_eq!(error("a", &long), Some(InvalidHeaders::TooLarge));
     }
 
+    /// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`.
+    fn test_size<T>(quick: T, exhaustive: T) -> T {
+        let is_exhaustive =
+            std::env::var_os("ARUSTIO_EXHAUSTIVE").is_some_and(|value| value == "1");
+        if is_exhaustive { exhaustive } else { quick }
+    }
+
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(test_size(48, 256)))]
+
         #[test]
         fn s8_sanitized_headers_are_valid(
             content_type in proptest::option::of("[a \n]{0,3}x{0,9000}"),

@@ -150,7 +150,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2000))]
+        #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(200, 2000)))]
 
         #[test]
         fn damaged_files_are_rejected_or_consistent(

@@ -425,7 +425,7 @@ async fn the_cache_keeps_min_free_space_on_the_disk() {
 
 #[tokio::test]
 async fn with_sync_every_block_survives_a_power_failure() {
-    for seed in 0..60 {
+    for seed in 0..crate::testing::test_size(10, 60) {
         let disk = MemDisk::new();
         let mut config = config(0, 4 << 20).disk.unwrap();
         config.settings.sync = true;
@@ -609,7 +609,7 @@ async fn run_with_faults(seed: u64, ops: Vec<Op>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(16, 96)))]
 
     #[test]
     fn no_fault_returns_a_wrong_byte(seed in any::<u64>(), ops in proptest::collection::vec(op(), 1..80)) {

@@ -284,6 +284,8 @@ fn apply(cache: &mut TestCache, model: &mut HashMap<u32, ModelEntry>, key_id: u3
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(64, 256)))]
+
     #[test]
     fn weights_are_exact_and_only_pinned_or_protected_keys_cannot_be_evicted(
         ops in proptest::collection::vec((0u32..16, op()), 1..300),

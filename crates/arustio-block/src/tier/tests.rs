@@ -179,7 +179,7 @@ async fn a_slow_disk_does_not_block_writes_and_removed_blocks_stay_removed() {
 
 #[tokio::test]
 async fn a_block_removed_during_its_spill_is_not_cached_afterward() {
-    for seed in 0..50 {
+    for seed in 0..crate::testing::test_size(10, 50) {
         let disk = MemDisk::new();
         let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(seed));
         let store = store(faulty.clone(), 1 << 20).await;
@@ -514,7 +514,7 @@ async fn run_with_faults(seed: u64, ops: Vec<Op>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(16, 64)))]
 
     #[test]
     fn reads_may_miss_but_never_return_wrong_bytes(seed in any::<u64>(), ops in proptest::collection::vec(op(), 1..80)) {

@@ -15,6 +15,7 @@ use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
 use arustio_types::{EffectId, ErrorKind, InodeId, MountId};
 
 use crate::counting_engine::{CountingEngine, ReadCounter};
+use crate::test_size;
 use crate::world::World;
 
 /// The columns of the matrices. The targets are on the mount `/a`.
@@ -207,11 +208,16 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::FreeDetached { .. } => ["HDAHDUA" "free e3 13"],
         Command::ExpandRename { .. } => ["HDAHDUA" "expand e4"],
     });
+    let worlds = CALLERS.map(|caller| {
+        let mut world = world_with(caller, true);
+        world.run_unchecked("u2 multipart create /a/u 4");
+        world.run_unchecked("u2 multipart activate /a/u 4");
+        (caller, world, world_with(caller, false))
+    });
     for (is_variant, expected, line) in rows {
-        let letters = CALLERS.map(|caller| {
-            let mut world = world_with(caller, true);
-            world.run_unchecked("u2 multipart create /a/u 4");
-            world.run_unchecked("u2 multipart activate /a/u 4");
+        let letters = worlds.each_ref().map(|(caller, world, without_a)| {
+            let caller = *caller;
+            let mut world = world.clone();
             let command = world.parse_command(&format!("u2 {line}"));
             assert!(is_variant(&command), "{line}");
             if let Command::DecideHeld { effect, .. } = &command {
@@ -248,7 +254,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
                 };
             };
             assert!(protected_records(&world) == before, "{caller}: {line}");
-            let without_a = world_with(caller, false).send("u2", &command);
+            let without_a = without_a.clone().send("u2", &command);
             let rejection = match &*visible {
                 Outcome::Rejected(rejection) => Some(rejection),
                 _ => None,
@@ -384,37 +390,74 @@ fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
     assert_eq!(mount_of(&world), None);
 }
 
+/// Runs `test` while the highest counter under `prefix` is raised by `padding`, which reaches a limit
+/// without creating that many records. Then checks the invariants.
+fn with_padded_counter(
+    world: &mut World,
+    family: Family,
+    prefix: &[u8],
+    padding: i64,
+    test: impl FnOnce(&mut World),
+) {
+    let add = |world: &World, amount: i64| {
+        let records = world.engine.scan_to_vec(family, Scan::all()).unwrap();
+        let counters = records.into_iter().filter(|it| it.0.starts_with(prefix));
+        let (counter, value) = counters.max_by(|a, b| a.1.cmp(&b.1)).unwrap();
+        let count = i64::from_be_bytes(value[..].try_into().unwrap());
+        let mut batch = Batch::default();
+        batch.put(family, counter, (count + amount).to_be_bytes());
+        world.engine.write(batch, Durability::Synced).unwrap();
+    };
+    add(world, padding);
+    test(world);
+    add(world, -padding);
+    for problem in &world.namespace.verify().unwrap().problems {
+        // `add` does not update the state hash.
+        let is_hash_mismatch = problem.to_string().contains("the computed state hash");
+        assert!(padding > 0 && is_hash_mismatch, "{problem}");
+    }
+}
+
 #[test]
 fn s7_the_upload_limit_applies_to_one_user_and_ends_when_an_upload_is_removed() {
     let mut world = world_with("user writer", true);
-    for id in 0..10_000 {
+    let padding = test_size(9_900, 0);
+    for id in 0..9_999 - padding {
         let line = format!("u2 multipart create /a/many {id}");
         assert_eq!(world.run_unchecked(&line), "done");
     }
-    let response = world.run("u2 multipart create /a/last 1");
-    assert!(response.contains("user has 10000 unfinished"), "{response}");
-    for line in [
-        "c1 multipart create /a/other 1",
-        "u2 multipart abort /a/many 0",
-        "u2 multipart remove /a/many 0",
-        "u2 multipart create /a/last 1",
-    ] {
-        assert_eq!(world.run(line), "done");
-    }
+    let prefix = key::user_upload_count("");
+    with_padded_counter(&mut world, Family::Jobs, &prefix, padding, |world| {
+        assert_eq!(world.run_unchecked("u2 multipart create /a/full 1"), "done");
+        let response = world.run_unchecked("u2 multipart create /a/last 1");
+        assert!(response.contains("user has 10000 unfinished"), "{response}");
+        for line in [
+            "c1 multipart create /a/other 1",
+            "u2 multipart abort /a/many 0",
+            "u2 multipart remove /a/many 0",
+            "u2 multipart create /a/last 1",
+        ] {
+            assert_eq!(world.run_unchecked(line), "done");
+        }
+    });
 }
 
 #[test]
 fn a6_the_session_limit_applies_to_one_user_and_ends_when_sessions_expire() {
     let mut world = world_with("user writer", true);
-    for _ in 1..20_000 {
+    let padding = test_size(19_900, 0);
+    let prefix = key::session_count("");
+    with_padded_counter(&mut world, Family::Sessions, &prefix, padding, |world| {
+        for _ in 1..20_000 - padding {
+            assert!(world.run_unchecked("u2 open").starts_with("session"));
+        }
+        let response = world.run_unchecked("u2 open");
+        assert!(response.contains("has 20000 sessions"), "{response}");
+        world.run_unchecked("login u3 user other");
+        assert!(world.run_unchecked("u3 open").starts_with("session"));
+        world.run_unchecked("time +61000");
         assert!(world.run_unchecked("u2 open").starts_with("session"));
-    }
-    let response = world.run("u2 open");
-    assert!(response.contains("has 20000 sessions"), "{response}");
-    world.run_unchecked("login u3 user other");
-    assert!(world.run_unchecked("u3 open").starts_with("session"));
-    world.run_unchecked("time +61000");
-    assert!(world.run("u2 open").starts_with("session"));
+    });
 }
 
 /// Copies a user or grant record to `keys`. Each command that adds one reads all the others, so

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use crate::counting_engine::{CountingEngine, ReadCounter};
+use crate::test_size;
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_types::meta::users::Grantee;
@@ -34,11 +35,12 @@ fn mounted(files: usize) -> (World, Arc<ReadCounter>) {
 
 /// Asserts that four times as many files cost at most five times as much.
 fn assert_linear_cost(cost: impl Fn(usize) -> u64) {
-    let small = cost(2_000);
-    let large = cost(8_000);
+    let files = test_size(1_000, 2_000);
+    let small = cost(files);
+    let large = cost(4 * files);
     assert!(
         large <= 5 * small,
-        "{small} keys read for 2,000 files, {large} for 8,000"
+        "{small} keys read for {files} files, {large} for four times as many"
     );
 }
 
@@ -105,8 +107,8 @@ fn removed_entries_do_not_slow_down_finding_the_first_entry() {
     });
 }
 
-/// Asserts that the scripted command `line` reads about as many keys after 1,500 calls of `churn`
-/// as after 10.
+/// Asserts that the scripted command `line` reads about as many keys after hundreds of calls of
+/// `churn` as after 10.
 fn assert_cost_unaffected(line: &str, churn: impl Fn(&mut World, usize)) {
     let (mut world, reads) = mounted(10);
     for index in 0..10 {
@@ -117,7 +119,7 @@ fn assert_cost_unaffected(line: &str, churn: impl Fn(&mut World, usize)) {
     reads.take();
     world.run_unchecked(line);
     let before = reads.take();
-    for index in 10..1_500 {
+    for index in 10..test_size(300, 1_500) {
         churn(&mut world, index);
     }
     // Only the next run should have to skip the new tombstones, not every later one.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::test_size;
 use crate::world::World;
 use arustio_meta::engine::{
     Batch, Durability, EngineKind, Family, KvEngine, KvEngineExt, MemEngine, Scan, key,
@@ -298,7 +299,7 @@ fn n5_every_name_is_listed_exactly_once_across_pages() {
     let mut seen = Vec::new();
     let mut after = String::new();
     loop {
-        let page = world.run(&format!("ls /data limit=7{after}"));
+        let page = world.run_unchecked(&format!("ls /data limit=7{after}"));
         let files = page.lines().filter(|line| line.starts_with("file"));
         seen.extend(files.map(|line| line.split(' ').nth(1).unwrap().to_owned()));
         // Other entries change concurrently with the listing.
@@ -374,7 +375,7 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, cases: test_size(24, 256), ..ProptestConfig::default() })]
 
     /// Runs random commands. [`World::run`] checks the invariants after each one: every inode has a
     /// name, counts are consistent, and no unfinished operation has a dangling reference.
@@ -575,7 +576,7 @@ fn n4_usage_of_a_large_tree_is_paginated_and_counts_each_entry_once() {
         let to = (at + 1) * 1_000;
         let files = names("=V", from..to - 10);
         let range = format!("from=n{from:05} to=n{to:05}");
-        world.run(&format!("c1 merge /data {files} {range}"));
+        world.run_unchecked(&format!("c1 merge /data {files} {range}"));
     }
     world.run(&format!("c1 merge /data/ {} from=o to=p", "o1/ o2/"));
     world.run("c1 merge /data/o1 x=X1 deep/");

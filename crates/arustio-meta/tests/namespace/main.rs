@@ -20,3 +20,9 @@ mod transcripts;
 mod wire;
 mod work_limits;
 mod world;
+
+/// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`.
+fn test_size<T>(quick: T, exhaustive: T) -> T {
+    let is_exhaustive = std::env::var_os("ARUSTIO_EXHAUSTIVE").is_some_and(|value| value == "1");
+    if is_exhaustive { exhaustive } else { quick }
+}

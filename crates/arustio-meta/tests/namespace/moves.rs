@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::test_size;
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::state_machine::StateMachine as _;
@@ -92,7 +93,11 @@ impl Harness {
         }
         for name in names.keys().filter_map(|name| name.strip_suffix('/')) {
             let below = format!("{dir}/{name}");
-            if self.world.run(&format!("stat {below}")).starts_with("dir") {
+            if self
+                .world
+                .run_unchecked(&format!("stat {below}"))
+                .starts_with("dir")
+            {
                 self.sync(&below);
             }
         }
@@ -233,7 +238,9 @@ impl Harness {
 
     fn remove_tree(&mut self, id: &str, root: &str) {
         loop {
-            let page = self.world.run(&format!("detached {root} limit=3"));
+            let page = self
+                .world
+                .run_unchecked(&format!("detached {root} limit=3"));
             let mut inodes = Vec::new();
             for line in page.lines().filter(|line| !line.starts_with("more")) {
                 let (inode, source) = line.split_once(' ').unwrap();
@@ -379,7 +386,7 @@ fn concurrent_op(dirs: &str) -> impl Strategy<Value = ConcurrentOp> + use<> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, cases: 64, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, cases: test_size(8, 64), ..ProptestConfig::default() })]
 
     #[test]
     fn n4_every_file_stays_readable_in_any_order_of_rename_effects(

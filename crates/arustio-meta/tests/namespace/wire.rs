@@ -1,6 +1,7 @@
 //! Tests that every command a client can send gets a response. No command that the wire format
 //! accepts may crash a member, and a recorded outcome can be returned again on a retry (N2).
 
+use crate::test_size;
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_proto::convert;
@@ -138,7 +139,7 @@ fn sample_path() -> impl Strategy<Value = FsPath> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { failure_persistence: None, cases: test_size(32, 128), ..ProptestConfig::default() })]
 
     #[test]
     fn n2_no_command_crashes_a_member_and_retries_get_the_same_outcome(

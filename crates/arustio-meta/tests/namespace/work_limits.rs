@@ -13,6 +13,7 @@ use arustio_types::{ErrorKind, FsPath};
 use proptest::prelude::*;
 
 use crate::counting_engine::{CountingEngine, ReadCounter};
+use crate::test_size;
 use crate::world::World;
 
 /// The commands that a writer can send and all queries, each with the start of its response. `$D` is
@@ -155,7 +156,7 @@ fn n13_requests_cost_linear_work_at_the_maximum_depth() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2, max_shrink_iters: 4, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: test_size(1, 2), max_shrink_iters: 4, ..ProptestConfig::default() })]
 
     #[test]
     fn n13_requests_cost_linear_work_at_the_maximum_length(name_len in 2..=MAX_NAME) {

@@ -75,6 +75,21 @@ pub(crate) struct World {
     stopped_clock: Option<Timestamp>,
 }
 
+impl Clone for World {
+    /// Opens an independent copy of the namespace, without any wrapper around its engine.
+    fn clone(&self) -> Self {
+        let engine = Arc::new(self.engine.after_crash(usize::MAX));
+        Self {
+            namespace: open(Arc::<MemEngine>::clone(&engine), self.limits),
+            engine,
+            clients: self.clients.clone(),
+            principals: self.principals.clone(),
+            bookmarks: self.bookmarks.clone(),
+            ..*self
+        }
+    }
+}
+
 impl Default for World {
     fn default() -> Self {
         Self::with(Limits::SERVER)

@@ -78,7 +78,7 @@ async fn run_steps(steps: Vec<Step>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(16, 64)))]
 
     #[test]
     fn clock_jumps_do_not_lose_or_change_blocks(

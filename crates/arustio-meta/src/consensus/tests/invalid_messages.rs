@@ -65,7 +65,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(crate::testing::test_size(200, 2_000)))]
 
     #[test]
     fn no_message_crashes_a_member(events in prop::collection::vec(event(), 1..60)) {

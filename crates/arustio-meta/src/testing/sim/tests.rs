@@ -5,7 +5,7 @@ use super::*;
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in [2, 3] {
+    for seed in 2..=crate::testing::test_size(2, 3) {
         let report = run(seed, Setup::default()).unwrap();
         assert_eq!(report, run(seed, Setup::default()).unwrap());
         assert!(report.steps >= 1_000 && report.calls >= MIN_CALLS);

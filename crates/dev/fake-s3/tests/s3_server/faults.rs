@@ -164,7 +164,7 @@ async fn delayed_request_is_executed_after_the_client_disconnects() {
     assert!(server.backdoor().get("data", "x").is_none());
     let arrived = async {
         while server.backdoor().get("data", "x").is_none() {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(TEST_TIMEOUT, arrived).await.unwrap();
