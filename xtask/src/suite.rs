@@ -4,13 +4,16 @@ mod busy;
 mod cleanup;
 pub(crate) mod stores;
 mod summary;
+mod targets;
 
 use std::io::{self, BufReader};
 use std::num::NonZero;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 
 use self::cleanup::Cleanup;
@@ -19,6 +22,10 @@ use crate::programs::{self, Forwarded};
 use crate::rocksdb::RocksDb;
 use crate::shell::{BuildEnv, Cmd, human_time};
 use crate::{python, setup};
+
+/// The number of test binaries that run at a time. A single one leaves the machine idle while it
+/// waits for its last tests.
+const CONCURRENT_BINARIES: usize = 2;
 
 /// Run the Rust tests, or another suite.
 #[derive(Debug, Args)]
@@ -63,6 +70,7 @@ impl Test {
     pub(crate) fn run(self) -> Result<()> {
         let start = Instant::now();
         match self.suite {
+            None if self.args.is_empty() => return run_all(start),
             None => return run_and_summarize(rust_tests(&self.args)?),
             Some(Suite::Python(suite)) => suite.run(),
             Some(Suite::S3(suite)) => suite.run(),
@@ -81,34 +89,55 @@ impl Test {
     }
 }
 
+/// Runs the same tests as `cargo test --workspace`, and ends with one line of totals.
+fn run_all(start: Instant) -> Result<()> {
+    let commands = targets::build(rust_tests(&[])?)?;
+    run_concurrently(&commands)?.report(start.elapsed())
+}
+
 /// Runs the `cargo test` command `tests`, and ends with one line of totals.
 pub(crate) fn run_and_summarize(tests: Cmd) -> Result<()> {
     let start = Instant::now();
+    run_tests(&tests)?.report(start.elapsed())
+}
+
+/// Runs all test `commands`, even if some fail, and adds up their results.
+fn run_concurrently(commands: &[Cmd]) -> Result<Summary> {
+    let next = AtomicUsize::new(0);
+    let work = || -> Result<Summary> {
+        let queue = std::iter::from_fn(|| commands.get(next.fetch_add(1, Ordering::Relaxed)));
+        queue.map(run_tests).sum()
+    };
+    thread::scope(|scope| {
+        let workers = [work; CONCURRENT_BINARIES].map(|work| scope.spawn(work));
+        let joined = workers.into_iter().map(|worker| worker.join());
+        joined
+            .map(|summary| summary.unwrap_or_else(|panic| resume_unwind(panic)))
+            .sum()
+    })
+}
+
+/// Runs `cargo test` or a test binary, and cleans up after it. The summary records a failure.
+fn run_tests(command: &Cmd) -> Result<Summary> {
     let cleanup = Cleanup::start()?;
-    let mut cargo = tests.quiet_env(&cleanup.env()).print_and_spawn()?;
-    let output = BufReader::new(cargo.stdout.take().context("cargo has no output")?);
+    let env = [cleanup.env(), threads()].concat();
+    let mut process = command.clone().quiet_env(&env).print_and_spawn()?;
+    let output = BufReader::new(process.stdout.take().context("the tests have no output")?);
     let reader = thread::spawn(|| Summary::collect(output, io::stdout()));
-    let status = cargo.wait().context("cannot wait for cargo")?;
+    let status = process.wait().context("cannot wait for the tests")?;
     // A leftover process would keep the pipe open.
     drop(cleanup);
-    let summary = reader
-        .join()
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let summary = summary.context("cannot print the output of the tests")?;
-
-    let line = format!("test: {summary} in {}", human_time(start.elapsed()));
-    ensure!(summary.failed == 0, "{line}");
-    ensure!(
-        status.success(),
-        "{line}, but cargo failed; see its error above"
-    );
-    println!("{line}");
-    Ok(())
+    let summary = reader.join().unwrap_or_else(|panic| resume_unwind(panic));
+    let mut summary = summary.context("cannot print the output of the tests")?;
+    if !status.success() {
+        summary.add_failure(format!("`{command}` failed ({status})"));
+    }
+    Ok(summary)
 }
 
 /// Installs the missing build tools, and returns the `cargo test` command for `args`.
 pub(crate) fn rust_tests(args: &[String]) -> Result<Cmd> {
-    let env = [setup::ensure_build_tools(RocksDb::System)?, threads()].concat();
+    let env = setup::ensure_build_tools(RocksDb::System)?;
     Ok(cargo_test(args).quiet_env(&env))
 }
 
@@ -131,7 +160,7 @@ pub(crate) fn regenerate_reference() -> Result<()> {
 /// already set. Many tests wait for other threads and processes, so one thread per core leaves the
 /// machine partly idle.
 fn threads() -> BuildEnv {
-    const PER_CORE: usize = 6;
+    const PER_CORE: usize = 4;
     const VAR: &str = "RUST_TEST_THREADS";
     if std::env::var_os(VAR).is_some() {
         return BuildEnv::new();
@@ -143,7 +172,22 @@ fn threads() -> BuildEnv {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn a_binary_that_crashes_fails_the_run_and_the_others_still_run() {
+        let run = |scripts: [&str; 3]| {
+            let commands = scripts.map(|script| Cmd::new("sh").args(["-c", script]));
+            run_concurrently(&commands).unwrap().report(Duration::ZERO)
+        };
+        run(["true"; 3]).unwrap();
+        let error = run(["kill -KILL $$", "exit 3", "exit 4"]).unwrap_err();
+        for status in ["SIGKILL", "status: 3", "status: 4"] {
+            assert!(error.to_string().contains(status), "{error}");
+        }
+    }
 
     #[test]
     fn the_whole_workspace_is_tested_unless_a_package_is_selected() {

@@ -2,13 +2,21 @@
 
 use std::fmt;
 use std::io::{self, BufRead, Write};
+use std::iter::Sum;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::shell::human_time;
 
 /// The numbers of tests by result.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     passed: u64,
-    pub(super) failed: u64,
+    failed: u64,
     skipped: u64,
+    /// One line for each test or command that has failed.
+    failures: Vec<String>,
 }
 
 impl Summary {
@@ -24,7 +32,26 @@ impl Summary {
         Ok(summary)
     }
 
+    pub(super) fn add_failure(&mut self, description: String) {
+        self.failures.push(description);
+    }
+
+    /// Prints the totals, or returns an error that lists the failures and ends with the totals.
+    pub(super) fn report(&self, time: Duration) -> Result<()> {
+        let totals = format!("test: {self} in {}", human_time(time));
+        ensure!(
+            self.failures.is_empty(),
+            "the tests did not pass; their output is above\n  {}\n{totals}",
+            self.failures.join("\n  ")
+        );
+        println!("{totals}");
+        Ok(())
+    }
+
     fn add(&mut self, line: &str) {
+        if let Some(test) = line.trim_end().strip_suffix(" ... FAILED") {
+            self.add_failure(format!("{test} failed"));
+        }
         if !line.starts_with("test result: ") {
             return;
         }
@@ -38,12 +65,24 @@ impl Summary {
     }
 }
 
+impl Sum for Summary {
+    fn sum<I: Iterator<Item = Self>>(summaries: I) -> Self {
+        summaries.fold(Self::default(), |total, summary| Self {
+            passed: total.passed + summary.passed,
+            failed: total.failed + summary.failed,
+            skipped: total.skipped + summary.skipped,
+            failures: [total.failures, summary.failures].concat(),
+        })
+    }
+}
+
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             passed,
             failed,
             skipped,
+            ..
         } = self;
         write!(f, "{passed} passed, {failed} failed, {skipped} skipped")
     }
@@ -62,5 +101,18 @@ mod tests {
         let summary = Summary::collect(&input[..], &mut output).unwrap();
         assert_eq!(summary.to_string(), "13 passed, 2 failed, 4 skipped");
         assert_eq!(output, input);
+    }
+
+    #[test]
+    fn the_report_lists_the_failed_tests_and_ends_with_the_totals() {
+        let outputs = [
+            "test a ... FAILED\ntest result: FAILED. 2 passed; 1 failed; 4 ignored;",
+            "test b ... ok\ntest result: ok. 1 passed; 0 failed; 1 ignored;",
+        ];
+        let summaries = outputs.map(|text| Summary::collect(text.as_bytes(), io::sink()).unwrap());
+        let total: Summary = summaries.into_iter().sum();
+        let error = total.report(Duration::ZERO).unwrap_err().to_string();
+        let end = "above\n  test a failed\ntest: 3 passed, 1 failed, 5 skipped in 0 ms";
+        assert!(error.ends_with(end), "{error}");
     }
 }
