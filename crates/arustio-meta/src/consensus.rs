@@ -183,7 +183,6 @@ pub struct ConsensusBuilder<S: StateMachine> {
     machine: S,
     seed: u64,
     initial_members: Membership,
-    snapshot_dir: Option<PathBuf>,
     transport: Arc<dyn RaftTransport>,
     clock: Arc<dyn MonotonicClock>,
 }
@@ -203,7 +202,6 @@ impl<S: StateMachine> ConsensusBuilder<S> {
         Self {
             config,
             initial_members: Membership::with_voters([(identity.member, MemberInfo::default())]),
-            snapshot_dir: None,
             identity,
             log,
             machine,
@@ -224,16 +222,6 @@ impl<S: StateMachine> ConsensusBuilder<S> {
         self
     }
 
-    /// Sets the directory in which snapshots are created and staged. Defaults to a subdirectory of
-    /// the system's temporary directory.
-    ///
-    /// The directory is emptied when the member starts, since it can only hold incomplete or
-    /// obsolete snapshots.
-    pub fn snapshot_dir(mut self, dir: PathBuf) -> Self {
-        self.snapshot_dir = Some(dir);
-        self
-    }
-
     /// Sets the transport that sends messages to the other members.
     pub fn transport(mut self, transport: Arc<dyn RaftTransport>) -> Self {
         self.transport = transport;
@@ -248,10 +236,13 @@ impl<S: StateMachine> ConsensusBuilder<S> {
 
     /// Opens or creates the Raft log and starts the consensus thread. Blocks on disk I/O.
     ///
+    /// Snapshots are created and staged in `snapshot_dir`. It is emptied first, since it can only
+    /// hold incomplete or obsolete snapshots.
+    ///
     /// # Errors
     /// Fails if the log is unreadable, belongs to another member or does not match the state, or if
     /// the snapshot directory or the thread cannot be created.
-    pub fn start(self) -> Result<Consensus<S>, FatalError> {
+    pub fn start(self, snapshot_dir: &Path) -> Result<Consensus<S>, FatalError> {
         let config = &self.config;
         let log = Arc::clone(&self.log);
         let machine = &self.machine;
@@ -264,10 +255,7 @@ impl<S: StateMachine> ConsensusBuilder<S> {
             machine,
             self.seed,
         )?;
-        let dir = match self.snapshot_dir {
-            Some(dir) => dir,
-            None => std::env::temp_dir().join(format!("arustio-snapshots-{:016x}", self.seed)),
-        };
+        let dir = snapshot_dir.to_owned();
         reset_dir(&dir)?;
         let machine = Arc::new(RwLock::new(self.machine));
         let peer_capacity = config.max_inflight.saturating_mul(PEER_QUEUE_FACTOR);

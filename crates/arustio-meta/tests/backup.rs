@@ -304,8 +304,9 @@ async fn n9_restored_member_becomes_leader_and_continues_from_the_backup_index()
     };
     let config = MetaConfig::default().validate().unwrap();
     let log = Arc::clone(&target.log) as Arc<dyn KvEngine>;
+    let snapshots = tempfile::tempdir().unwrap();
     let store = ConsensusBuilder::new(config, identity, log, target.namespace(), 5)
-        .start()
+        .start(snapshots.path())
         .unwrap();
     let open = Command::OpenSession {
         nonce: 1,

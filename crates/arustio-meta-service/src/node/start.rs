@@ -197,9 +197,8 @@ impl MetadataNodeStarter {
             };
             let store = ConsensusBuilder::new(raft, identity, log, namespace, seed)
                 .initial_members(initial_members)
-                .snapshot_dir(data.snapshots())
                 .transport(raft_transport)
-                .start()
+                .start(&data.snapshots())
                 .map_err(fatal_error)?;
             if !owner.started {
                 let started = true;

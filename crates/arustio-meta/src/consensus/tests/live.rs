@@ -24,7 +24,8 @@ use crate::testing::register::{Append, Register};
 fn start(log: Arc<dyn KvEngine>, state: Arc<dyn KvEngine>) -> Consensus<Register> {
     let machine = Register::open(state).unwrap();
     let builder = ConsensusBuilder::new(config(), identity(1), log, machine, 3);
-    builder.start().unwrap()
+    // A single member creates no snapshots, so the directory need not outlive this call.
+    builder.start(tempfile::tempdir().unwrap().path()).unwrap()
 }
 
 fn engines() -> (Arc<MemEngine>, Arc<MemEngine>) {
@@ -140,7 +141,7 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
     let machine = Namespace::open(state, ClusterId::new(7), Incarnation::new(1)).unwrap();
     let engine = Arc::<MemEngine>::clone(&log);
     let store = ConsensusBuilder::new(config(), identity(1), engine, machine, 3);
-    let store = store.start().unwrap();
+    let store = store.start(tempfile::tempdir().unwrap().path()).unwrap();
     let path = FsPath::new("/a").unwrap();
     let open = Command::OpenSession {
         nonce: 1,
@@ -214,7 +215,7 @@ async fn oversized_or_wrong_cluster_request_is_rejected() {
     let machine = Register::open(state).unwrap();
     let config = config.validate().unwrap();
     let builder = ConsensusBuilder::new(config, identity(1), log, machine, 3);
-    let store = builder.start().unwrap();
+    let store = builder.start(tempfile::tempdir().unwrap().path()).unwrap();
     let foreign = RequestContext {
         cluster: ClusterId::new(1),
         ..context(1, 1)
