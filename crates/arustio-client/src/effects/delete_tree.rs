@@ -236,6 +236,7 @@ impl EffectExecutor {
     async fn list_detached(&self, root: InodeId) -> Result<(Vec<DetachedFile>, Incarnation)> {
         let mut all_files = Vec::new();
         let mut after = None;
+        let mut pages = 0;
         loop {
             let query = Query::Detached {
                 root,
@@ -256,7 +257,8 @@ impl EffectExecutor {
             };
             all_files.extend(files);
             after = next;
-            if after.is_none() || all_files.len() >= MAX_TREE_PAGES_PER_BATCH * TREE_PAGE_SIZE {
+            pages += 1;
+            if after.is_none() || pages == MAX_TREE_PAGES_PER_BATCH {
                 return Ok((all_files, incarnation));
             }
         }

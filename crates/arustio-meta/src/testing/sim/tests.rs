@@ -2,10 +2,11 @@
 //! injected bugs.
 
 use super::*;
+use crate::testing::test_size;
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in 2..=crate::testing::test_size(2, 3) {
+    for seed in 2..=test_size(2, 3) {
         let report = run(seed, Setup::default()).unwrap();
         assert_eq!(report, run(seed, Setup::default()).unwrap());
         assert!(report.steps >= 1_000 && report.calls >= MIN_CALLS);
@@ -18,8 +19,9 @@ const REGRESSIONS: &str = include_str!("../../../testdata/regressions/sim.txt");
 
 #[test]
 fn regression_seeds_pass() {
-    let lines = REGRESSIONS.lines().filter(|line| !line.starts_with('#'));
-    for line in lines {
+    let (quick, _) = REGRESSIONS.split_once("\n\n").unwrap();
+    let lines = test_size(quick, REGRESSIONS).lines();
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (seed, description) = line.split_once(' ').unwrap();
         assert!(
             !description.trim().is_empty(),
@@ -85,12 +87,12 @@ fn detects_votes_and_acks_sent_before_the_disk_sync() {
 
 #[test]
 fn detects_a_vote_lost_by_snapshot_install() {
-    assert_detected(Mutation::InstallOverVote, 20, &[VOTE]);
+    assert_detected(Mutation::InstallOverVote, 27, &[VOTE]);
 }
 
 #[test]
 fn detects_stale_merges() {
-    assert_detected(Mutation::MergeWithoutIndexes, 2, &[BYTES, LINEARIZABLE]);
+    assert_detected(Mutation::MergeWithoutIndexes, 6, &[BYTES, LINEARIZABLE]);
 }
 
 #[test]

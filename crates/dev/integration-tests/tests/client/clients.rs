@@ -75,6 +75,16 @@ pub(crate) async fn client_with_notices(
     (builder.connect().await.unwrap(), notices)
 }
 
+/// Returns a client that lists a deleted tree in pages of `entries`.
+pub(crate) async fn client_with_delete_pages(cluster: &TestCluster, entries: usize) -> Client {
+    let link = MetadataLink {
+        detached_page_size: Some(entries),
+        ..MetadataLink::default()
+    };
+    let config = cluster.client_config();
+    connect(config, link, Box::new(|_| ())).await.unwrap()
+}
+
 /// Returns a client that calls `hook` for each applied command, before the client sees the outcome.
 pub(crate) async fn client_with_hook(
     cluster: &TestCluster,
@@ -375,6 +385,8 @@ impl MessageDelay {
 /// A switch for a client's connection to the metadata service, which also counts RPCs.
 #[derive(Debug, Clone)]
 struct MetadataLink {
+    /// Replaces the page size with which the client lists a deleted tree.
+    detached_page_size: Option<usize>,
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
     /// The sequence number of the RPC at which to pause. The client is disconnected from the
@@ -389,6 +401,7 @@ struct MetadataLink {
 impl Default for MetadataLink {
     fn default() -> Self {
         Self {
+            detached_page_size: None,
             up: watch::Sender::new(true),
             sent: Arc::default(),
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
@@ -496,7 +509,10 @@ impl MetadataClient for InterceptedMetadata {
         Ok(proposed)
     }
 
-    async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
+    async fn query(&self, mut query: Query, consistency: Consistency) -> Result<QueryResponse> {
+        if let Query::Detached { limit, .. } = &mut query {
+            *limit = self.link.detached_page_size.unwrap_or(*limit);
+        }
         self.link.wait_until_up().await;
         self.inner.query(query, consistency).await
     }

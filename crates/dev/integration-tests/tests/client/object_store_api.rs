@@ -60,16 +60,21 @@ async fn run_integration_suite(store: &ArustioStore) {
     integration::rename_and_copy(store).await;
     integration::copy_if_not_exists(store).await;
     integration::copy_rename_nonexistent_object(store).await;
-    integration::multipart_race_condition(store, true).await;
-    integration::multipart_out_of_order(store).await;
     let missing = integration::get_nonexistent_object(store, None).await;
     assert!(matches!(missing, Err(Error::NotFound { .. })));
+}
+
+/// Runs the remaining tests of that suite, which upload many large parts.
+async fn run_multipart_suite(store: &ArustioStore) {
+    integration::multipart_race_condition(store, true).await;
+    integration::multipart_out_of_order(store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn integration_suite_passes_on_an_s3_mount() {
     let (cluster, _fs, store) = start().await;
     Box::pin(run_integration_suite(&store)).await;
+    Box::pin(run_multipart_suite(&store)).await;
     let keys = cluster.keys();
     assert!(
         !keys.iter().any(|key| key.contains(".arustio-upload-")),
@@ -86,6 +91,9 @@ async fn integration_suite_passes_under_a_missing_directory_of_a_local_mount() {
     fs.mount(MountRequest::new(p("/local"), uri)).await.unwrap();
     let store = ArustioStore::new(fs, "/local/tables").unwrap();
     Box::pin(run_integration_suite(&store)).await;
+    if test_size(false, true) {
+        Box::pin(run_multipart_suite(&store)).await;
+    }
 }
 
 #[tokio::test]

@@ -571,7 +571,13 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
 
 #[tokio::test]
 async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
-    for profile in Profile::ALL {
+    let sample = [
+        Profile::Aws,
+        Profile::MinioKms,
+        Profile::Gcs,
+        Profile::NoPreconditions,
+    ];
+    for &profile in test_size(&sample[..], &Profile::ALL[..]) {
         let (cluster, fs) = mounted_as(profile).await;
         let bytes = "0123456789abcdef".repeat(test_size(9 << 16, 1 << 20));
         fs.write_new("/data/a", &bytes).await.unwrap();

@@ -6,9 +6,10 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, TestCluster, eventually, p};
 
-use crate::client::clients::{FileSystemExt as _, assert_fails};
+use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_delete_pages};
 use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
 /// Renames `from` to `to`, and leaves the move of the objects pending.
@@ -92,9 +93,11 @@ async fn u11_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
 
 #[tokio::test]
 async fn u11_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
-    // The larger tree is deleted in several batches.
-    for extra_files in [0, 4100] {
-        let (cluster, fs) = cluster_with_tree(extra_files).await;
+    // The larger tree is deleted in two batches of up to four pages.
+    let page = test_size(20, 1000);
+    for extra_files in [0, 4 * page + 50] {
+        let (cluster, _) = cluster_with_tree(extra_files).await;
+        let fs = client_with_delete_pages(&cluster, page).await;
         deny_deletes(&cluster);
         assert_fails(fs.rm_r("/data/d").await, ErrorKind::PermissionDenied);
         assert_owned_by_ann(&fs, &TREE).await;
