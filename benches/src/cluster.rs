@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use arustio_chaos::sandbox::{self, KeepLogs};
 use clap::{Args, ValueEnum};
-use rustix::process::{Resource, getrlimit, setrlimit};
 use tokio::time::timeout;
 
 use self::fleet::Setup;
@@ -95,9 +94,7 @@ pub(crate) async fn run(
 /// finish or missed a byte count.
 async fn run_scenarios(bin_dir: &Path, dir: &Path, options: &Options) -> Result<()> {
     // This process needs two descriptors for each client. The servers inherit the limit.
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit)?;
+    arustio_testkit::processes::raise_open_file_limit()?;
     let scenarios = match options.scenarios.as_slice() {
         [] => Scenario::value_variants(),
         selected => selected,

@@ -16,7 +16,6 @@ use arustio_client::{Builder, Client, ClientConfig};
 use arustio_testkit::cluster::{ClusterShape, LocalCluster, add_user};
 use arustio_testkit::processes::{self, ArustioCommand, StoreLink};
 use load::{LARGE_FILE, SMALL_FILE, Target};
-use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep};
@@ -41,9 +40,7 @@ pub(crate) async fn measure(
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
     selection.check(&load::PARTS)?;
-    let mut descriptors = getrlimit(Resource::Nofile);
-    descriptors.current = descriptors.maximum;
-    setrlimit(Resource::Nofile, descriptors)?;
+    processes::raise_open_file_limit()?;
     let duration = Duration::from_secs_f64(options.seconds * DURATION_FACTOR);
     let mut lines = Vec::new();
     for part in load::PARTS {

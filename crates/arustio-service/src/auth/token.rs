@@ -394,6 +394,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let directory = home.path().join("arustio");
         fs::create_dir(&directory).unwrap();
+        fs::set_permissions(&directory, Permissions::from_mode(0o700)).unwrap();
         // Only root can choose an arbitrary group.
         let group = if rustix::process::geteuid().is_root() {
             4242

@@ -6,7 +6,7 @@
 
 mod requests;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use object_store::aws::AmazonS3;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
@@ -31,6 +32,11 @@ use crate::wait::retry_for;
 pub const ACCESS_KEY: &str = "minioadmin";
 /// The secret access key that belongs to [`ACCESS_KEY`].
 pub const SECRET_KEY: &str = "minioadmin";
+/// The range from which loopback ports are chosen. It is below the kernel's ephemeral range, so an
+/// outgoing connection cannot take a node's port while the node is down.
+const LOOPBACK_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
+/// Maximum number of random ports to try when searching for a free one.
+const MAX_PORT_ATTEMPTS: usize = 1000;
 
 /// The S3 server implementation to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -314,8 +320,22 @@ pub fn bucket(endpoint: &str, bucket: &str) -> Result<AmazonS3> {
 
 /// Returns a loopback port that was free a moment ago, for programs that do not accept port 0.
 pub fn free_port() -> Result<u16> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    Ok(listener.local_addr()?.port())
+    Ok(reserve_port()?.local_addr()?.port())
+}
+
+/// Returns a listener on a free loopback port, which holds that port until it is dropped.
+pub(crate) fn reserve_port() -> Result<TcpListener> {
+    let attempts = (0..MAX_PORT_ATTEMPTS).map(|_| rand::random_range(LOOPBACK_PORT_RANGE));
+    let mut attempts =
+        attempts.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
+    attempts.next().context("cannot find a free port")
+}
+
+/// Raises this process's soft limit on open files to its hard limit, as `arustio-server` does.
+pub fn raise_open_file_limit() -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).context("cannot raise the limit on open files")
 }
 
 /// Returns the path of the program `name` in `PATH`, if it is there.

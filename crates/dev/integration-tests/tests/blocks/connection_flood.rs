@@ -10,7 +10,7 @@ use arustio_testkit::size::test_size;
 use arustio_testkit::wait::eventually;
 use arustio_transport::net;
 use futures::stream::{self, StreamExt as _};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -42,13 +42,7 @@ static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
 /// Returns the number of connections that this process can open while leaving enough descriptors
 /// for its other tests.
 fn flood_size() -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
-    // If the limit cannot be raised, the flood is sized to the current limit.
-    let _ = setrlimit(Resource::Nofile, raised);
+    arustio_testkit::processes::raise_open_file_limit().unwrap();
     let max_descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let max_descriptors = usize::try_from(max_descriptors).unwrap_or(usize::MAX);
     test_size(QUICK_FLOOD_CONNECTIONS, FLOOD_CONNECTIONS)

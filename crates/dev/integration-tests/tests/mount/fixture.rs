@@ -26,7 +26,7 @@ use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tokio::runtime::Runtime;
 
 use crate::cli_env::CommandOutput;
@@ -123,9 +123,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn start() -> Self {
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        let current = maximum;
-        setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
+        arustio_testkit::processes::raise_open_file_limit().unwrap();
         rustix::process::umask(0o022.into());
 
         let temp = tempfile::tempdir().unwrap();

@@ -12,7 +12,6 @@ use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, eventually, p, wit
 use arustio_types::access::Access;
 use arustio_types::cluster::NodeChange;
 use futures::future::join_all;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
@@ -259,9 +258,6 @@ async fn an_evicted_client_finishes_its_requests_and_is_then_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_slow_clients_do_not_lock_out_others() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let current = maximum;
-    setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
     let clients = test_size(200, 1_000);
     let fixture = Fixture::start_with(|config| config.s3.connections = clients + 100).await;
     let server = &fixture.cluster.servers[0];

@@ -23,11 +23,6 @@ const KEY_BYTES: usize = 32;
 const PORTS_PER_NODE: usize = 4;
 /// The gRPC, HTTP, frame and S3 ports of a node that runs in its own network namespace.
 const NAMESPACE_PORTS: [u16; PORTS_PER_NODE] = [7411, 7413, 7412, 7414];
-/// The range from which loopback ports are chosen. It is below the kernel's ephemeral range, so an
-/// outgoing connection cannot take a node's port while the node is down.
-const LOOPBACK_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
-/// Maximum number of random ports to try when searching for a free one.
-const MAX_PORT_ATTEMPTS: usize = 1000;
 /// Maximum number of nodes in a local cluster.
 const MAX_NODES: usize = 64;
 
@@ -496,14 +491,9 @@ fn write_secret(path: &Path, line: &str) -> Result<()> {
 }
 
 fn free_ports(count: usize) -> Result<Vec<TcpListener>> {
-    (0..count).map(|_| free_port()).collect()
-}
-
-fn free_port() -> Result<TcpListener> {
-    let attempts = (0..MAX_PORT_ATTEMPTS).map(|_| rand::random_range(LOOPBACK_PORT_RANGE));
-    let mut attempts =
-        attempts.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-    attempts.next().context("cannot find a free port")
+    (0..count)
+        .map(|_| crate::processes::reserve_port())
+        .collect()
 }
 
 #[cfg(test)]

@@ -36,6 +36,8 @@ impl TestServer {
             let log = tracing_subscriber::registry().with(lines.with_filter(filter));
             let _ = log.try_init();
         }
+        // The servers of all concurrent tests share this process.
+        crate::processes::raise_open_file_limit().unwrap();
         let data_dir = tempfile::tempdir().unwrap();
         let mut config = ServerConfig::ephemeral(data_dir.path());
         config.recovery.enabled = false;
