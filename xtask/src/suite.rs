@@ -67,8 +67,12 @@ enum Suite {
 }
 
 impl Test {
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(mut self) -> Result<()> {
         let start = Instant::now();
+        // clap removes a leading separator, which cargo needs.
+        if std::env::args_os().nth(2).is_some_and(|arg| arg == "--") {
+            self.args.insert(0, "--".to_owned());
+        }
         match self.suite {
             None if self.args.is_empty() => return run_all(start),
             None => return run_and_summarize(rust_tests(&self.args)?),
@@ -160,7 +164,7 @@ pub(crate) fn regenerate_reference() -> Result<()> {
 /// already set. Many tests wait for other threads and processes, so one thread per core leaves the
 /// machine partly idle.
 fn threads() -> BuildEnv {
-    const PER_CORE: usize = 4;
+    const PER_CORE: usize = 3;
     const VAR: &str = "RUST_TEST_THREADS";
     if std::env::var_os(VAR).is_some() {
         return BuildEnv::new();

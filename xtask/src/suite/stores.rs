@@ -43,7 +43,7 @@ impl Stores {
             stores = stores.args(["--skip", FULL_TESTS]);
         }
         let hub = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| DEFAULT_HUB.to_owned());
-        let skips_hub = is_unreachable(&hub);
+        let skips_hub = self.filter.as_deref() != Some(FULL_TESTS) && is_unreachable(&hub);
         let skipped = if skips_hub { "--skip hub::" } else { "" };
         stores.words(skipped).print_and_run()?;
         if self.filter.is_none() {

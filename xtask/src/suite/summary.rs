@@ -15,6 +15,7 @@ pub(super) struct Summary {
     passed: u64,
     failed: u64,
     skipped: u64,
+    filtered_out: u64,
     /// One line for each test or command that has failed.
     failures: Vec<String>,
 }
@@ -44,6 +45,10 @@ impl Summary {
             "the tests did not pass; their output is above\n  {}\n{totals}",
             self.failures.join("\n  ")
         );
+        ensure!(
+            self.passed + self.skipped > 0 || self.filtered_out == 0,
+            "no test matches the filter; `cargo xtask test -- --list` prints their names"
+        );
         println!("{totals}");
         Ok(())
     }
@@ -62,6 +67,7 @@ impl Summary {
         self.passed += count(" passed;").unwrap_or(0);
         self.failed += count(" failed;").unwrap_or(0);
         self.skipped += count(" ignored;").unwrap_or(0);
+        self.filtered_out += count(" filtered out").unwrap_or(0);
     }
 }
 
@@ -71,6 +77,7 @@ impl Sum for Summary {
             passed: total.passed + summary.passed,
             failed: total.failed + summary.failed,
             skipped: total.skipped + summary.skipped,
+            filtered_out: total.filtered_out + summary.filtered_out,
             failures: [total.failures, summary.failures].concat(),
         })
     }
@@ -101,6 +108,13 @@ mod tests {
         let summary = Summary::collect(&input[..], &mut output).unwrap();
         assert_eq!(summary.to_string(), "13 passed, 2 failed, 4 skipped");
         assert_eq!(output, input);
+    }
+
+    #[test]
+    fn a_filter_that_matches_nothing_fails() {
+        let input = b"test result: ok. 0 passed; 0 failed; 0 ignored; 0 measured; 5 filtered out;";
+        let summary = Summary::collect(&input[..], io::sink()).unwrap();
+        summary.report(Duration::ZERO).unwrap_err();
     }
 
     #[test]
