@@ -141,6 +141,7 @@ fn is_supported_apt_version(candidate: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{files, workspace};
 
     #[test]
     fn only_supported_apt_versions_are_accepted() {
@@ -157,6 +158,28 @@ mod tests {
         let header = "#pragma once\n#define ROCKSDB_MAJOR 7\n#define ROCKSDB_MINOR 8\n#define ROCKSDB_PATCH 3\n";
         assert_eq!(header_version(header), Some((7, 8)));
         assert_eq!(header_version("#pragma once"), None);
+    }
+
+    #[test]
+    fn a_release_build_does_not_link_the_system_library_by_default() {
+        let root = workspace::root().unwrap();
+        let dir = std::env::temp_dir().join(format!("arustio-build-{}", std::process::id()));
+        let script = files::empty_dir(dir.clone()).unwrap().join("script");
+        let source = root.join("crates/arustio-server/build.rs");
+        let rustc = Cmd::new("rustc").words("--edition 2024 -o").arg(&script);
+        rustc.arg(source).run().unwrap();
+        let is_rejected = |profile: &str, compile: &str| {
+            let run = Cmd::new(&script)
+                .env("OUT_DIR", &format!("/target/{profile}/build/server/out"))
+                .env("CARGO_FEATURE_ROCKSDB", "1")
+                .env("ROCKSDB_LIB_DIR", "/checkout/xtask/rocksdb")
+                .env(COMPILE_VAR, compile);
+            run.read().unwrap().contains("cargo::error")
+        };
+        assert!(is_rejected("release", ""));
+        assert!(!is_rejected("release", "1"));
+        assert!(!is_rejected("optimized", ""));
+        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
