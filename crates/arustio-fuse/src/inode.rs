@@ -3,7 +3,7 @@
 //! An inode stands for one directory, or for one file id: a sequence of versions that differ only by
 //! appends. The kernel's page cache therefore stays valid. A file that another host rewrote has a new id
 //! and becomes a new inode, while open handles keep the old one. Only writes through this mount, which
-//! pass through the kernel, give an existing inode other contents (ADR 0042).
+//! pass through the kernel, and locks give an existing inode other contents (ADR 0042, ADR 0110).
 //!
 //! Lock order: the table, then `state`, then `io`, then the record of a staging file.
 
@@ -172,7 +172,8 @@ impl CachedEntry {
 pub(crate) struct IoState {
     pub(crate) handles: u32,
     pub(crate) writers: u32,
-    /// Counts the times that another host's appends were added to the open file.
+    /// Counts the times that another host's appends were added to the open file, or that a lock
+    /// moved it to another host's version.
     pub(crate) remote_appends: u64,
     /// The access that the kernel has granted to the file's open handles. The grants of closed
     /// writers stay in the list until the file is idle.
@@ -210,8 +211,9 @@ pub(crate) struct IoState {
     /// The lease under which this mount has locked the file. If it expires, the local changes are
     /// never published.
     pub(crate) lock_lease: Option<LockLease>,
-    /// Whether a lock request has found that this is no longer the file's current version.
-    pub(crate) is_superseded: bool,
+    /// The lease of a lock on any file that was closed while this file was unpublished, if that lease
+    /// may have expired by then.
+    pub(crate) closed_lock_lease: Option<LockLease>,
     /// Whether a lock request has found that another host has deleted the file.
     pub(crate) is_deleted: bool,
     /// Set if `link` has copied the file while it had writers, until the last one closes it.
@@ -348,6 +350,7 @@ impl Inode {
             staging.record().state.orphan();
         }
         io.staging = Some(Arc::clone(&staging));
+        io.closed_lock_lease = None;
         Ok((staging, true))
     }
 
@@ -367,11 +370,6 @@ impl Inode {
     pub(crate) fn is_lock_in_doubt(&self) -> bool {
         let io = self.io();
         io.lock_lease.as_ref().is_some_and(LockLease::is_in_doubt)
-    }
-
-    /// Fails with `ESTALE` if this version was locked after another host had replaced it (M8).
-    pub(crate) fn check_not_superseded(&self) -> Result<(), Errno> {
-        (!self.io().is_superseded).then_some(()).ok_or(Errno::STALE)
     }
 
     /// Fails with `ESTALE` if the file was written after `link` and has been unlinked. The writer

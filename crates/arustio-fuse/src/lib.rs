@@ -366,6 +366,7 @@ fn compose(
         failures: Arc::default(),
         dir: Arc::clone(&dir),
         entropy: Entropy::from_os(),
+        fence: publish::fence::Fence::new(&namespace, &inodes),
         tasks: tasks.clone(),
         streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
         is_exiting: false.into(),

@@ -7,6 +7,7 @@
 //! Lock order: the name, then the staging file's `upload`, then the upload gate.
 
 mod conflict;
+pub(crate) mod fence;
 mod upload;
 
 use std::sync::Arc;
@@ -66,6 +67,7 @@ pub(crate) struct Publisher {
     pub(crate) failures: Arc<Failures>,
     pub(crate) dir: Arc<CacheDir>,
     pub(crate) entropy: Entropy,
+    pub(crate) fence: Arc<fence::Fence>,
     pub(crate) tasks: Tasks,
     /// One permit for each file that may be streamed before it is closed.
     pub(crate) streams: Arc<Semaphore>,
@@ -342,9 +344,9 @@ impl Publisher {
         staging: &Arc<Staging>,
         mut streamed: Option<Upload>,
     ) -> Result<FileStatus, FsError> {
-        if inode.has_lost_lock() {
+        if let Err(error) = self.fence.check_publish(inode, staging).await {
             upload::abort(streamed).await;
-            return Err(conflict::lock_lost());
+            return Err(error);
         }
         let is_outdated = {
             let record = staging.record();

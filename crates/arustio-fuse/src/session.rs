@@ -144,19 +144,14 @@ impl Filesystem for Session {
         &self,
         request: &Request,
         inode: INodeNo,
-        handle: Option<HandleNo>,
+        _handle: Option<HandleNo>,
         reply: ReplyAttr,
     ) {
         let call = Call::new(request, inode).with_kind(CallKind::Query);
         let files = Arc::clone(&self.files);
         let inode = self.inode(inode);
-        let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
         self.reply_attr(call, reply, async move {
             let inode = inode?;
-            // A read at the end of the file sends only this request. That of `fstat` has no handle.
-            if handle.is_some_and(|handle| handle.grant.reads) {
-                inode.check_not_superseded()?;
-            }
             files.refresh(&inode).await.map(|()| inode)
         });
     }

@@ -129,6 +129,7 @@ impl From<&LockState> for wire::LockState {
         Self {
             own: encode_mode(state.own),
             held: encode_mode(state.held),
+            holder: state.holder.as_deref().map(Into::into),
             expires_in_millis: whole_millis(state.expires_in),
             is_wanted: state.is_wanted,
             is_reserved: state.is_reserved,
@@ -142,6 +143,11 @@ impl TryFrom<wire::LockState> for LockState {
         Ok(Self {
             own: decode_mode(state.own)?,
             held: decode_mode(state.held)?,
+            holder: state
+                .holder
+                .map(HeldLock::try_from)
+                .transpose()?
+                .map(Box::new),
             expires_in: Duration::from_millis(state.expires_in_millis),
             is_wanted: state.is_wanted,
             is_reserved: state.is_reserved,

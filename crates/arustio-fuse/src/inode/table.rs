@@ -296,15 +296,54 @@ impl InodeTable {
         let attributes = Attributes::of(&status, &self.owners);
         let mut index = self.index.lock();
         index.remove_id(inode);
-        let id = status.id;
         let mut state = inode.state.lock();
         state.update(status, attributes, Observed::now());
-        let detached = state.detached;
         drop(state);
         let mut io = inode.io();
         (io.was_read, io.base_permissions) = (false, None);
-        io.is_superseded = false;
+        io.closed_lock_lease = None;
         drop(io);
+        self.make_current(&mut index, inode, entry);
+    }
+
+    /// Gives an open file the contents of `status`, its newer version at `entry`. Returns `false` if it
+    /// has local changes, uses passthrough, or is open for a user who may not open that version. The
+    /// caller must invalidate the kernel's pages.
+    pub(crate) fn switch_version(
+        &self,
+        inode: &Arc<Inode>,
+        entry: &Entry,
+        status: FileStatus,
+        observed: Observed,
+    ) -> bool {
+        let attributes = Attributes::of(&status, &self.owners);
+        let permissions = attributes.permissions;
+        let mut index = self.index.lock();
+        index.remove_id(inode);
+        let mut state = inode.state.lock();
+        let mut io = inode.io();
+        let can_switch = inode.kind == attributes.kind
+            && io.backing.is_none()
+            && io.grants.iter().all(|it| it.is_allowed_by(permissions))
+            && io.staging.as_ref().is_none_or(|it| it.try_retire());
+        if !can_switch {
+            return false;
+        }
+        io.staging = None;
+        io.reader = None;
+        io.cached = None;
+        io.was_read = false;
+        io.page_cache_bytes = 0;
+        // Handles without the lock have not seen these contents, so they must not edit them.
+        io.remote_appends += 1;
+        state.update(Arc::new(status), attributes, observed);
+        drop((io, state));
+        self.make_current(&mut index, inode, entry);
+        true
+    }
+
+    /// Makes lookups of `entry` return `inode`, unless another inode there has local changes.
+    fn make_current(&self, index: &mut Index, inode: &Arc<Inode>, entry: &Entry) {
         let current = index.by_name.get(entry).cloned();
         if let Some(other) = current.filter(|current| !Arc::ptr_eq(current, inode)) {
             if other.is_unpublished() {
@@ -313,8 +352,8 @@ impl InodeTable {
             index.by_name.remove(entry);
             self.invalidate_entry(&other);
         }
-        if !detached {
-            index.by_id.insert(id, Arc::clone(inode));
+        if !inode.is_detached() {
+            index.by_id.insert(inode.id(), Arc::clone(inode));
             index.link(entry, inode);
         }
     }

@@ -470,7 +470,7 @@ impl Entries {
             }));
             let _source_paused = self.publisher.pause_uploads(&old).await?;
             let _target_paused = self.publisher.pause_uploads(&new).await?;
-            let request = |guards| {
+            let send = |guards, replace| {
                 let options = RenameOptions::new()
                     .replace(replace)
                     .guards(guards)
@@ -478,6 +478,9 @@ impl Entries {
                     .objects(ObjectsMove::ByClient);
                 self.namespace.fs.rename_with(&old, &new, options)
             };
+            let fence = &self.publisher.fence;
+            let request =
+                |guards| fence.rename(replace, directory.is_none(), move |it| send(guards, it));
             if replace {
                 self.namespace
                     .unless_read_is_stale(to, Destruction::RenameOver, &new, guards, request)

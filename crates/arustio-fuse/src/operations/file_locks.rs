@@ -8,24 +8,29 @@
 
 mod cluster;
 mod file;
+mod long_wait;
 mod ranges;
+mod version;
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 
 use arustio_types::meta::LockMode;
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::errno::{self, Result};
 use crate::handles::FileHandle;
 use crate::inode::Inode;
+use crate::publish::fence::Fence;
 use crate::retry::is_transient;
 use crate::tasks::check_not_abandoned;
 use crate::writes::Writes;
 use cluster::{Acquired, ClusterLocks, OUTAGE_BACKOFF};
 use file::{Attempt, Key, LockedFile};
+use long_wait::LONG_WAIT;
 pub(crate) use ranges::{Holder, Lock, Span};
 
 /// The longest cycle of waiting processes that is detected, as in Linux.
@@ -42,6 +47,7 @@ pub(crate) enum OnConflict {
 #[derive(Debug)]
 pub(crate) struct FileLocks {
     cluster: Arc<ClusterLocks>,
+    fence: Arc<Fence>,
     table: Mutex<Table>,
     /// The `fcntl` requests that wait for another process on this mount.
     waiting: Mutex<HashMap<Holder, (Arc<LockedFile>, Lock)>>,
@@ -72,6 +78,7 @@ impl Drop for RequestGuard<'_> {
 impl FileLocks {
     pub(crate) fn new(writes: Arc<Writes>, is_read_only: bool) -> Self {
         Self {
+            fence: Arc::clone(&writes.publisher.fence),
             cluster: Arc::new(ClusterLocks::new(writes, is_read_only)),
             table: Mutex::default(),
             waiting: Mutex::default(),
@@ -85,10 +92,30 @@ impl FileLocks {
         lock: Lock,
         on_conflict: OnConflict,
     ) -> Result<()> {
+        self.cluster.create_if_new(&handle.inode).await?;
+        let started = Instant::now();
+        let file = &self.file_of(&handle.inode);
+        let mut request = pin!(self.lock_file(file, handle, lock, on_conflict));
+        loop {
+            let result = timeout(LONG_WAIT, &mut request).await.ok();
+            if matches!(result, None | Some(Err(Errno::AGAIN))) {
+                self.cluster.report_wait(file, &handle.inode, lock, started);
+            }
+            if let Some(result) = result {
+                return result;
+            }
+        }
+    }
+
+    async fn lock_file(
+        &self,
+        file: &Arc<LockedFile>,
+        handle: &Arc<FileHandle>,
+        lock: Lock,
+        on_conflict: OnConflict,
+    ) -> Result<()> {
         let started = Instant::now();
         let waits = on_conflict == OnConflict::Wait;
-        self.cluster.create_if_new(&handle.inode).await?;
-        let file = &self.file_of(&handle.inode);
         let _request = RequestGuard {
             locks: self,
             file,
@@ -116,7 +143,7 @@ impl FileLocks {
                 let _try_again = timeout_at(deadline, changed).await;
                 continue;
             }
-            let attempt = file.try_lock(handle, lock, acquired.is_some())?;
+            let attempt = file.try_lock(handle, lock, acquired.is_some(), &self.fence)?;
             drop(acquired.take());
             match attempt {
                 Attempt::Granted => return Ok(()),
@@ -206,6 +233,7 @@ impl FileLocks {
     /// Drops the locks that were acquired through the handle `number`, which has no descriptors left.
     pub(crate) fn release(&self, inode: &Inode, number: u64) {
         for file in self.files_of(inode) {
+            self.cluster.check_lease(&file);
             file.release_handle(number);
             self.cluster.start_release(&file);
         }

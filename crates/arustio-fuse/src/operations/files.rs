@@ -468,7 +468,6 @@ impl Files {
         length: u64,
         for_page_cache: bool,
     ) -> Result<Vec<Bytes>> {
-        inode.check_not_superseded()?;
         let range = offset..offset.saturating_add(length);
         loop {
             let staging = inode.staging();

@@ -122,12 +122,6 @@ pub(super) fn changed_elsewhere() -> FsError {
     FsError::new(ErrorKind::Conflict, message)
 }
 
-pub(super) fn lock_lost() -> FsError {
-    let message = "this mount's lease expired while the file was locked, so another host may have \
-                   changed it; open and lock it again";
-    FsError::new(ErrorKind::Internal, message)
-}
-
 pub(super) fn append_in_doubt() -> FsError {
     let message = "the outcome of an earlier attempt is unknown, so appending again could duplicate \
                    the data; check the file's contents";

@@ -14,7 +14,7 @@ use futures::TryStreamExt as _;
 use tokio::time::Instant;
 
 use super::Publisher;
-use super::conflict::{append_in_doubt, is_conflict, lock_lost};
+use super::conflict::{append_in_doubt, is_conflict};
 use crate::contents::is_gone;
 use crate::errno::disk_error;
 use crate::inode::{Entry, Inode};
@@ -242,10 +242,10 @@ impl Publisher {
             abort(Some(upload)).await;
             return Err(error);
         }
-        // The upload may have started under a later session than that of the lock.
-        if inode.has_lost_lock() {
+        // A lock may have been lost during the upload, or a conflict may have changed the base version.
+        if let Err(error) = self.fence.check_publish(inode, staging).await {
             abort(Some(upload)).await;
-            return Err(lock_lost());
+            return Err(error);
         }
         retry.record_transfer(began.elapsed());
         let change = {

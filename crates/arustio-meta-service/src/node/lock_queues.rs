@@ -234,7 +234,7 @@ mod tests {
         }
 
         async fn poll(&self, query: LockQuery) -> LockState {
-            let read = || ready(Ok(QueryResponse::Lock(*self.state.lock())));
+            let read = || ready(Ok(QueryResponse::Lock(self.state.lock().clone())));
             match self.queues.poll(&Principal::default(), query, read).await {
                 Ok(QueryResponse::Lock(state)) => state,
                 other => panic!("{other:?}"),

@@ -92,12 +92,14 @@ pub struct LockQuery {
 }
 
 /// The locks on a file, as one session sees them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LockState {
     /// The mode in which this session holds the lock.
     pub own: Option<LockMode>,
     /// The mode in which other sessions hold the lock.
     pub held: Option<LockMode>,
+    /// The lock of one of those sessions.
+    pub holder: Option<Box<HeldLock>>,
     /// What remained of another holder's lease at the time of the last log entry.
     pub expires_in: Duration,
     /// Whether another session has tried to acquire the lock in the last few seconds.

@@ -20,9 +20,10 @@ use tokio::time::{Instant, sleep};
 
 use super::file::{Key, LockedFile};
 use super::ranges::Lock;
+use super::version;
 use crate::errno::{self, Result};
 use crate::handles::FileHandle;
-use crate::inode::{Inode, Observed};
+use crate::inode::Inode;
 use crate::namespace::Namespace;
 use crate::publish::Publisher;
 use crate::staging::Change;
@@ -94,7 +95,7 @@ impl ClusterLocks {
             .unwrap_or(Err(Errno::IO))
     }
 
-    /// Acquires the cluster lock that `lock` needs, and checks that `handle` has the current version.
+    /// Acquires the cluster lock that `lock` needs, and moves `handle` to the current version.
     /// Returns `None` if another host holds it.
     pub(super) async fn acquire(
         self: &Arc<Self>,
@@ -122,8 +123,11 @@ impl ClusterLocks {
     ) -> Result<bool, FsError> {
         let inode = &handle.inode;
         let Some(key) = self.cluster_key(file, inode) else {
-            return Ok(true);
+            return self.grant_locally(file, handle, lock).await;
         };
+        // A second inode of the file ends the retention, so that it sees the changes to the first.
+        file.state().add_inode(inode);
+        file.state().lower_usable();
         // Other hosts get their turn between two holders on this one.
         if self.release_locked(file).await.is_err() && file.state().has_surplus() {
             let message =
@@ -133,10 +137,7 @@ impl ClusterLocks {
         let before = file.state().held;
         // A request that gets no response may have been applied.
         file.state().held = before.max(Some(lock.mode));
-        let entry = inode.entry();
-        let path = entry.and_then(|entry| entry.parent.location().0.join(&entry.name).ok());
-        let path = path.or_else(|| Some(inode.version()?.path.clone()));
-        let path = path.unwrap_or_else(FsPath::root);
+        let path = path_of(inode);
         let request = || self.namespace.support.lock(key, &path, lock.mode);
         let grant = match self.namespace.retry().run(request).await {
             Ok(Some(grant)) => grant,
@@ -147,7 +148,7 @@ impl ClusterLocks {
             }
             Err(error) if is_local_only(&error) => {
                 file.state().held = before;
-                return Ok(true);
+                return self.grant_locally(file, handle, lock).await;
             }
             Err(error) => return Err(error),
         };
@@ -158,20 +159,36 @@ impl ClusterLocks {
             let inodes = Arc::clone(&self.publisher.inodes);
             let _only_fails_at_shutdown = spawn_blocking(move || inodes.expire_all()).await;
         }
-        if !file.state().has_user(lock.handle) {
+        if !file.state().is_checked(lock.handle) {
+            let current = inode.entry().and_then(|it| self.publisher.inodes.find(&it));
+            if let Some(current) = current
+                .filter(|it| Key::of(it) == file.key && (it.is_open() || it.is_unpublished()))
+            {
+                file.state().add_inode(&current);
+            }
+            self.check_version(handle, grant.id).await?;
             self.confirm_truncation(handle).await?;
-            self.check_version(inode, key, grant.id).await?;
-            // That check may have added the previous holder's appends.
+            // The file may now have the previous holder's data.
             let is_pending = handle.mode == Some(WriteMode::Replace)
                 && std::mem::take(&mut inode.io().has_pending_truncation);
             if is_pending && inode.attributes().size > 0 {
                 self.truncate(inode).await?;
             }
-            let current = inode.entry().and_then(|it| self.publisher.inodes.find(&it));
-            if let Some(current) = current.filter(|it| Key::of(it) == file.key) {
-                file.state().add_inode(&current);
-            }
             handle.accept_remote_appends();
+        }
+        Ok(true)
+    }
+
+    /// Prepares a lock that applies only within this mount. Under `names.ttl`, it sends no request.
+    async fn grant_locally(
+        &self,
+        file: &LockedFile,
+        handle: &FileHandle,
+        lock: Lock,
+    ) -> Result<bool, FsError> {
+        let is_checked = file.state().is_checked(lock.handle);
+        if !is_checked && handle.inode.settings().names_ttl.is_zero() {
+            version::show_current(&self.publisher, handle).await?;
         }
         Ok(true)
     }
@@ -188,8 +205,7 @@ impl ClusterLocks {
                 self.truncate(inode).await?;
             }
         } else if staging.record().state.is_tentative_truncation() {
-            let published = self.publisher.publish(inode, Scope::All).await;
-            published.map_err(|errno| errno::disk_error(errno.into()))?;
+            version::publish_earlier_changes(&self.publisher, inode).await?;
         }
         Ok(())
     }
@@ -203,57 +219,60 @@ impl ClusterLocks {
         Ok(())
     }
 
-    /// Adds other hosts' appends to `inode`, or makes its reads fail if it is outdated. `current` is
-    /// the id that the file had when the lock was granted, if it existed.
+    /// Makes `handle` show the current version. `current` is the id that the file had when the lock
+    /// was granted, if it existed.
     async fn check_version(
         &self,
-        inode: &Arc<Inode>,
-        key: LockKey,
+        handle: &FileHandle,
         current: Option<FileId>,
     ) -> Result<(), FsError> {
-        let inodes = &self.publisher.inodes;
-        let name = inode.lock_shared(&self.publisher.locks).await;
-        let Some(entry) = inode.entry() else {
-            return Ok(());
-        };
-        let observed = Observed::now();
-        let status = match self.namespace.stat(&entry, false).await {
-            Err(error) if error.kind() == ErrorKind::Moved => None,
-            status => status?,
-        };
-        let status = status.filter(|status| LockKey::of(status) == Some(key));
-        let is_deleted = status.is_none() && current.is_none();
-        let is_current = match status {
-            Some(status) => {
-                let size = inode.version().map(|version| version.size);
-                let is_same = status.id == inode.id() && size == Some(status.size);
-                inodes.refresh(inode, status, observed) || is_same
-            }
-            None => current == Some(inode.id()),
-        };
-        // Contents that replace the file do not depend on its stored version.
-        let is_replacing = inode.staging().is_some_and(|staging| {
-            let state = &staging.record().state;
-            state.is_unpublished() && state.mode() == WriteMode::Replace
-        });
-        let is_superseded = !is_current && !is_replacing;
-        {
-            let mut io = inode.io();
-            io.is_deleted = is_deleted;
-            io.is_superseded = is_superseded;
-        }
-        if is_superseded || is_deleted {
-            inodes.detach(inode);
-        }
-        drop(name);
-        self.publisher.kernel.invalidate_attributes(inode.number);
-        if is_superseded {
-            let kernel = Arc::clone(&self.publisher.kernel);
-            let number = inode.number;
-            let _only_fails_at_shutdown =
-                spawn_blocking(move || kernel.invalidate_pages(number, 0)).await;
+        let inode = &handle.inode;
+        let has_name = version::show_current(&self.publisher, handle).await?;
+        inode.io().is_deleted = !has_name && current.is_none();
+        match current {
+            _ if has_name => {}
+            None => self.publisher.inodes.detach(inode),
+            Some(id) if id == inode.id() || version::is_replacing(inode) => {}
+            Some(_) => return Err(version::reject_outdated(&self.publisher, inode)),
         }
         Ok(())
+    }
+
+    /// Records that `lock`, which was requested at `started`, is not available. Logs its path and
+    /// holder if the wait is long.
+    pub(super) fn report_wait(
+        &self,
+        file: &LockedFile,
+        inode: &Inode,
+        lock: Lock,
+        started: Instant,
+    ) {
+        let Some(waited) = file.state().wait.record(started, Instant::now()) else {
+            return;
+        };
+        let path = path_of(inode);
+        let log = move |holder: &str| {
+            let seconds = waited.as_secs();
+            tracing::warn!(
+                "waiting for the lock on {path} for {seconds} s; it is held by {holder}"
+            );
+        };
+        let local = file.state().ranges.conflict(&lock);
+        if let Some(held) = local {
+            log(&format!("{} on this mount", process_name(held.pid)));
+        } else if let Key::Stored(key) = file.key {
+            let support = Arc::clone(&self.namespace.support);
+            self.publisher.tasks.spawn_cancellable(async move {
+                match support.test_lock(key).await.map(|state| state.holder) {
+                    Ok(Some(held)) => log(&format!(
+                        "host {:?} (user {:?}, session {})",
+                        held.request.host, held.user, held.session
+                    )),
+                    Ok(None) => log("no other host at the moment"),
+                    Err(error) => log(&format!("an unknown host: {error}")),
+                }
+            });
+        }
     }
 
     /// Returns the key of the file's cluster lock, or `None` if its locks are local.
@@ -354,6 +373,9 @@ impl ClusterLocks {
                 self.publisher.publish_closed().await.map_err(postpone)?;
             }
         }
+        if mode.is_none() {
+            file.state().fence_guard = None;
+        }
         let _permit = self.background.acquire().await;
         let release = self
             .namespace
@@ -403,15 +425,15 @@ impl ClusterLocks {
             return;
         }
         state.granted_at = None;
-        let has_holders = state.fence_holders();
+        if let (Some(pid), Some(inode)) = (state.fence_holders(), state.inodes.first()) {
+            tracing::warn!(
+                "{} lost the lock on {} because this mount's lease expired; the mount replaces no \
+                 file until that lock is closed, so restart its program",
+                process_name(pid),
+                path_of(inode)
+            );
+        }
         for inode in state.inodes.drain(..) {
-            if let Some(entry) = inode.entry().filter(|_| has_holders) {
-                tracing::warn!(
-                    "lost the lock on {} because this mount's lease expired; writes through its \
-                     descriptors fail, so restart the program that held it",
-                    entry.display()
-                );
-            }
             if inode.is_unpublished() {
                 self.publisher.inodes.detach(&inode);
             } else {
@@ -442,6 +464,22 @@ impl ClusterLocks {
                 this.start_release(&file);
             });
         }
+    }
+}
+
+/// Returns the last known path of a file.
+fn path_of(inode: &Inode) -> FsPath {
+    let entry = inode.entry();
+    let path = entry.and_then(|entry| entry.parent.location().0.join(&entry.name).ok());
+    let path = path.or_else(|| Some(inode.version()?.path.clone()));
+    path.unwrap_or_else(FsPath::root)
+}
+
+/// Names a lock's process for the log. Its id is 0 if it is outside this PID namespace.
+fn process_name(pid: u32) -> String {
+    match pid {
+        0 => "a process".to_owned(),
+        _ => format!("process {pid}"),
     }
 }
 

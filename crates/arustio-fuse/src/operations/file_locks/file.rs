@@ -14,10 +14,12 @@ use rustix::io::Errno;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use tokio::time::Instant;
 
+use super::long_wait::LongWait;
 use super::ranges::{Holder, Lock, RangeLocks, Span};
 use crate::errno::Result;
 use crate::handles::FileHandle;
 use crate::inode::Inode;
+use crate::publish::fence::{Fence, FenceGuard};
 
 /// Bounds the time of a request, which checks every range of its file.
 const MAX_RANGES_PER_FILE: usize = 65_536;
@@ -71,6 +73,11 @@ pub(super) struct State {
     pub(super) held: Option<LockMode>,
     /// The lease of the cluster lock. `None` if the file has only local locks.
     pub(super) lease: Option<LockLease>,
+    /// Exists from the grant of a local lock until the changes made under it are published.
+    pub(super) fence_guard: Option<Arc<FenceGuard>>,
+    /// The open handles whose locks were lost, by number.
+    lost: HashMap<u64, Arc<FenceGuard>>,
+    pub(super) wait: LongWait,
     /// When the first local lock was granted under the lease.
     pub(super) granted_at: Option<Instant>,
     /// The inodes that were locked or written under the lease. A release publishes them first.
@@ -117,6 +124,7 @@ impl LockedFile {
         handle: &Arc<FileHandle>,
         lock: Lock,
         is_acquired: bool,
+        fence: &Arc<Fence>,
     ) -> Result<Attempt> {
         let state = &mut *self.state();
         handle.check_not_fenced()?;
@@ -131,9 +139,15 @@ impl LockedFile {
             state.usable = state.usable.max(Some(lock.mode));
             state.add_user(lock.handle, handle);
         }
-        if state.usable < Some(lock.mode) || !state.users.contains_key(&lock.handle) {
+        let is_checked =
+            is_acquired && state.has_user(lock.handle) || state.is_checked(lock.handle);
+        if state.usable < Some(lock.mode) || !is_checked {
             return Ok(Attempt::NeedsClusterLock);
         }
+        if let (Some(lease), None) = (&state.lease, &state.fence_guard) {
+            state.fence_guard = Some(Arc::new(fence.guard(lease.clone())));
+        }
+        state.wait.record_grant();
         state.has_unlocked |= state.usable > Some(lock.mode);
         state.ranges.insert(lock);
         state.has_ranges |= lock.span != Span::WHOLE_FILE;
@@ -169,6 +183,7 @@ impl LockedFile {
     pub(super) fn release_handle(&self, number: u64) {
         let mut state = self.state();
         state.ranges.remove_handle(number);
+        state.lost.remove(&number);
         if state.users.remove(&number).is_some() {
             state.has_unlocked = true;
             state.exit_deadline = None;
@@ -191,7 +206,11 @@ impl LockedFile {
 
 impl State {
     pub(super) fn is_idle(&self) -> bool {
-        self.ranges.all().is_empty() && self.usable.is_none() && self.held.is_none()
+        self.ranges.all().is_empty()
+            && self.usable.is_none()
+            && self.held.is_none()
+            && self.lost.is_empty()
+            && !self.wait.is_active(Instant::now())
     }
 
     /// Returns whether the cluster lock is due to be released or downgraded.
@@ -222,14 +241,20 @@ impl State {
         self.lower_usable();
     }
 
-    /// Returns whether the handle `number` has been checked under the current cluster lock.
-    pub(super) fn has_user(&self, number: u64) -> bool {
+    /// Returns whether the handle `number` needs no check for a newer version. Between its locks, the
+    /// file can change through another inode.
+    pub(super) fn is_checked(&self, number: u64) -> bool {
+        let has_lock = || self.ranges.all().iter().any(|lock| lock.handle == number);
+        self.has_user(number) && (self.inodes.len() <= 1 || has_lock())
+    }
+
+    fn has_user(&self, number: u64) -> bool {
         self.users.contains_key(&number)
     }
 
     /// Returns whether the cluster lock stays when the local locks no longer need it.
     fn is_retained(&self) -> bool {
-        self.has_ranges && !self.is_wanted && !self.users.is_empty()
+        self.has_ranges && !self.is_wanted && !self.users.is_empty() && self.inodes.len() <= 1
     }
 
     /// Returns the deadline for the last holder's `RELEASE`, if the cluster lock waits only for that.
@@ -241,6 +266,10 @@ impl State {
 
     /// Lowers `usable` to what the local locks need, unless the cluster lock is retained.
     pub(super) fn lower_usable(&mut self) {
+        if self.is_retained() && self.ranges.all().is_empty() {
+            // No process relies on a lock that is only retained.
+            self.fence_guard = None;
+        }
         if self.is_retained() || self.exit_deadline.is_some_and(|at| at > Instant::now()) {
             return;
         }
@@ -256,21 +285,20 @@ impl State {
         }
     }
 
-    /// Makes the handles that hold locks fail, because the lease has expired. Returns whether there
-    /// are any.
-    pub(super) fn fence_holders(&mut self) -> bool {
-        let mut has_holders = false;
-        for user in self
-            .ranges
-            .all()
-            .iter()
-            .filter_map(|lock| self.users.get(&lock.handle))
-        {
-            user.handle.fence();
-            has_holders = true;
+    /// Makes the handles that hold locks fail, because the lease has expired, and fences the mount
+    /// until they are closed. Returns the process id of one holder.
+    pub(super) fn fence_holders(&mut self) -> Option<u32> {
+        let guard = self.fence_guard.take();
+        let mut pid = None;
+        for lock in self.ranges.all() {
+            if let Some(user) = self.users.get(&lock.handle) {
+                user.handle.fence();
+                self.lost.extend(guard.clone().map(|it| (lock.handle, it)));
+                pid = Some(lock.pid);
+            }
         }
         self.end_grant();
-        has_holders
+        pid
     }
 
     fn end_grant(&mut self) {

@@ -189,6 +189,7 @@ fn state(txn: &Txn<'_>, now: u64, file: LockKey, session: SessionId) -> Read<Loc
             {
                 state.held = Some(lock.request.mode);
                 state.expires_in = left;
+                state.holder = Some(Box::new(lock));
                 return Ok(ControlFlow::Break(()));
             }
             Ok(ControlFlow::Continue(()))

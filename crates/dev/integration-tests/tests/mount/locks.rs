@@ -1,7 +1,7 @@
 //! `flock` and `fcntl` locks, within a mount and across hosts.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::mpsc;
 use std::thread;
@@ -24,8 +24,8 @@ use crate::fixture::{
     Cluster, Mount, MountOptions, append, assert_errno, eventually, open, open_log, parameter,
     read, write,
 };
-use crate::isolation::isolated;
-use crate::syscalls::{F_OFD_SETLK, F_OFD_SETLKW, close, lock_range};
+use crate::isolation::{isolated, isolated_as_root};
+use crate::syscalls::{F_OFD_SETLK, F_OFD_SETLKW, close, lock_range, truncate};
 
 type LockCall = fn(&File, FlockOperation) -> Result<(), Errno>;
 
@@ -44,6 +44,11 @@ fn locked(mount: &Mount, name: &str) -> File {
 fn assert_locked(mount: &Mount, name: &str) {
     let file = open_lock(mount, name);
     assert_eq!(flock(&file, NonBlockingLockShared), Err(Errno::AGAIN));
+}
+
+fn contents(mut file: &File) -> String {
+    file.rewind().unwrap();
+    io::read_to_string(file).unwrap()
 }
 
 /// Adds one to the number in a file, and returns the result.
@@ -184,12 +189,12 @@ fn m8_lock_survives_a_rewrite_and_a_rename() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_outdated_descriptor_fails_its_reads_once_locked() {
+fn m8_locking_an_outdated_descriptor_shows_the_current_contents() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
-        for old in ["", "old"] {
+        for old in ["", "old", "longer"] {
             write(here.path("f"), old).unwrap();
             let outdated = open_lock(&here, "f");
             assert_eq!(io::read_to_string(&outdated).unwrap(), old);
@@ -199,7 +204,9 @@ fn m8_outdated_descriptor_fails_its_reads_once_locked() {
             flock(&holder, Unlock).unwrap();
             flock(&outdated, NonBlockingLockExclusive).unwrap();
             assert_eq!(outdated.metadata().unwrap().nlink(), 1);
-            assert_errno(outdated.read_at(&mut [0], 0), Errno::STALE);
+            assert_eq!(contents(&outdated), "two");
+            let by_name = here.path("f").metadata().unwrap();
+            assert_eq!(outdated.metadata().unwrap().ino(), by_name.ino());
             assert_eq!(read(here.path("f")), "two");
         }
 
@@ -324,7 +331,7 @@ fn m8_m27_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() 
         assert_errno(close(reopened), Errno::IO);
         assert_eq!(cluster.text("reopened"), "1");
         paused.assert_staged(b"stale");
-        drop(taken);
+        drop((taken, clean, outdated));
 
         // A mount that cannot reach the server stops writing by itself.
         let file = File::create(paused.path("dirty")).unwrap();
@@ -574,7 +581,9 @@ fn m8_m27_locks_of_a_read_only_mount_are_local() {
         };
         let reader = cluster.mount_with("reader", &options);
         let [first, second] = [(); 2].map(|()| File::open(reader.path("f")).unwrap());
+        write(writer.path("f"), "new").unwrap();
         flock(&first, LockShared).unwrap();
+        assert_eq!(contents(&first), "new");
         assert_eq!(flock(&second, NonBlockingLockExclusive), Err(Errno::AGAIN));
         flock(open_lock(&writer, "f"), NonBlockingLockExclusive).unwrap();
     });
@@ -595,5 +604,206 @@ fn m22_a_handled_signal_interrupts_a_wait_for_a_lock() {
         }
         close(holder).unwrap();
         cluster.mount("third").shell("flock lock true");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn descriptors_that_stay_open_update_a_counter_under_its_own_lock() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        // Each mount has two inodes of the file.
+        let files = [
+            (&here, &other),
+            (&here, &other),
+            (&other, &here),
+            (&other, &here),
+        ]
+        .map(|(mount, writer)| {
+            write(writer.path("counter"), "0").unwrap();
+            open_lock(mount, "counter")
+        });
+        let add_one = |file: &File| {
+            let count = contents(file).parse::<u64>().unwrap() + 1;
+            file.write_all_at(count.to_string().as_bytes(), 0).unwrap();
+        };
+        for file in &files {
+            flock(file, LockExclusive).unwrap();
+            add_one(file);
+            flock(file, Unlock).unwrap();
+        }
+        for file in [0, 1, 0, 2].map(|index| &files[index]) {
+            lock_range(file, F_OFD_SETLKW, WriteLock, 0..1).unwrap();
+            add_one(file);
+            lock_range(file, F_OFD_SETLK, Unlocked, 0..1).unwrap();
+        }
+        for file in files {
+            close(file).unwrap();
+        }
+        assert_eq!(cluster.text("counter"), "8");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn shells_update_a_counter_under_its_own_lock() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        here.shell("echo 0 > n");
+        let script = "flock n sh -c 'v=$(cat n); echo $((v + 1)) > n'
+            (flock 9; read v <&9; echo $((v + 1)) > n) 9<> n
+            (flock 9; v=$(cat n); echo $((v + 1)) > n) 9>> n";
+        thread::scope(|scope| {
+            for mount in [&here, &other, &here, &other] {
+                scope.spawn(move || mount.shell(script));
+            }
+        });
+        cluster.wait_for_text("n", "12\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lock_merges_earlier_appends_and_rejects_an_earlier_edit() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("printf old > log; printf old > edited");
+        let mut log = open(here.path("log"), OFlags::RDWR | OFlags::APPEND).unwrap();
+        log.write_all(b"!").unwrap();
+        let edited = open_lock(&here, "edited");
+        edited.write_all_at(b"x", 0).unwrap();
+        other.shell("printf new > log; printf new > edited");
+        flock(&log, LockExclusive).unwrap();
+        // The timer of the log may have published the append before the rewrite.
+        assert!(contents(&log).starts_with("new"));
+        assert_eq!(contents(&log), cluster.text("log"));
+        assert_eq!(flock(&edited, LockExclusive), Err(Errno::STALE));
+        assert_eq!(contents(&locked(&here, "edited")), "new");
+        here.assert_staged(b"xld");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lock_on_a_directory_is_local() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let [first, second, remote] = [&here, &here, &other].map(|it| File::open(&it.dir).unwrap());
+        flock(&first, LockExclusive).unwrap();
+        assert_eq!(flock(&second, NonBlockingLockExclusive), Err(Errno::AGAIN));
+        flock(&remote, NonBlockingLockExclusive).unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_long_wait_is_logged_with_its_path_and_holder() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let host = here.shell("uname -n");
+        thread::scope(|scope| {
+            let _holder = locked(&here, "lock.mdb");
+            scope.spawn(|| drop(locked(&here, "lock.mdb")));
+            scope.spawn(|| fcntl_lock(open_lock(&other, "lock.mdb"), LockShared).unwrap());
+            other.assert_logged("waiting for the lock on /data/lock.mdb");
+            other.assert_logged(&format!("held by host {:?}", host.trim()));
+            here.assert_logged(&format!("held by process {}", std::process::id()));
+        });
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lost_lock_stops_its_mount_from_replacing_files_until_it_is_closed() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let other = cluster.mount("other");
+        other.shell("touch lock; for f in counter late log; do printf 1 > $f; done");
+        cluster.set_session_ttl("3s");
+        let paused = cluster.mount("paused");
+        let lock = locked(&paused, "lock");
+        paused.signal(Signal::STOP);
+        other.shell("flock lock sh -c 'printf 55 > counter'");
+        paused.signal(Signal::CONT);
+        let counter = paused.path("counter");
+        assert_errno(write(&counter, "stale"), Errno::IO);
+        paused.assert_staged(b"stale");
+        assert_errno(truncate(&counter, 1), Errno::IO);
+        paused.shell("printf 2 >> log; printf new > temporary; mv temporary new");
+        assert_errno(fs::rename(paused.path("new"), &counter), Errno::IO);
+        let stored = ["counter", "log", "new"].map(|name| cluster.text(name));
+        assert_eq!(stored, ["55", "12", "new"]);
+        paused.assert_logged("lost the lock on /data/lock");
+
+        // A process that exits can close its lock before its data.
+        let mut late = File::create(paused.path("late")).unwrap();
+        late.write_all(b"written without the lock").unwrap();
+        close(lock).unwrap();
+        eventually(|| write(&counter, "56"));
+        assert_errno(close(late), Errno::IO);
+        assert_eq!(cluster.text("late"), "1");
+        paused.assert_staged(b"written without the lock");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lock_that_is_closed_before_its_loss_is_confirmed_still_fences_its_data() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let other = cluster.mount("other");
+        other.shell("touch lock; for f in counter; do printf 1 > $f; done");
+        cluster.set_session_ttl("3s");
+        let paused = cluster.mount("paused");
+        let lock = File::open(paused.path("lock")).unwrap();
+        flock(&lock, LockExclusive).unwrap();
+        let mut counter = File::create(paused.path("counter")).unwrap();
+        counter.write_all(b"stale").unwrap();
+        paused.signal(Signal::STOP);
+        let _successor = locked(&other, "lock");
+        cluster.signal_server(Signal::STOP);
+        drop(lock);
+        paused.signal(Signal::CONT);
+        // The kernel sends this request after the lock's `RELEASE`.
+        rustix::fs::fstatfs(&counter).unwrap();
+        cluster.signal_server(Signal::CONT);
+        assert_errno(close(counter), Errno::IO);
+        assert_eq!(cluster.text("counter"), "1");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn pollers_in_containers_neither_upload_the_lock_file_nor_starve_its_holder() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let options = MountOptions {
+            pid_namespace: true,
+            ..MountOptions::default()
+        };
+        let mounts = ["here", "other"].map(|name| cluster.mount_with(name, &options));
+        mounts[0].shell("touch lock; echo 0 > n");
+        let puts = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::PutObject);
+        let puts = cluster.s3.faults().add(puts.key_prefix("lock"));
+        let script = "for i in 1 2; do
+            until (flock -n 9 || exit 1; v=$(cat n); echo $((v + 1)) > n) 9> lock; do sleep 0.1; done
+        done";
+        thread::scope(|scope| {
+            for mount in mounts.iter().chain(&mounts) {
+                scope.spawn(move || mount.shell(script));
+            }
+        });
+        assert_eq!(cluster.text("n"), "8\n");
+        assert_eq!(cluster.s3.faults().hits(puts), 0);
     });
 }
