@@ -103,12 +103,13 @@ impl Permissions {
         self.mode != mode_without_privileges(self.mode)
     }
 
-    /// Returns the attributes to store for a new inode.
+    /// Returns the attributes to store for a new inode. The default owner has an empty name, because
+    /// an omitted one could become that of the mounting user or of a replaced file.
     pub(crate) fn to_change(self, owners: &Owners) -> AttributeChange {
         AttributeChange {
             mode: Some(self.mode),
-            owner: owners.user(self.uid),
-            group: owners.group(self.gid),
+            owner: Some(owners.user(self.uid).unwrap_or_default()),
+            group: Some(owners.group(self.gid).unwrap_or_default()),
             modified: None,
         }
     }

@@ -190,8 +190,8 @@ impl FileCopy<'_> {
             create.attributes.mode = Some(source.mode);
         }
         if options.keep_owner {
-            create.attributes.owner = Some(source.owner.clone()).filter(|name| !name.is_empty());
-            create.attributes.group = Some(source.group.clone()).filter(|name| !name.is_empty());
+            create.attributes.owner = Some(source.owner.clone());
+            create.attributes.group = Some(source.group.clone());
         }
         create.attributes.modified = options.keep_modified.then_some(source.modified);
         create

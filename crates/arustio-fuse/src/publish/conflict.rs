@@ -93,11 +93,6 @@ pub(super) fn resolve(
         }
         WriteMode::Replace if is_regular && may_access && state.local_from() == 0 => {
             keep_own_permissions(&mut record, newest.as_deref());
-            if record.base.is_none() {
-                // A new file of the default owner has no stored owner, and must not inherit one.
-                record.pending.owner.get_or_insert_default();
-                record.pending.group.get_or_insert_default();
-            }
             record
                 .state
                 .base_replaced(newest.as_ref().map_or(0, |n| n.size));

@@ -151,7 +151,7 @@ impl Namespace {
     }
 
     /// Returns the groups of a JWT that its requests and log entries carry. A list that is longer than a
-    /// stored user's is reduced to its first group, which owns new files, and those with a grant.
+    /// stored user's is reduced to those with a grant.
     pub fn granted_groups(&self, groups: &[String]) -> Result<Vec<String>, StateMachineError> {
         if groups.len() <= MAX_USER_GROUPS {
             return Ok(groups.to_vec());
@@ -160,7 +160,7 @@ impl Namespace {
         let mut granted = Vec::new();
         for group in groups {
             let grantee = Grantee::Group(format!("{OIDC_PREFIX}{group}"));
-            if granted.is_empty() || !users::grants_of(&txn, &grantee)?.0.is_empty() {
+            if !users::grants_of(&txn, &grantee)?.0.is_empty() {
                 granted.push(group.clone());
             }
         }

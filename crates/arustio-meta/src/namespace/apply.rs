@@ -1,7 +1,7 @@
 //! Applies one committed command: authorizes and admits it, dispatches it and records its outcome. The rules
 //! themselves are in the other modules.
 
-use arustio_types::access::Permissions;
+use arustio_types::access::{Authority, Permissions};
 use arustio_types::meta::RequestContext;
 use arustio_types::meta::command::{Command, Outcome, Rejection};
 use arustio_types::meta::upload::UploadStep;
@@ -51,16 +51,16 @@ pub(crate) fn apply(
         Admission::Respond(outcome) => return Ok(*outcome),
         Admission::Apply { record } => record,
     };
+    // Only a system caller states Unix names. Those of a token could match unrelated accounts.
+    let unix_user = Some(&request.principal).filter(|it| it.authority == Authority::System);
     let ctx = Context {
         log_index,
         time,
         session: request.id.session,
         user: request.principal.user.clone(),
-        group: request
-            .principal
-            .groups
-            .first()
-            .cloned()
+        owner: unix_user.map(|it| it.user.clone()).unwrap_or_default(),
+        group: unix_user
+            .and_then(|it| it.groups.first().cloned())
             .unwrap_or_default(),
         now: request.now,
         incarnation,

@@ -31,7 +31,7 @@ pub(crate) const LINK_MODE: u32 = 0o777;
 pub(crate) fn new_attributes(ctx: &Context, mode: u32) -> Attributes {
     Attributes {
         mode,
-        owner: ctx.user.clone(),
+        owner: ctx.owner.clone(),
         group: ctx.group.clone(),
         modified: ctx.now,
         changed: ctx.now,

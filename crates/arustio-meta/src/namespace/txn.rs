@@ -462,7 +462,9 @@ pub(crate) struct Context {
     pub(crate) session: SessionId,
     /// The caller's user name.
     pub(crate) user: String,
-    /// The caller's primary group.
+    /// The Unix user that owns new entries by default. It may be empty.
+    pub(crate) owner: String,
+    /// The Unix group of new entries by default. It may be empty.
     pub(crate) group: String,
     /// The proposer's wall-clock time, used only for file timestamps.
     pub(crate) now: arustio_types::Timestamp,

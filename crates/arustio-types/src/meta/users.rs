@@ -34,7 +34,7 @@ pub struct User {
     pub name: String,
     /// Whether the user administers the cluster and has full access to every mount.
     pub admin: bool,
-    /// The groups whose grants the user has, with the primary group first.
+    /// The groups whose grants the user has.
     pub groups: Vec<String>,
     /// The user's access tokens, oldest first. An OIDC user has none.
     pub tokens: Vec<TokenRecord>,

@@ -60,10 +60,8 @@ impl S3KeyHandler {
         let store = &manager.node.store;
         let groups = store.with_state(|state| state.granted_groups(&identity.groups));
         manager.groups = groups.map_err(failure)?;
-        // The first group owns new files. The order of the others must not prevent sharing.
-        if let Some(others) = manager.groups.get_mut(1..) {
-            others.sort_unstable();
-        }
+        // The order of the groups must not prevent sharing.
+        manager.groups.sort_unstable();
         let expires = Some(expiry(now, request.lifetime_seconds));
         self.issue(&manager, &manager.name, expires, true).await
     }

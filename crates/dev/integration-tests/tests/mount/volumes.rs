@@ -242,3 +242,23 @@ fn a6_a_mount_whose_grant_is_revoked_stores_nothing_and_recovers_with_a_new_gran
         assert_eq!(cluster.text("after"), "after");
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_local_account_with_the_name_of_the_tokens_user_does_not_own_its_files() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let token = cluster.cli(&["admin", "user", "add", "daemon"]);
+        write(cluster.path("token"), token).unwrap();
+        cluster.cli(&["admin", "grant", "daemon", "/data", "write"]);
+        let token = format!("token=@{}", cluster.path("token").display());
+        let options = MountOptions {
+            options: &[&token],
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        mount.shell("umask 077; mkdir d; echo secret > d/f; ln d/f d/copy; ln -s f d/link");
+        assert_eq!(mount.shell("find d ! -uid $(id -u)"), "");
+        assert_eq!(read(mount.path("d/f")), "secret\n");
+    });
+}

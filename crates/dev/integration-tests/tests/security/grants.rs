@@ -70,7 +70,7 @@ async fn a5_a_writer_of_one_nested_mount_can_use_it_and_sees_nothing_else() {
         .unwrap();
     fs.remove_dir_all("/org/team/moved").await.unwrap();
     assert_eq!(cluster.object("team/copy").as_deref(), Some("new"));
-    assert_eq!(fs.metadata("/org/team/copy").await.unwrap().owner, "ann");
+    assert_eq!(fs.metadata("/org/team/copy").await.unwrap().owner, "");
 
     assert_eq!(
         tree(&fs).await,

@@ -215,14 +215,14 @@ async fn a7_a_jwt_with_500_groups_gets_the_grant_of_its_last_group() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     let groups: Vec<_> = (0..500).map(|index| format!("{index:064}")).collect();
-    let kept = [0, 499].map(|index| format!("oidc:{}", groups[index]));
+    let kept = format!("oidc:{}", groups[499]);
     cluster
-        .grant(&format!("group:{}", kept[1]), "/data", Access::Write)
+        .grant(&format!("group:{kept}"), "/data", Access::Write)
         .await;
     let config = config.token(issuer.token(1, json!({"groups": groups})));
     let client = Builder::isolated().config(config).connect().await.unwrap();
     client.write("/data/a", "text").await.unwrap();
-    assert_eq!(client.whoami().await.unwrap().groups, kept);
+    assert_eq!(client.whoami().await.unwrap().groups, [kept]);
 }
 
 /// Sends a request for a view to the console at `address`, and returns the whole response. Each
