@@ -163,11 +163,11 @@ pub enum FsCommand {
         "arustio fs update-mount --read-only=false /data",
     ]))]
     UpdateMount(UpdateMountArgs),
-    /// Remove a mount from the namespace without modifying its store
+    /// Remove a mount and its metadata for the whole cluster, without modifying its store
     #[command(alias = "umount")]
     #[command(after_help = examples(&["arustio fs unmount /data"]))]
     Unmount {
-        /// Abandon unfinished writes and pending store operations, and list them
+        /// Delete the mount's grants and pins, and abandon and list its unfinished writes and store operations
         #[arg(long)]
         force: bool,
         /// Mount point to remove

@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::args::Cli;
 
 /// Subcommands of other tools and their Arustio equivalents.
-const FOREIGN_COMMANDS: [(&str, &str); 22] = [
+const FOREIGN_COMMANDS: [(&str, &str); 21] = [
     ("put", "fs copy-from-local"),
     ("upload", "fs copy-from-local"),
     ("moveFromLocal", "fs copy-from-local"),
@@ -36,7 +36,6 @@ const FOREIGN_COMMANDS: [(&str, &str); 22] = [
     ("info", "admin report"),
     ("nodes", "admin node list"),
     ("leader", "admin raft list"),
-    ("umount", "fs unmount"),
 ];
 
 /// Unsupported options of other tools and the hint to print for each.
@@ -67,8 +66,9 @@ pub(crate) fn normalize_args(args: impl Iterator<Item = OsString>) -> Vec<OsStri
     let fs = cli.find_subcommand("fs");
     let word = args[at].clone();
     let is_verb = |name: &OsStr| fs.is_some_and(|fs| fs.find_subcommand(name).is_some());
-    // A bare `mount` is ambiguous: it could mean `fs mount` or `fuse mount`.
-    if cli.find_subcommand(&word).is_none() && word != "mount" && is_verb(&word) {
+    // Both `fs` and `fuse` have these subcommands.
+    let is_ambiguous = matches!(word.to_str(), Some("mount" | "umount" | "unmount"));
+    if cli.find_subcommand(&word).is_none() && !is_ambiguous && is_verb(&word) {
         args.insert(at, OsString::from("fs"));
     }
     if args.get(at).is_some_and(|word| word == "fs")
@@ -166,6 +166,12 @@ pub(crate) fn hint(error: &clap::Error) -> Option<String> {
                         .to_owned(),
                 );
             }
+            if matches!(arg, "umount" | "unmount") {
+                return Some(format!(
+                    "`{arg}` is ambiguous: `arustio fuse unmount DIR` unmounts a local directory, \
+                     and `arustio fs unmount PATH` removes a store for the whole cluster"
+                ));
+            }
             if arg == "health" {
                 return Some(
                     "unknown command `health`; use `arustio admin report` for the cluster, or \
@@ -224,6 +230,14 @@ mod tests {
         ];
         for (input, expected) in cases {
             assert_eq!(normalized(input), expected);
+        }
+    }
+
+    #[test]
+    fn a_bare_unmount_is_rejected_as_ambiguous() {
+        for line in ["arustio umount /data", "arustio -q unmount --force /data"] {
+            let error = Cli::try_parse_from(normalized(line).split(' ')).unwrap_err();
+            assert!(hint(&error).unwrap().contains("arustio fuse unmount"));
         }
     }
 

@@ -69,8 +69,8 @@ pub trait MountControl: Send + Sync + fmt::Debug {
     /// blocks. The objects in the store are never touched.
     ///
     /// # Errors
-    /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
-    /// `force` is set. With `force`, they are abandoned and listed in the result.
+    /// Returns `Conflict` if the mount has grants, pins, unfinished writes or pending store operations,
+    /// unless `force` is set. The result then lists the abandoned writes and operations.
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary>;
 
     /// Returns all mounts, sorted by path.

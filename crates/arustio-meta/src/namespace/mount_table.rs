@@ -234,8 +234,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
 }
 
 /// Removes a mount and its subtree from the namespace, without changing the store (guarantee N8). Unfinished
-/// writes or store operations on the mount cause a rejection, unless `force` is set to abandon
-/// them.
+/// writes, store operations, grants or pins on the mount cause a rejection, unless `force` is set.
 pub(crate) fn unmount(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -254,6 +253,16 @@ pub(crate) fn unmount(
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     let mut abandoned = abandon(txn, path, &entry, force)?;
+    let grant_count = users::delete_grants_on(txn, entry.id)?;
+    let pin_count = pins::count_in_mount(txn, ctx.now, entry.id)?;
+    if grant_count + pin_count > 0 && !force {
+        let message = format!(
+            "unmounting would delete the mount's grants ({grant_count}) and pins ({pin_count}) for \
+             the whole cluster; for a local directory, run `arustio fuse unmount`, or else force \
+             the unmount (library: `force`, CLI: --force)"
+        );
+        return Err(reject(ErrorKind::Conflict, path, message));
+    }
     let upload_count = uploads::delete_in_mount(txn, entry.id)?;
     if upload_count > 0 {
         abandoned.push(format!(
@@ -262,7 +271,6 @@ pub(crate) fn unmount(
     }
     txn.delete(Family::Mounts, key::mount(entry.id));
     credential::delete(txn, entry.id);
-    users::delete_grants_on(txn, entry.id)?;
     settings::delete_below(txn, path)?;
     if settings::own(txn, path)?.cache_quota.is_some() {
         settings::change(txn, path, &PathConf::default(), &["cache.quota".to_owned()])?;

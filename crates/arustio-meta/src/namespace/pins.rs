@@ -191,6 +191,12 @@ pub(crate) fn delete_if(txn: &mut Txn<'_>, is_selected: impl Fn(&Pin) -> bool) -
     Ok(())
 }
 
+/// Returns the number of pins in `mount` that have not expired.
+pub(crate) fn count_in_mount(txn: &Txn<'_>, now: Timestamp, mount: MountId) -> Read<usize> {
+    let is_counted = |pin: &&Pin| pin.mount == mount && !pin.is_expired(now);
+    Ok(all(txn)?.iter().filter(is_counted).count())
+}
+
 fn all(txn: &Txn<'_>) -> Read<Vec<Pin>> {
     txn.records(Family::Jobs, key::ALL_PINS, key::ALL_PINS, MAX_PINS)
 }

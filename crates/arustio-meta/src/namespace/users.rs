@@ -182,13 +182,16 @@ pub(crate) fn list_grants_of(txn: &Txn<'_>, grantees: &BTreeSet<Grantee>) -> Rea
 }
 
 /// Deletes every grant on `mount`.
-pub(crate) fn delete_grants_on(txn: &mut Txn<'_>, mount: MountId) -> Read<()> {
+/// Returns their number.
+pub(crate) fn delete_grants_on(txn: &mut Txn<'_>, mount: MountId) -> Read<usize> {
+    let mut count = 0;
     for (grantee, mut record) in all_grants(txn)? {
         if record.0.remove(&mount).is_some() {
             store_grants(txn, &grantee, &record);
+            count += 1;
         }
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Returns whether a grant to `grantee` is valid only while a user of that name exists.

@@ -555,7 +555,8 @@ class Client:
         """Removes a mount and its cached data. The objects in the store are not changed.
 
         Raises:
-            OSError: Nothing is mounted at the path, or the mount has unfinished writes (EBUSY).
+            OSError: Nothing is mounted at the path, or the mount has grants, pins or unfinished
+                writes (EBUSY). `arustio fs unmount --force` removes such a mount.
         """
         self._connect().unmount(self._path(path))
 

@@ -162,7 +162,7 @@ pub enum Command {
     Unmount {
         /// The mount point to remove.
         path: FsPath,
-        /// Whether to unmount even if the mount has intents or effects, which are then abandoned.
+        /// Whether to unmount even if the mount has grants, pins, intents or effects, which are lost.
         force: bool,
     },
 

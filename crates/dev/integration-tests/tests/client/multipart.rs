@@ -400,7 +400,7 @@ async fn s7_only_its_user_and_administrators_can_use_an_upload() {
         admin.upload_info(&path, &upload.id).await.unwrap().user,
         "owner"
     );
-    let summary = admin.unmount(&p("/data"), false).await.unwrap();
+    let summary = admin.unmount(&p("/data"), true).await.unwrap();
     assert!(format!("{summary:?}").contains("multipart uploads (1 in total)"));
     assert_eq!(open_uploads(&admin).await, [""; 0]);
 }
