@@ -48,7 +48,7 @@ fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m1_p7_p8_no_data_is_lost_across_interfaces_kills_and_restores() {
-    isolated(|| run_configs("default", test_size(96, 100_000), interfaces::run));
+    isolated(|| run_configs("default", test_size(101, 100_000), interfaces::run));
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod actors;
 mod disruptions;
 mod operations;
 mod oracle;
+mod pipelines;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -51,6 +52,10 @@ pub(super) fn run(run: &Run) -> Checked {
     // No periodic sync may refresh what the bucket writer has made stale.
     run.cluster
         .cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
+    let output = actors::absolute(pipelines::OUTPUT_DIR);
+    run.cluster.cli(&["fs", "mkdir", &output]);
+    run.cluster
+        .cli(&["fs", "set-conf", &output, "sync.interval=1h"]);
     let mut actors = Actors::start(run);
     let mut seeds = StdRng::seed_from_u64(run.seed);
     let mut remaining = run.target_ops;
@@ -69,6 +74,7 @@ pub(super) fn run(run: &Run) -> Checked {
             directories: 0,
         };
         let mut operations = operations::all();
+        operations.extend(pipelines::ALL);
         if run.target_ops < (min_rounds * operations.len()) as u64 {
             let share = operations.into_iter().skip(number % min_rounds);
             operations = share.step_by(min_rounds).collect();

@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 
 use arustio_client::{
-    Builder, Client, FileSystem as _, MountControl as _, ObjectsMove, RenameOptions,
+    Builder, Client, FileSystem as _, ListOptions, MountControl as _, ObjectsMove, RenameOptions,
     S3KeyControl as _, S3KeyOptions, SyncOptions,
 };
 use arustio_testkit::direct_s3;
@@ -75,7 +75,7 @@ impl Actors {
         self.runtime.block_on(future)
     }
 
-    fn call<T, E>(&self, future: impl Future<Output = Result<T, E>>) -> io::Result<T>
+    pub(super) fn call<T, E>(&self, future: impl Future<Output = Result<T, E>>) -> io::Result<T>
     where
         E: std::error::Error + Send + Sync + 'static,
     {
@@ -173,6 +173,38 @@ impl Actors {
         let options = SyncOptions::new().recursive(true);
         self.call(self.library.sync(&p(&absolute(path)), options))
             .map(drop)
+    }
+
+    pub(super) fn exists(&self, via: Interface, path: &str) -> io::Result<bool> {
+        match via {
+            Interface::Mount(index) => self.local(index, path).try_exists(),
+            Interface::S3 => match self.block_on(self.s3.head(&Path::from(path))) {
+                Ok(_) => Ok(true),
+                Err(object_store::Error::NotFound { .. }) => Ok(false),
+                Err(error) => Err(io::Error::other(error)),
+            },
+            Interface::Library => self.call(self.library.exists(absolute(path))),
+        }
+    }
+
+    /// Lists `dir` recursively. The result has the paths of the files, and may have directories too.
+    pub(super) fn list_tree(&self, via: Interface, dir: &str) -> io::Result<Vec<String>> {
+        match via {
+            Interface::Mount(index) => {
+                let files = fixture::files_under(&self.local(index, dir));
+                let root = &self.mounts[index];
+                let paths = files.iter().map(|file| file.strip_prefix(root).unwrap());
+                Ok(paths.map(|path| path.display().to_string()).collect())
+            }
+            Interface::S3 => Ok(self.list_objects(dir)?.into_keys().collect()),
+            Interface::Library => self.call(async {
+                let options = ListOptions::new().recursive(true);
+                let entries = self.library.list(&p(&absolute(dir)), options);
+                let root = absolute("");
+                let paths = entries.map_ok(|entry| entry.path.to_string().replacen(&root, "", 1));
+                paths.try_collect().await
+            }),
+        }
     }
 
     /// Returns the sizes of all objects under `dir`, from the S3 endpoint. Omits directory markers.

@@ -380,7 +380,7 @@ impl Round<'_> {
         }
     }
 
-    fn put_directly(&mut self, path: &str, contents: &[u8]) {
+    pub(super) fn put_directly(&mut self, path: &str, contents: &[u8]) {
         let described = describe(Some(contents));
         self.log(format!("bucket: write {described} to {path}"));
         self.run.cluster.put(path, contents.to_vec());
@@ -396,6 +396,6 @@ impl Round<'_> {
     }
 }
 
-fn is_stale_error(error: &io::Error) -> bool {
+pub(super) fn is_stale_error(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::STALE)
 }
