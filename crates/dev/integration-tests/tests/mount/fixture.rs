@@ -30,7 +30,7 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tokio::runtime::Runtime;
 
 use crate::cli_env::CommandOutput;
-use crate::syscalls::close;
+use crate::syscalls::{close, spawn_in_pid_namespace};
 
 pub(crate) const MIB: usize = 1 << 20;
 
@@ -38,12 +38,21 @@ pub(crate) const MIB: usize = 1 << 20;
 /// to test.
 pub(crate) const BIN_DIR: &str = "ARUSTIO_MOUNT_BIN_DIR";
 
+/// The environment variable that, if it is 1, starts every mount in its own PID namespace.
+pub(crate) const PID_NAMESPACE: &str = "ARUSTIO_MOUNT_PID_NAMESPACE";
+
 /// The minimum time between two wakeups of the watchdog.
 const WATCHDOG_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the value of the environment variable `name`, or `default` if it is not set.
 pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
+/// Returns `false` in a run with [`PID_NAMESPACE`], where a mount cannot identify the last `close` of
+/// a file (M26).
+pub(crate) fn mounts_see_callers() -> bool {
+    parameter(PID_NAMESPACE, 0) != 1
 }
 
 /// Returns `length` pseudorandom bytes.
@@ -340,17 +349,17 @@ impl Cluster {
             fs::create_dir_all(&dir).unwrap();
         }
         let mut command = Command::new(cli_binary());
-        if options.pid_namespace {
-            command = Command::new("unshare");
-            command.args(["--pid", "--fork", "--kill-child"]);
-            command.arg(cli_binary());
-        }
         command.args(["fuse", "mount", "--foreground"]);
         command.args(options.options.iter().flat_map(|option| ["-o", option]));
         command.arg(&dir).arg(options.root.unwrap_or("/data"));
         self.configure(command.env("XDG_CACHE_HOME", &cache));
         command.stderr(File::create(&log).unwrap());
-        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        command.stdout(Stdio::piped());
+        let mut process = if options.pid_namespace || !mounts_see_callers() {
+            spawn_in_pid_namespace(&mut command).unwrap()
+        } else {
+            command.spawn().unwrap()
+        };
         self.mount_pids.lock().push(Pid::from_child(&process));
         let mut banner = String::new();
         let stdout = process.stdout.as_mut().unwrap();

@@ -21,8 +21,8 @@ use rustix::process::FlockType::{ReadLock, Unlocked, WriteLock};
 use rustix::process::{Signal, fcntl_getlk};
 
 use crate::fixture::{
-    Cluster, Mount, MountOptions, append, assert_errno, eventually, open, open_log, parameter,
-    read, write,
+    Cluster, Mount, MountOptions, append, assert_errno, eventually, mounts_see_callers, open,
+    open_log, parameter, read, write,
 };
 use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::{F_OFD_SETLK, F_OFD_SETLKW, close, lock_range, truncate};
@@ -429,7 +429,8 @@ fn m8_unlock_publishes_a_closed_file_that_has_another_writer() {
         close(unfinished.try_clone().unwrap()).unwrap();
         flock(&lock, Unlock).unwrap();
         assert_eq!(cluster.text("counter"), "2");
-        assert_eq!(cluster.get("unfinished"), None);
+        // A mount that cannot see the remaining descriptor has published the new file at `close`.
+        assert_eq!(cluster.get("unfinished").is_none(), mounts_see_callers());
     });
 }
 

@@ -16,6 +16,7 @@ mod syscalls;
 
 mod access;
 mod attributes;
+mod containers;
 mod directories;
 mod identity;
 mod interference;

@@ -2,7 +2,7 @@
 
 #![expect(
     unsafe_code,
-    reason = "`close`, `fcntl`, `truncate` and `mmap` are under test"
+    reason = "`close`, `fcntl`, `truncate`, `unshare` and `mmap` have no safe wrapper"
 )]
 
 use std::ffi::{CString, c_char, c_int};
@@ -13,11 +13,13 @@ use std::os::fd::{AsRawFd as _, BorrowedFd, IntoRawFd as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::thread::{JoinHandleExt as _, RawPthread};
 use std::path::Path;
-use std::thread::JoinHandle;
+use std::process::{Child, Command};
+use std::thread::{self, JoinHandle};
 
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
 use rustix::process::FlockType;
 use rustix::process::Signal;
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 /// The `fcntl` commands for locks that belong to an open file description, without and with waiting.
 pub(crate) const F_OFD_SETLK: c_int = 37;
@@ -84,6 +86,18 @@ pub(crate) fn truncate(path: &Path, length: u64) -> io::Result<()> {
 pub(crate) fn signal_thread(thread: &JoinHandle<()>, signal: Signal) {
     // SAFETY: the id of a thread is valid until it is joined or detached.
     unsafe { pthread_kill(thread.as_pthread_t(), signal.as_raw()) };
+}
+
+/// Starts `command` as the first process of a new PID namespace. Unlike with `unshare --fork`, the
+/// result is that process itself, so a test can signal it.
+pub(crate) fn spawn_in_pid_namespace(command: &mut Command) -> io::Result<Child> {
+    let spawn = || {
+        // SAFETY: only unsharing the descriptor table is unsafe.
+        unsafe { unshare_unsafe(UnshareFlags::NEWPID) }?;
+        command.spawn()
+    };
+    // The namespace applies to all later children of the calling thread.
+    thread::scope(|scope| scope.spawn(spawn).join().unwrap())
 }
 
 /// Maps the whole file, passes the mapping to `access`, and calls `msync` if it was writable.

@@ -1,0 +1,139 @@
+//! A mount that cannot see its callers, as on Kubernetes, behaves like one on the host.
+//!
+//! The kernel reports the process id 0 for a caller outside the mount's PID namespace.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, RuleId, S3Operation};
+use arustio_testkit::size::test_size;
+
+use crate::fixture::{Cluster, Mount, MountOptions, PID_NAMESPACE, eventually, read};
+use crate::isolation::isolated_as_root;
+use crate::syscalls::close;
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn write_tests_pass_in_a_pid_namespace() {
+    run_in_pid_namespace(test_size(
+        "publishing::",
+        "publishing:: interference:: links:: logs:: outages:: stale_reads::",
+    ));
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn lock_tests_pass_in_a_pid_namespace() {
+    let quick = "locks:: --skip leader_failures --skip many_locks";
+    run_in_pid_namespace(test_size(quick, "locks::"));
+}
+
+/// Runs the tests of this binary that `filters` select, with each mount in its own PID namespace.
+fn run_in_pid_namespace(filters: &str) {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(filters.split(' ')).arg("--test-threads=2");
+    let output = command.env(PID_NAMESPACE, "1").output().unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    for line in stdout.lines().chain(stderr.lines()) {
+        eprintln!("| {line}");
+    }
+    assert!(
+        output.status.success(),
+        "to replay one of the failed tests above, run it with {PID_NAMESPACE}=1"
+    );
+    for module in filters.split(' ').filter(|filter| filter.ends_with("::")) {
+        assert!(stdout.contains(module), "no test of {module} has run");
+    }
+}
+
+fn mount_in_container(cluster: &Cluster, name: &str) -> Mount {
+    let options = MountOptions {
+        pid_namespace: true,
+        ..MountOptions::default()
+    };
+    cluster.mount_with(name, &options)
+}
+
+/// Returns a rule whose hits are the uploads of `key`.
+fn count_uploads(cluster: &Cluster, key: &str) -> RuleId {
+    let rule = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::PutObject);
+    cluster.s3.faults().add(rule.key_glob(key))
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn redirection_keeps_the_stored_file_while_its_job_runs() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("result", "old");
+        let mount = mount_in_container(&cluster, "mount");
+        let uploads = count_uploads(&cluster, "result");
+        let mut command = Command::new("bash");
+        command.args(["-c", "(touch ../started; read go; echo new) > result"]);
+        command.current_dir(&mount.dir).stdin(Stdio::piped());
+        let mut job = command.spawn().unwrap();
+        eventually(|| cluster.path("started").metadata());
+        assert_eq!(cluster.text("result"), "old");
+        // Waiting closes the job's input.
+        assert!(job.wait().unwrap().success());
+        assert_eq!(cluster.text("result"), "new\n");
+        assert_eq!(cluster.s3.faults().hits(uploads), 1);
+
+        // A job without output still empties the file.
+        mount.shell("true > result");
+        assert_eq!(read(mount.path("result")), "");
+        cluster.wait_for_text("result", "");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn subprocess_does_not_empty_a_file_that_its_parent_has_opened() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("result", "old");
+        let mount = mount_in_container(&cluster, "mount");
+        let uploads = count_uploads(&cluster, "result");
+        let mut file = File::create(mount.path("result")).unwrap();
+        // The child closes its copy of the descriptor at `exec`.
+        mount.shell("true");
+        assert_eq!(cluster.text("result"), "old");
+        file.write_all(b"new").unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("result"), "new");
+        assert_eq!(cluster.s3.faults().hits(uploads), 1);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn pollers_neither_upload_the_lock_file_nor_starve_its_holder() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("count", "0\n");
+        let mounts = ["here", "other"].map(|name| mount_in_container(&cluster, name));
+        let uploads = count_uploads(&cluster, "lock");
+        let increments: u32 = test_size(2, 10);
+        let script = format!(
+            "for i in $(seq {increments}); do
+                 until (flock -n 9 && n=$(< count) && echo $((n + 1)) > count) 9> lock; do
+                     ls -d . > /dev/null # Ends the loop if the watchdog has killed the mount.
+                     sleep 0.05
+                 done
+             done"
+        );
+        thread::scope(|scope| {
+            for mount in mounts.iter().chain(&mounts) {
+                scope.spawn(|| mount.shell(&script));
+            }
+        });
+        assert_eq!(cluster.text("count"), format!("{}\n", 4 * increments));
+        // Each poller may try to create the file.
+        let uploads = cluster.s3.faults().hits(uploads);
+        assert!(uploads <= 4, "{uploads} uploads of the lock file");
+    });
+}
