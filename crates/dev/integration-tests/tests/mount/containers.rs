@@ -20,7 +20,7 @@ use crate::syscalls::close;
 fn write_tests_pass_in_a_pid_namespace() {
     run_in_pid_namespace(test_size(
         "publishing::",
-        "publishing:: interference:: links:: logs:: outages:: stale_reads::",
+        "publishing:: failed_publishes:: interference:: links:: logs:: outages:: stale_reads::",
     ));
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::time::Duration;
 
 use arustio_client::ErrorKind;
 use arustio_testkit::s3::{FaultAction, S3Operation};
@@ -26,6 +27,8 @@ pub(super) const ALL: [Operation; 5] = [
 /// The directory of the producers' output. Unlike the rounds' directories, it has a `sync.interval`,
 /// because a marker expires no listing under `never`.
 pub(super) const OUTPUT_DIR: &str = "output";
+/// Longer than the 2 seconds after its last write in which a file replaces a newer version (M4).
+const HANG_DURATION: Duration = Duration::from_millis(2100);
 
 #[derive(Clone, Copy)]
 enum Producer {
@@ -157,6 +160,7 @@ fn replace_job_on_mount(round: &mut Round<'_>) -> Checked {
         Ok(file)
     })?;
     run_successor(round, old_job, &result)?;
+    std::thread::sleep(HANG_DURATION);
     let closed = close(file);
     if !closed.as_ref().is_err_and(is_stale_error) {
         return Err(format!("the replaced job's close returned {closed:?}"));
