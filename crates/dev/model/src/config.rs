@@ -93,6 +93,8 @@ pub enum Scenario {
     Rejection,
     /// A rename queues behind another one that frees its destination.
     Swap,
+    /// During a multipart upload, another client writes or renames its file, or removes its directory.
+    Successor,
     /// `Core` with a third operation.
     LargeSequence,
     /// `Core` with a second crash and a takeover.
@@ -114,6 +116,7 @@ impl Scenario {
         Self::OneKey,
         Self::Rejection,
         Self::Swap,
+        Self::Successor,
     ];
     /// The scenarios with many millions of states.
     pub const LARGE: &[Self] = &[Self::LargeSequence, Self::LargeFaults, Self::LargeDirectory];
@@ -179,6 +182,17 @@ impl Scenario {
                 bounds.operations = &[Operation::Rename, Operation::QueuedRename];
                 budget.syncs = 0;
                 budget.rejections = 1;
+            }
+            Self::Successor => {
+                bounds.keys = &[Key::A, Key::Nested];
+                bounds.initial_files = &[Key::Nested];
+                bounds.operations = &[
+                    Operation::MultipartWrite,
+                    Operation::Rename,
+                    Operation::Directory,
+                ];
+                bounds.operation_counts = [2, 1];
+                budget.syncs = 0;
             }
             Self::LargeSequence => {
                 bounds.operation_counts = [2, 1];

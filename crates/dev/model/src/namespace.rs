@@ -9,11 +9,17 @@ use crate::state::{Effect, Entry, Listing, State, Write};
 use crate::violation::ModelViolation;
 
 impl State {
-    pub(crate) fn has_intent(&self, key: Key) -> bool {
+    pub(crate) fn is_claimed(&self, key: Key) -> bool {
         self.intents
             .iter()
             .flatten()
-            .any(|intent| intent.write.key == key)
+            .any(|intent| intent.is_claimed && intent.write.key == key)
+    }
+
+    /// Returns whether a writer must wait before it opens or claims `key`.
+    pub(crate) fn blocks_writer(&self, config: &ModelConfig, key: Key) -> bool {
+        (config.has(ModelRule::AwaitEffects) && self.has_effect(key))
+            || (config.has(ModelRule::ExclusiveIntents) && self.is_claimed(key))
     }
 
     pub(crate) fn has_effect(&self, key: Key) -> bool {
@@ -112,7 +118,7 @@ impl State {
         if self.objects[write.key].write_id == write.write_id {
             self.report(ModelViolation::ClearedCommittedWrite);
         }
-        if config.has(ModelRule::ClearedIntentIsRemoval) {
+        if intent.is_claimed && config.has(ModelRule::ClearedIntentIsRemoval) {
             self.record_removal(write.key);
         }
     }
@@ -133,8 +139,8 @@ impl State {
     pub(crate) fn merge(&mut self, config: &ModelConfig, listing: Listing) -> &'static str {
         let key = listing.key;
         let entry = self.entries[key];
-        if config.has(ModelRule::MergeSkipsIntents) && self.has_intent(key) {
-            return "skipped, because it has an intent";
+        if config.has(ModelRule::MergeSkipsIntents) && self.is_claimed(key) {
+            return "skipped, because a writer has claimed it";
         }
         if config.has(ModelRule::MergeSkipsEffects) && self.has_effect(key) {
             return "skipped, because it has an effect";

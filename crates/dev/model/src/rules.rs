@@ -26,6 +26,10 @@ macro_rules! rules {
 rules! {
     /// W3: A writer records an intent before its first request to the store.
     RecordIntent,
+    /// W2: A writer claims its key before the request that creates the object.
+    ClaimBeforeCommit,
+    /// W3: Cleanup aborts no upload that may belong to another writer of the key.
+    SpareOtherUploads,
     /// W2: A PUT or a completion requires the version that the writer saw when it opened the file.
     ConditionalPut,
     /// W2: A writer recognizes its own retried write by the write id.
@@ -38,7 +42,7 @@ rules! {
     MergeSkipsChanged,
     /// L2: A merge adds no entry to a directory that had a removal after the listing started.
     MergeSkipsRemoved,
-    /// L2: A merge skips a key that has an intent.
+    /// L2: A merge skips a key that a writer has claimed.
     MergeSkipsIntents,
     /// L2: A merge skips a key that has an effect.
     MergeSkipsEffects,
@@ -70,9 +74,9 @@ rules! {
     NewSourceIsChange,
     /// L2: The creation of a directory counts as a removal in it.
     NewDirectoryIsRemoval,
-    /// W2: A key has at most one intent.
+    /// W2: A key has at most one claim.
     ExclusiveIntents,
-    /// W3: A delete or rename waits for any intent on its keys.
+    /// W3: A delete or rename waits for any claim on its keys.
     AwaitIntents,
     /// U4: A copy carries the write id of its effect.
     CopyHasWriteId,

@@ -203,6 +203,8 @@ pub(crate) struct Intent {
     pub(crate) has_lease: bool,
     /// Whether the writer has recorded the ID of its multipart upload.
     pub(crate) has_upload_id: bool,
+    /// Whether the writer has claimed its key. Until then, the intent blocks nothing.
+    pub(crate) is_claimed: bool,
 }
 
 /// The record that the object `version` at `key` has to be deleted or moved.
@@ -266,6 +268,8 @@ pub(crate) enum WriteStep {
     RecordUploadId,
     /// Abort the upload, because the command that records its ID was rejected.
     AbortUpload,
+    /// Claim the key for the completion of the upload.
+    Claim,
     Commit {
         is_multipart: bool,
     },

@@ -62,23 +62,37 @@ impl State {
         Some(version)
     }
 
-    /// Aborts the uploads that a listing of `key` returns, and those of the write `known_write`,
-    /// whose upload ID the caller has. Returns whether there were any.
+    /// Aborts the uploads of `write`, if the caller has their ID or can list them. Returns whether
+    /// there were any.
+    ///
+    /// The product spares all unrecorded uploads while the key has another writer. Those of `write`
+    /// are empty and never completed, so the model drops them in that case too.
     pub(crate) fn abort_uploads(
         &mut self,
         config: &ModelConfig,
-        key: Key,
-        known_write: Option<Token>,
+        write: Write,
+        has_id: bool,
     ) -> bool {
+        let can_list = config.has(ModelRule::ListUploads) && !config.denies_upload_listing;
+        let other = self.intents.into_iter().flatten().find(|intent| {
+            intent.write.key == write.key && intent.write.write_id != write.write_id
+        });
+        let spares_others = other.is_some() && config.has(ModelRule::SpareOtherUploads);
         let mut has_aborted = false;
-        for slot in &mut self.uploads {
-            let aborted = slot.take_if(|upload| {
-                let is_listed = config.has(ModelRule::ListUploads)
-                    && !config.denies_upload_listing
-                    && upload.key == key;
-                is_listed || Some(upload.write_id) == known_write
-            });
-            has_aborted |= aborted.is_some();
+        for slot in 0..self.uploads.len() {
+            let Some(aborted) = self.uploads[slot].take_if(|upload| {
+                if upload.write_id == write.write_id {
+                    has_id || can_list
+                } else {
+                    can_list && upload.key == write.key && !spares_others
+                }
+            }) else {
+                continue;
+            };
+            has_aborted = true;
+            if other.is_some_and(|it| it.has_lease && it.write.write_id == aborted.write_id) {
+                self.report(ModelViolation::AbortedLiveUpload);
+            }
         }
         has_aborted
     }
@@ -148,7 +162,7 @@ impl State {
         Some(self)
     }
 
-    /// Returns whether a request on `key` can still reach the store. The model has no clock, so an
+    /// Returns whether a request can still change the object `key`. The model has no clock, so an
     /// actor waits for the expiry of a request by taking no step while this is true.
     pub(crate) fn has_delayed_request(&self, key: Key) -> bool {
         let mut requests = self.delayed.iter().flatten();
@@ -156,7 +170,17 @@ impl State {
             Request::Put(write) | Request::CompleteUpload(write) => write.key == key,
             Request::Copy(copy) => copy.source == key || copy.destination.key == key,
             Request::Delete { key: deleted, .. } => deleted == key,
-            Request::CreateUpload(upload) => upload.key == key,
+            Request::CreateUpload(_) => false,
+        })
+    }
+
+    /// Returns whether a request of `write` can still reach the store.
+    pub(crate) fn has_delayed_request_of(&self, write: Write) -> bool {
+        let mut requests = self.delayed.iter().flatten();
+        requests.any(|delayed| match delayed.request {
+            Request::Put(sent) | Request::CompleteUpload(sent) => sent.write_id == write.write_id,
+            Request::CreateUpload(upload) => upload.write_id == write.write_id,
+            Request::Copy(_) | Request::Delete { .. } => false,
         })
     }
 

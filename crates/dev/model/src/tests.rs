@@ -5,12 +5,13 @@
 
 use crate::ModelRule as Rule;
 use crate::ModelViolation::{
-    ClearedCommittedWrite, DestroyedExternalObject, ExposedFile, LateCopy, Leftover, LostContent,
-    ResurrectedEntry, StaleEntry, StuckRecovery, UnreadableFile, WrongSource,
+    AbortedLiveUpload, ClearedCommittedWrite, DestroyedExternalObject, ExposedFile, LateCopy,
+    Leftover, LostContent, ResurrectedEntry, StaleEntry, StuckRecovery, UnreadableFile,
+    WrongSource,
 };
 use crate::Scenario::{
     Core, Directory, LargeDirectory, LargeFaults, LargeSequence, Multipart, OneKey, Rejection,
-    Rename, Sequence, Swap, Takeover,
+    Rename, Sequence, Successor, Swap, Takeover,
 };
 use crate::StoreProfile::{Lax, LaxHashed, Strict, StrictHashed};
 use crate::{ModelConfig, ModelViolation, Scenario, SearchEnd, StoreProfile, explore};
@@ -24,6 +25,7 @@ const SHORT_RUN: &[(Scenario, StoreProfile)] = &[
     (Core, Strict),
     (Multipart, StrictHashed),
     (Takeover, LaxHashed),
+    (Successor, LaxHashed),
     (Swap, Lax),
     (Swap, StrictHashed),
 ];
@@ -50,6 +52,8 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
     Some(match rule {
         Rule::CheckEntryOnPublish | Rule::ExclusiveIntents => return None,
         Rule::RecordIntent => (Directory, Strict, LostContent),
+        Rule::ClaimBeforeCommit => (Successor, Strict, ClearedCommittedWrite),
+        Rule::SpareOtherUploads => (Successor, Strict, AbortedLiveUpload),
         Rule::ConditionalPut => (OneKey, Strict, DestroyedExternalObject),
         Rule::RecognizeOwnWrite => (Sequence, LaxHashed, ClearedCommittedWrite),
         Rule::CheckLease => (Takeover, LaxHashed, LostContent),
@@ -161,6 +165,8 @@ fn a_denied_listing_of_uploads_leaves_nothing_but_unrecorded_uploads() {
     for store in [Strict, LaxHashed] {
         let mut config = ModelConfig::new(Multipart, store);
         config.denies_upload_listing = true;
+        // A sync multiplies the states, and does not involve uploads.
+        config.bounds.budget.syncs = is_exhaustive().into();
         let found = explore(&config, SearchEnd::FirstViolation);
         assert!(
             found.violations.is_empty() && found.is_complete,

@@ -31,6 +31,8 @@ pub enum ModelViolation {
     UnreadableFile,
     /// A file that was made private has returned to the namespace as a readable one.
     ExposedFile,
+    /// The cleanup of one write aborted the upload of another, whose lease is valid.
+    AbortedLiveUpload,
 }
 
 impl fmt::Display for ModelViolation {
@@ -48,6 +50,7 @@ impl fmt::Display for ModelViolation {
             Self::LateCopy => "a copy commits after its rename has ended",
             Self::ClearedCommittedWrite => "an intent is cleared although its object exists",
             Self::UnreadableFile => "an acknowledged file is temporarily unreadable",
+            Self::AbortedLiveUpload => "the upload of a live writer is aborted",
             Self::ExposedFile => "a private file returns as a readable one",
         })
     }

@@ -1,8 +1,10 @@
 //! The commands with which an idle client starts an operation.
 //!
-//! Opening a file for writing and recording its intent are one step. A delete or rename is
-//! acknowledged as soon as its command is applied, and a rename may replace its destination. In a
-//! scenario with rejections, the caller can also wait for the effect.
+//! Opening a file for writing and recording its intent are one step. It claims the key only for a
+//! single PUT.
+//!
+//! A delete or rename is acknowledged as soon as its command is applied, and a rename may replace its
+//! destination. In a scenario with rejections, the caller can also wait for the effect.
 
 use crate::config::{ModelConfig, Operation};
 use crate::ids::{Actor, ClientId, Key, Token, Version};
@@ -48,14 +50,12 @@ struct Caller<'a> {
 impl Caller<'_> {
     fn open(&self, key: Key, operation: Operation, out: &mut Successors) {
         let config = self.config;
-        let is_blocked = self.awaits_effect(key)
-            || (config.has(ModelRule::ExclusiveIntents) && self.state.has_intent(key))
-            || self.state.intents[self.client].is_some();
+        let is_blocked =
+            self.state.blocks_writer(config, key) || self.state.intents[self.client].is_some();
         if !config.allows(operation) || is_blocked {
             return;
         }
         let mut next = self.start_command();
-        next.create_parent(config, key);
         let write_id = next.new_token();
         let content = if config.store.hashes_content() {
             Token::SHARED
@@ -69,11 +69,15 @@ impl Caller<'_> {
             content,
         };
         let is_multipart = operation == Operation::MultipartWrite;
+        if !is_multipart {
+            next.create_parent(config, key);
+        }
         if config.has(ModelRule::RecordIntent) {
             next.intents[self.client] = Some(Intent {
                 write,
                 has_lease: true,
                 has_upload_id: false,
+                is_claimed: !is_multipart,
             });
         }
         let step = if is_multipart {
@@ -200,7 +204,7 @@ impl Caller<'_> {
     /// Returns whether the client can delete or rename `key` now. The model has space for only one
     /// effect of each client.
     fn can_change(&self, key: Key) -> bool {
-        let awaits_intent = self.config.has(ModelRule::AwaitIntents) && self.state.has_intent(key);
+        let awaits_intent = self.config.has(ModelRule::AwaitIntents) && self.state.is_claimed(key);
         !awaits_intent && !self.awaits_effect(key) && self.state.effects[self.client].is_none()
     }
 

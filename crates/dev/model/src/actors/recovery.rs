@@ -56,7 +56,7 @@ fn take_over_intent(state: &State, config: &ModelConfig, owner: ClientId, out: &
         return;
     };
     let write = intent.write;
-    if config.has(ModelRule::FenceWriters) && state.has_delayed_request(write.key) {
+    if config.has(ModelRule::FenceWriters) && state.has_delayed_request_of(write) {
         return;
     }
     let is_writing = matches!(
@@ -197,6 +197,10 @@ impl IntentRecovery<'_> {
             out.push(next, Actor::Server, "aborts the upload");
             return;
         }
+        if !self.intent.is_claimed {
+            let next = self.at(RecoveryStep::AbortUpload);
+            return out.push(next, Actor::Server, "needs no HEAD without a claim");
+        }
         let key = self.intent.write.key;
         let object = self.state.objects[key];
         let (step, outcome) = if object.write_id == self.intent.write.write_id {
@@ -212,9 +216,7 @@ impl IntentRecovery<'_> {
     }
 
     fn abort_uploads(&self, next: &mut State) -> bool {
-        let write = self.intent.write;
-        let recorded = self.intent.has_upload_id.then_some(write.write_id);
-        next.abort_uploads(self.config, write.key, recorded)
+        next.abort_uploads(self.config, self.intent.write, self.intent.has_upload_id)
     }
 
     /// Returns a copy of the state in which the server's next step is `step`.

@@ -32,6 +32,7 @@ impl Writer<'_> {
                 self.abort_uploads(&mut next);
                 out.push(next, self.client, "aborts its upload and stops");
             }
+            WriteStep::Claim => self.claim(out),
             WriteStep::Commit { is_multipart } => self.commit(is_multipart, out),
             WriteStep::RetryCommit { is_multipart } => {
                 self.retry(WriteStep::Commit { is_multipart }, out);
@@ -65,10 +66,14 @@ impl Writer<'_> {
     }
 
     fn record_upload_id(&self, out: &mut Successors) {
-        let (step, outcome) = if self.can_send_commands() {
-            (WriteStep::Commit { is_multipart: true }, "done")
-        } else {
+        let must_claim = self.config.has(ModelRule::ClaimBeforeCommit)
+            && self.intent().is_some_and(|intent| !intent.is_claimed);
+        let (step, outcome) = if !self.can_send_commands() {
             (WriteStep::AbortUpload, "rejected")
+        } else if must_claim {
+            (WriteStep::Claim, "done")
+        } else {
+            (WriteStep::Commit { is_multipart: true }, "done")
         };
         let mut next = self.at(step);
         next.log_index += 1;
@@ -82,6 +87,31 @@ impl Writer<'_> {
             self.client,
             format_args!("records the upload ID: {outcome}"),
         );
+    }
+
+    fn claim(&self, out: &mut Successors) {
+        let write = self.writing.write;
+        let key = write.key;
+        let Some(intent) = self.intent().filter(|_| self.can_send_commands()) else {
+            let next = self.at(WriteStep::AbortUpload);
+            return out.push(next, self.client, format_args!("claims {key}: rejected"));
+        };
+        if self.state.blocks_writer(self.config, key) {
+            return;
+        }
+        let (step, outcome) = if self.state.current_version(key) == write.expected {
+            (WriteStep::Commit { is_multipart: true }, "done")
+        } else {
+            (WriteStep::ReportConflict, "the entry has changed")
+        };
+        let mut next = self.at(step);
+        next.log_index += 1;
+        next.create_parent(self.config, key);
+        next.intents[self.client] = Some(Intent {
+            is_claimed: true,
+            ..intent
+        });
+        out.push(next, self.client, format_args!("claims {key}: {outcome}"));
     }
 
     fn commit(&self, is_multipart: bool, out: &mut Successors) {
@@ -174,7 +204,7 @@ impl Writer<'_> {
     fn abort_leftover_uploads(&self, out: &mut Successors) -> bool {
         let mut next = *self.state;
         let has_aborted = self.config.allows(Operation::MultipartWrite)
-            && next.abort_uploads(self.config, self.writing.write.key, None);
+            && next.abort_uploads(self.config, self.writing.write, false);
         if has_aborted {
             out.push(next, self.client, "aborts the remaining uploads");
         }
@@ -200,8 +230,7 @@ impl Writer<'_> {
     }
 
     fn abort_uploads(&self, next: &mut State) -> bool {
-        let write = self.writing.write;
-        next.abort_uploads(self.config, write.key, Some(write.write_id))
+        next.abort_uploads(self.config, self.writing.write, true)
     }
 
     /// Returns the intent of this write, unless recovery has ended it.
@@ -229,7 +258,7 @@ impl Writer<'_> {
 
     fn awaits_expiry(&self) -> bool {
         self.config.has(ModelRule::FenceWriters)
-            && self.state.has_delayed_request(self.writing.write.key)
+            && self.state.has_delayed_request_of(self.writing.write)
     }
 
     fn must_check_after_expiry(&self) -> bool {
