@@ -24,7 +24,7 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind, MergeReport,
 };
@@ -344,6 +344,14 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     })
 }
 
+fn path_hold() -> impl Strategy<Value = PathHold> {
+    prop_oneof![
+        Just(PathHold::Claimed),
+        Just(PathHold::Unclaimed),
+        any::<u64>().prop_map(|dir| PathHold::Reserved(InodeId::new(dir))),
+    ]
+}
+
 fn md5() -> impl Strategy<Value = Option<ContentMd5>> {
     of(any::<u128>().prop_map(ContentMd5::new))
 }
@@ -352,7 +360,14 @@ fn md5() -> impl Strategy<Value = Option<ContentMd5>> {
 pub fn intent() -> impl Strategy<Value = Intent> {
     (
         (intent_id(), mount_id(), path(), key(), of(version())),
-        (write_id(), content(), any::<u8>(), vec(TEXT, 0..3), md5()),
+        (
+            write_id(),
+            content(),
+            any::<u8>(),
+            vec(TEXT, 0..3),
+            md5(),
+            path_hold(),
+        ),
         (
             any::<u64>(),
             any::<u64>(),
@@ -375,6 +390,7 @@ pub fn intent() -> impl Strategy<Value = Intent> {
                 content: second.1,
                 block_size_log2: second.2,
                 upload_ids: second.3,
+                hold: second.5,
                 md5: second.4,
                 holder: SessionId::new(third.0),
                 in_doubt_until: third.1,
@@ -732,6 +748,8 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                     headers: last.2,
                 })
             }),
+        (intent_id(), any::<bool>())
+            .prop_map(|(intent, reserve)| Command::ReleasePath { intent, reserve }),
         intent_id().prop_map(|intent| Command::AbortWrite { intent }),
         pending_ops::delete(),
         (
@@ -784,6 +802,8 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
             of(block_size()),
             proofs(),
             md5(),
+            any::<bool>(),
+            of(intent_id()),
         ),
         (
             guards(),
@@ -807,6 +827,8 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
                 write_type: second.1,
                 block_size: second.2,
                 proofs: second.3,
+                unclaimed: second.5,
+                resumes: second.6,
                 md5: second.4,
                 headers,
             },
@@ -840,7 +862,7 @@ fn done_outcome() -> impl Strategy<Value = Outcome> {
 fn write_grant() -> impl Strategy<Value = WriteGrant> {
     (
         (intent_id(), mount_id(), key(), of(version())),
-        (content(), block_size(), write_type()),
+        (content(), block_size(), write_type(), of(content())),
     )
         .prop_map(|(first, second)| WriteGrant {
             intent: first.0,
@@ -850,6 +872,7 @@ fn write_grant() -> impl Strategy<Value = WriteGrant> {
             content: second.0,
             block_size: second.1,
             write_type: second.2,
+            replaced: second.3,
         })
 }
 

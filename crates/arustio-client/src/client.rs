@@ -601,12 +601,6 @@ impl RecoveryControl for Client {
 }
 
 impl Client {
-    /// Returns a random id, from which a caller can build a unique name.
-    #[cfg(feature = "object-store")]
-    pub(crate) fn random_id(&self) -> arustio_types::WriteId {
-        self.services.write.random_id()
-    }
-
     pub(crate) fn tasks(&self) -> &ClientTasks {
         &self.services.tasks
     }

@@ -76,8 +76,8 @@ pub struct ClientConfig {
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
     /// How long an operation waits for another client's unfinished write before it fails as busy.
-    /// If this is not set, `pending_wait` is used. Waits for pending renames and deletes, and for
-    /// this client's own writes, always use `pending_wait`.
+    /// If this is not set, `pending_wait` is used. A wait for another client's rename or delete uses
+    /// the longer of the two, and one for this client's own work uses `pending_wait`.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub busy_timeout: Option<Duration>,
     /// How long an operation keeps retrying while the store throttles it, is unreachable, times out

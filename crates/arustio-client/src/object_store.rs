@@ -37,8 +37,6 @@ use crate::fs::{
 
 /// How many times an operation looks up a file that other clients keep replacing before it fails.
 const MAX_LOOKUPS: usize = 16;
-/// The start of the name of a multipart upload's temporary file. Listings omit such files.
-const TEMPORARY_PREFIX: &str = ".arustio-upload-";
 
 /// An [`ObjectStore`] whose objects are the files under one directory of the namespace.
 ///
@@ -52,9 +50,6 @@ const TEMPORARY_PREFIX: &str = ".arustio-upload-";
 ///   that would cause this fails with [`Error::NotSupported`].
 /// - Directories are not objects. One that has no file below it is not listed as a prefix, and
 ///   writing an object in its place removes it.
-/// - A key has one writer at a time. A put, copy, rename or delete of a key waits up to
-///   `pending_wait` (90 s) for an open multipart upload to that key, and so does completing a
-///   second upload.
 /// - Reading an object that is replaced or deleted fails, unless the rest of it is cached. It never
 ///   returns bytes of two versions.
 /// - A copy passes its data through this process. A rename does not, but cannot cross mounts.
@@ -100,15 +95,8 @@ impl ArustioStore {
 
     /// Returns the path at which to create the object `key`.
     fn target_of(&self, key: &Path) -> object_store::Result<FsPath> {
-        if key
-            .filename()
-            .is_none_or(|name| name.starts_with(TEMPORARY_PREFIX))
-        {
-            return Err(generic_error(format!(
-                "cannot write {:?}: the name of an object must not be empty or start with \
-                 {TEMPORARY_PREFIX}",
-                key.as_ref()
-            )));
+        if key.filename().is_none() {
+            return Err(generic_error("the name of an object must not be empty"));
         }
         self.path_of(key)
     }
@@ -151,7 +139,12 @@ impl ArustioStore {
     }
 
     /// Starts writing a file, and creates its parent directories.
-    async fn create(&self, path: &FsPath, options: CreateOptions) -> Result<Box<dyn FileWriter>> {
+    async fn create(
+        &self,
+        path: &FsPath,
+        mut options: CreateOptions,
+    ) -> Result<Box<dyn FileWriter>> {
+        options.last_wins = true;
         let create = || self.client.create_with(path, options.clone().parents(true));
         self.in_place_of_empty_tree(path, create).await
     }
@@ -327,9 +320,10 @@ impl ObjectStore for ArustioStore {
         let source = self.path_of(from)?;
         let target = self.target_of(to)?;
         let precondition = Precondition::overwrite_if(options.mode == CopyMode::Overwrite);
-        let options = FileCopyOptions::new()
+        let mut options = FileCopyOptions::new()
             .precondition(precondition)
             .parents(true);
+        options.last_wins = true;
         let copy = || self.client.copy_with(&source, &target, options.clone());
         // A source that is a directory must not remove the directory at the target.
         let copy = || async {

@@ -99,9 +99,6 @@ const DIRECTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the mount checks which failed publishes remain. Its client reports every 5 seconds.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum time that rename, create and unlink wait for another client's write. It is limited
-/// because the kernel holds directory locks during these operations.
-const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_SESSION_THREADS: usize = 8;
 
 /// Where to mount.
@@ -186,7 +183,8 @@ impl MountConfig {
         client.request_timeout = self.timeout;
         client.pending_wait = self.timeout;
         client.store_timeout = self.timeout;
-        client.busy_timeout = Some(BUSY_TIMEOUT.min(self.timeout));
+        // By default, this outlasts a dead writer's lease (60 s) and its last request (20 s).
+        client.busy_timeout = Some(self.timeout.saturating_mul(3) / 2);
     }
 }
 

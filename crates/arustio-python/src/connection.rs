@@ -350,6 +350,7 @@ impl Connection {
         let options = object
             .for_create()
             .precondition(Precondition::overwrite_if(mode == 'w'))
+            .no_wait(mode == 'x' && length.is_none())
             .length(length);
         let (file, position) = self.call(py, path, |fs, path| async move {
             let (file, position) = match mode {

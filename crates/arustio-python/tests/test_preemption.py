@@ -1,4 +1,4 @@
-"""The advice in "Killed writers" of docs/python.md."""
+"""A killed or hung writer does not block its successor."""
 
 import errno
 import signal
@@ -6,7 +6,6 @@ import subprocess
 import sys
 
 import pytest
-from support import guide_blocks
 
 import arustio
 
@@ -26,42 +25,32 @@ def impatient(server):
         yield client
 
 
-def signal_writer(server, path, number, setup=""):
-    """Sends a signal to a process while it writes `path`, and returns its exit status."""
+@pytest.mark.parametrize(("mode", "size"), [("wb", 1), ("ab", 1), ("wb", 9 << 20)])
+def test_killed_writer_does_not_block_its_path(server, impatient, bucket, mode, size):
+    path = f"{bucket}/model"
     code = f"""
-import arustio, signal, sys
-{setup}
-with arustio.connect({server.address!r}).open({path!r}, "wb") as file:
-    file.write(bytes(1 << 20))
-    signal.raise_signal({int(number)})
+import arustio, signal
+with arustio.connect({server.address!r}).open({path!r}, {mode!r}) as file:
+    file.write(bytes({size}))
+    signal.raise_signal(signal.SIGKILL)
 """
-    return subprocess.run([sys.executable, "-c", code]).returncode
+    assert subprocess.run([sys.executable, "-c", code]).returncode == -signal.SIGKILL
+    assert impatient.read(path) == b"old"
+    impatient.write(path, b"new")
+    impatient.write(f"{path}.tmp", b"newer")
+    impatient.rename(f"{path}.tmp", path)
+    assert impatient.read(path) == b"newer"
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_killed_writer_blocks_its_path(server, impatient, bucket, number):
-    assert signal_writer(server, f"{bucket}/model", number) == -number
-    assert impatient.read(f"{bucket}/model") == b"old"
-    impatient.write(f"{bucket}/model.tmp", b"new")
-    for change in [
-        lambda: impatient.write(f"{bucket}/model", b"new"),
-        lambda: impatient.rename(f"{bucket}/model.tmp", f"{bucket}/model"),
-    ]:
-        with pytest.raises(OSError) as caught:
-            change()
-        assert caught.value.errno == errno.EBUSY
-
-
-def test_killed_writer_of_a_temporary_name_does_not_block_the_next(server, impatient, bucket):
-    assert signal_writer(server, f"{bucket}/model.1.tmp", signal.SIGKILL) == -signal.SIGKILL
-    impatient.write(f"{bucket}/model.2.tmp", b"new")
-    impatient.rename(f"{bucket}/model.2.tmp", f"{bucket}/model")
-    assert impatient.read(f"{bucket}/model") == b"new"
-    assert [entry.name for entry in impatient.ls(bucket)] == ["model"]
-
-
-def test_sigterm_handler_releases_the_path(server, impatient, bucket):
-    (handler,) = [block for block in guide_blocks("python.md") if "SIGTERM" in block]
-    assert signal_writer(server, f"{bucket}/model", signal.SIGTERM, handler) == 143
-    assert impatient.read(f"{bucket}/model") == b"old"
+def test_hung_writer_does_not_overwrite_its_successor(client, impatient, bucket):
+    file = client.open(f"{bucket}/model", "wb")
+    file.write(b"outdated")
     impatient.write(f"{bucket}/model", b"new")
+    with pytest.raises(OSError) as caught:
+        file.close()
+    assert (caught.value.errno, client.read(f"{bucket}/model")) == (errno.EBUSY, b"new")
+
+
+def test_only_one_exclusive_open_succeeds(client, impatient, bucket):
+    with client.open(f"{bucket}/lock", "xb"), pytest.raises(FileExistsError):
+        impatient.open(f"{bucket}/lock", "xb")

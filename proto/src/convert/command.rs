@@ -96,6 +96,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             upload_id: upload_id.clone(),
         }),
         Command::CommitWrite(commit) => Kind::CommitWrite(commit.into()),
+        Command::ReleasePath { intent, reserve } => Kind::ReleasePath(wire::ReleasePath {
+            intent: intent.get(),
+            reserve: *reserve,
+        }),
         Command::AbortWrite { intent } => Kind::AbortWrite(wire::AbortWrite {
             intent: intent.get(),
         }),
@@ -324,6 +328,10 @@ impl TryFrom<wire::Command> for Command {
                 upload_id: text(record.upload_id, MAX_TEXT_LEN, "record_upload.upload_id")?,
             },
             Kind::CommitWrite(commit) => Self::CommitWrite(commit.try_into()?),
+            Kind::ReleasePath(release) => Self::ReleasePath {
+                intent: IntentId::new(release.intent),
+                reserve: release.reserve,
+            },
             Kind::AbortWrite(abort) => Self::AbortWrite {
                 intent: IntentId::new(abort.intent),
             },
@@ -487,6 +495,8 @@ impl From<&BeginWrite> for wire::BeginWrite {
             attributes: encode_attribute_change(&begin.attributes),
             headers: begin.headers.as_deref().map(Into::into),
             md5: begin.md5.and_then(|md5| bits(md5.get())),
+            unclaimed: begin.unclaimed,
+            resumes: begin.resumes.map(IntentId::get),
         }
     }
 }
@@ -510,6 +520,8 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
             attributes: decode_attribute_change(begin.attributes)?,
             headers: decode_headers(begin.headers)?,
             md5: begin.md5.map(|md5| ContentMd5::new(md5.into())),
+            unclaimed: begin.unclaimed,
+            resumes: begin.resumes.map(IntentId::new),
         })
     }
 }

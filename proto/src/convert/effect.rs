@@ -6,7 +6,7 @@
 
 use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::{
     ContentMd5, EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey,
 };
@@ -84,6 +84,11 @@ impl From<&Intent> for wire::Intent {
             started_time: intent.recorded_time,
             headers: intent.headers.as_deref().map(Into::into),
             md5: intent.md5.and_then(|md5| bits(md5.get())),
+            hold: match intent.hold {
+                PathHold::Claimed => None,
+                PathHold::Unclaimed => Some(wire::intent::Hold::Unclaimed(true)),
+                PathHold::Reserved(dir) => Some(wire::intent::Hold::ReservedIn(dir.get())),
+            },
             parents: intent.parents,
         }
     }
@@ -111,6 +116,11 @@ impl TryFrom<wire::Intent> for Intent {
             recorded_time: intent.started_time,
             headers: decode_headers(intent.headers)?,
             md5: intent.md5.map(|md5| ContentMd5::new(md5.into())),
+            hold: match intent.hold {
+                None => PathHold::Claimed,
+                Some(wire::intent::Hold::Unclaimed(_)) => PathHold::Unclaimed,
+                Some(wire::intent::Hold::ReservedIn(dir)) => PathHold::Reserved(InodeId::new(dir)),
+            },
             parents: intent.parents,
         })
     }

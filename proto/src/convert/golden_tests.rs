@@ -15,7 +15,7 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, RestoreMode, TreeRename};
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::query::Page;
@@ -325,6 +325,8 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 id: None,
                 replaces: None,
                 md5: None,
+                unclaimed: false,
+                resumes: None,
                 attributes: AttributeChange::default(),
                 headers: None,
             }),
@@ -716,6 +718,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
                 mount: MountId::new(2),
                 key: UfsKey::new("f"),
                 expected: Some(version()),
+                replaced: None,
                 content: ContentId::new(10),
                 block_size: BlockSize::DEFAULT,
                 write_type: WriteType::CacheThrough,
@@ -801,6 +804,7 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
         headers: None,
         parents: false,
         md5: None,
+        hold: PathHold::Claimed,
     };
     vec![
         ("intent_claimed", Outcome::IntentClaimed(intent)),

@@ -2,7 +2,7 @@
 
 use arustio_types::meta::Outcome;
 use arustio_types::meta::command::{PendingOn, WriteGrant};
-use arustio_types::{FileId, IntentId, MountId, NodeId, SessionId};
+use arustio_types::{ContentId, FileId, IntentId, MountId, NodeId, SessionId};
 
 use super::field::{
     MAX_LIST_LEN, MAX_TEXT_LEN, bits, block_size, check_length, content_id, key, list, message,
@@ -139,6 +139,7 @@ impl From<&WriteGrant> for wire::WriteGrant {
             mount: grant.mount.get(),
             key: grant.key.as_str().to_owned(),
             expected: grant.expected.as_ref().map(Into::into),
+            replaced: grant.replaced.and_then(|content| bits(content.get())),
             content: bits(grant.content.get()),
             block_size_log2: grant.block_size.log2().into(),
             write_type: write_type_code(grant.write_type),
@@ -154,6 +155,7 @@ impl TryFrom<wire::WriteGrant> for WriteGrant {
             mount: MountId::new(grant.mount),
             key: key(&grant.key, "grant.key")?,
             expected: optional(grant.expected)?,
+            replaced: grant.replaced.map(|content| ContentId::new(content.into())),
             content: content_id(grant.content, "grant.content")?,
             block_size: block_size(grant.block_size_log2, "grant.block_size")?,
             write_type: write_type(grant.write_type, "grant.write_type")?,

@@ -185,6 +185,7 @@ impl FileCopy<'_> {
             .storage(with_checksum_of(source, options.storage.clone()))
             .mode(source.mode & 0o777)
             .headers(options.headers.clone().or(is_explicit.then_some(kept)));
+        create.last_wins = options.last_wins;
         if options.replace_mode {
             create.mode = None;
             create.attributes.mode = Some(source.mode);

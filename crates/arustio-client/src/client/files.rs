@@ -202,7 +202,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns `NotFound` if the parent directory does not exist, `IsADirectory` if the path is a
-    /// directory, and `Conflict` if another writer keeps the path open for too long.
+    /// directory, and `Conflict` if another writer takes too long to commit the path.
     ///
     /// # Examples
     /// ```no_run

@@ -181,8 +181,8 @@ impl Client {
     async fn hold_directory(&self, dir: &FsPath) -> Result<Box<dyn FileWriter>> {
         let random = self.services.namespace.entropy.write_id().get();
         let path = dir.join(&format!(".rename-{random:x}"))?;
-        self.create_with(&path, CreateOptions::new().parents(true))
-            .await
+        let options = CreateOptions::new().parents(true).keep_claim();
+        self.create_with(&path, options).await
     }
 
     /// Removes the directory `path` and then its ancestors below `top`, while they are empty and

@@ -119,8 +119,8 @@ impl Drop for IntentGuard {
 }
 
 impl EffectRunner {
-    /// Ends the sessions of an exited client, and returns that client's intents and effects. This
-    /// client finishes them in the background.
+    /// Ends the sessions of an exited client, and returns those of its intents and effects that block
+    /// a path. This client finishes all of them in the background.
     pub(crate) async fn revoke_sessions(
         self: &Arc<Self>,
         exited: LeaseHolder,
@@ -148,7 +148,9 @@ impl EffectRunner {
                     in_doubt: Some(last_request),
                     reason: String::new(),
                 });
-                inherited.push(work.item);
+                if !work.is_unclaimed {
+                    inherited.push(work.item);
+                }
             }
         }
         Ok(inherited)

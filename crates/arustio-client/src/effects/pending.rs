@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, EffectId, ErrorKind, MountId, SessionId, UfsKey};
@@ -178,6 +178,8 @@ pub(crate) struct PendingOpEntry {
     in_doubt_for: Duration,
     /// The effect, or `None` for an intent.
     pub(super) effect: Option<EffectKind>,
+    /// Whether this is an intent that blocks nothing.
+    pub(super) is_unclaimed: bool,
     pub(crate) item: PendingItem,
 }
 
@@ -556,6 +558,7 @@ impl EffectRunner {
                 pending_op: PendingOp::Intent(intent.id),
                 mount: intent.mount,
                 holder: intent.holder,
+                is_unclaimed: intent.hold == PathHold::Unclaimed,
                 in_doubt_for: time_until(intent.in_doubt_until),
                 effect: None,
                 item,
@@ -584,6 +587,7 @@ impl EffectRunner {
                 pending_op: PendingOp::Effect(effect.id),
                 mount: effect.mount,
                 holder: effect.executor,
+                is_unclaimed: false,
                 in_doubt_for: time_until(effect.in_doubt_until),
                 effect: Some(effect.kind),
                 item,
@@ -666,6 +670,7 @@ mod tests {
             pending_op: PendingOp::Effect(EffectId::new(id)),
             mount: MountId::new(1),
             holder: SessionId::new(1),
+            is_unclaimed: false,
             in_doubt_for: Duration::ZERO,
             effect: None,
             item: PendingItem {

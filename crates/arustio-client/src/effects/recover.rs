@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, SessionId};
 
@@ -55,6 +55,10 @@ impl EffectRunner {
         let max_age = self.max_upload_age(intent.recorded_time).await?;
         self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
             .await?;
+        // Without a claim, the writer cannot have sent its final request.
+        if intent.hold != PathHold::Claimed {
+            return self.clear_intent(&intent, session).await;
+        }
         let found = mounted.ufs.head(&intent.key).await;
         let found = found.map_err(|error| self.mounts.ufs_failed(&mounted, &intent.path, error))?;
         let own_object = found.filter(|object| object.write_id == Some(intent.write_id));

@@ -45,7 +45,8 @@ impl EffectRunner {
     }
 
     /// Aborts the multipart uploads in `known`, and every other upload to exactly this key that is
-    /// at most `max_age` old by the store's clock. Spares those that may have an upload record.
+    /// at most `max_age` old by the store's clock. Spares those that may have an upload record, or
+    /// may belong to another intent or effect than the caller's.
     pub(crate) async fn abort_uploads(
         &self,
         mounted: &Arc<OpenedMount>,
@@ -70,7 +71,8 @@ impl EffectRunner {
                 records = query().await?;
             }
             // If the creator has died, the expiry of its record aborts the unknown uploads.
-            let may_abort = |id: &String| known.contains(id) || !has_starting_upload(&records);
+            let is_shared = has_starting_upload(&records) || operation_count(&records) > 1;
+            let may_abort = |id: &String| known.contains(id) || !is_shared;
             ids.retain(|id| may_abort(id) && !has_record(&records, id));
         }
         for id in ids {
@@ -146,7 +148,7 @@ impl EffectRunner {
             let on_path = UploadQuery::OnPath(upload.path.clone());
             let records = self.query_uploads(on_path).await?;
             ids.retain(|id| !has_record(&records, id));
-            if !ids.is_empty() && (records.has_pending_op || has_starting_upload(&records)) {
+            if !ids.is_empty() && (operation_count(&records) > 0 || has_starting_upload(&records)) {
                 return Ok(false);
             }
         }
@@ -217,6 +219,13 @@ impl EffectRunner {
 fn has_starting_upload(records: &UploadList) -> bool {
     let mut uploads = records.uploads.iter();
     uploads.any(|upload| upload.store_id.is_none() && records.now < upload.expires_at)
+}
+
+/// Returns a lower bound on the number of intents and effects of the path, which is exact up to two.
+fn operation_count(records: &UploadList) -> u64 {
+    records
+        .unclaimed_writes
+        .saturating_add(records.has_pending_op.into())
 }
 
 fn has_record(records: &UploadList, store_id: &str) -> bool {

@@ -116,24 +116,36 @@ impl PendingWait {
         if let Some((_, error)) = self.denied.take_if(|(denied, _)| *denied == pending_op) {
             return Err(error);
         }
-        let is_other_writer = matches!(pending_op, PendingOp::Intent(_))
-            && !blocker.claimable_in.is_zero()
-            && !runner.running.contains(pending_op);
+        let is_foreign = !runner.running.contains(pending_op);
+        let awaits_lease = is_foreign && !blocker.claimable_in.is_zero();
+        let is_other_writer = awaits_lease && matches!(pending_op, PendingOp::Intent(_));
+        let waits = &runner.waits;
         let (timeout, waited) = if is_other_writer {
-            (runner.waits.busy_timeout, self.blocked_by_writers)
+            (waits.busy_timeout, self.blocked_by_writers)
+        } else if is_foreign {
+            // A writer can also die while it moves its file to the final name.
+            (
+                waits.pending_wait.max(waits.busy_timeout),
+                self.started.elapsed(),
+            )
         } else {
-            (runner.waits.pending_wait, self.started.elapsed())
+            (waits.pending_wait, self.started.elapsed())
         };
         let time_left = timeout.saturating_sub(waited);
         if time_left.is_zero() {
             return Err(busy_error(blocker, timeout));
+        }
+        if awaits_lease {
+            // This wait has its own timeout, which a caller's timeout for outages must not cut short.
+            runner.mounts.record_progress(None);
         }
         Ok(Round {
             started: Instant::now(),
             time_left,
             max_wait: match pending_op {
                 PendingOp::Effect(_) => time_left.min(timeout / CHECKS_PER_TIMEOUT),
-                PendingOp::Intent(_) => time_left,
+                // A writer can release its path long before it ends.
+                PendingOp::Intent(_) => time_left.min(POLL_BACKOFF.max),
             },
             is_other_writer,
         })
@@ -154,6 +166,7 @@ impl PendingWait {
         tokio::time::sleep(runner.entropy.jitter(delay)).await;
         if round.is_other_writer {
             self.blocked_by_writers += round.started.elapsed();
+            self.restart_timeout();
         }
     }
 }

@@ -278,7 +278,7 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     fn lease_holder(&self) -> LeaseHolder;
 
     /// Ends the metadata sessions of a client whose process has exited, without waiting for their
-    /// leases to expire. Returns the exited client's unfinished writes and store operations. The
+    /// leases to expire. Returns its unfinished writes and store operations that block a path. The
     /// calling client finishes them in the background, after waiting `late_request` so that the
     /// store can no longer execute the exited client's requests.
     ///

@@ -31,8 +31,8 @@ pub struct FileCopyOptions {
     /// Copies the file that a symbolic link leads to instead of the link, as
     /// [`StatOptions::follow_links`](crate::StatOptions::follow_links) finds it. Default: `false`.
     pub follow_links: bool,
-    /// Paths that must still resolve to given file ids when the write starts. The copy fails with
-    /// `Moved` if one does not.
+    /// Paths that must still resolve to given file ids when the copy starts and commits. It fails
+    /// with `Moved` if one does not.
     pub guards: Vec<Guard>,
     /// The HTTP headers and user metadata of the copy. The default, `None`, keeps the source's.
     pub headers: Option<ObjectHeaders>,
@@ -50,6 +50,8 @@ pub struct FileCopyOptions {
     pub progress: Option<CopyCallback>,
     /// Whether a file that is replaced gets the mode of the source too, as in `std::fs::copy`.
     pub(crate) replace_mode: bool,
+    /// With [`Precondition::Any`], also replaces a version that was published during the copy.
+    pub(crate) last_wins: bool,
 }
 
 setters!(FileCopyOptions {

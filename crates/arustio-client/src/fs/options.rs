@@ -68,8 +68,9 @@ setters!(OpenOptions {
 pub struct CreateOptions {
     /// What the path must contain for the write to succeed. Default: [`Precondition::Absent`].
     pub precondition: Precondition,
-    /// Fails immediately with `AlreadyExists` if another writer has the path open, which is what a
-    /// lock file needs. If `false` (the default), the call waits for that write to finish.
+    /// Reserves the name of a new file until the write ends, and fails immediately with
+    /// `AlreadyExists` if another writer has reserved it or is committing it. A lock file needs this.
+    /// If `false` (the default), several writers can open the path, and the first to commit succeeds.
     pub no_wait: bool,
     /// Declares that a write with [`Precondition::Version`] does not start with the bytes of that
     /// version. The file then loses its `Content-Encoding`, unless that and the new data are both
@@ -85,6 +86,9 @@ pub struct CreateOptions {
     /// The expected size of the file in bytes, if known. A large file is then uploaded in parts of
     /// equal size, which some stores require. This is only a hint: the write also succeeds if the
     /// actual size differs.
+    ///
+    /// With a length of at most `write.part`, the data should be ready: the write blocks other changes
+    /// of its path from the start, for up to a second.
     pub length: Option<u64>,
     /// The permission bits of a new file, such as `0o644`. A file that is replaced keeps its mode.
     pub mode: Option<u32>,
@@ -124,6 +128,19 @@ pub struct CreateOptions {
     /// returned for it, in ascending order. They save a listing.
     #[doc(hidden)]
     pub stored_parts: Option<Arc<[PartInfo]>>,
+    pub(crate) keep_claim: bool,
+    /// With [`Precondition::Any`], also replaces a version that was published during the write.
+    pub(crate) last_wins: bool,
+}
+
+impl CreateOptions {
+    /// Claims the path for the whole write, and not only for its final request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keep_claim(mut self) -> Self {
+        self.keep_claim = true;
+        self
+    }
 }
 
 setters!(CreateOptions {

@@ -11,7 +11,7 @@ use object_store::{Extensions, ListResult, ObjectMeta};
 use tokio::sync::mpsc;
 
 use super::error::{is_absent, read_error};
-use super::{ArustioStore, TEMPORARY_PREFIX, object_meta};
+use super::{ArustioStore, object_meta};
 use crate::error::Result;
 use crate::fs::{FileSystem as _, ListOptions};
 use crate::key_order::{KeyQuery, KeyWalk};
@@ -63,7 +63,7 @@ impl ArustioStore {
         };
         let mut walk = KeyWalk::start(&self.client, &self.root, query).await?;
         while let Some(entry) = walk.next().await? {
-            if let Some(file) = entry.status.filter(|file| !is_temporary(file)) {
+            if let Some(file) = entry.status {
                 // If the receiver was dropped, this task is about to be aborted.
                 let _ = sender.send(file).await;
             }
@@ -120,7 +120,7 @@ impl ArustioStore {
         let mut is_visible = move |entry: &Result<FileStatus>| match entry {
             Ok(entry) => {
                 has_started = true;
-                entry.path != dir && !is_temporary(entry)
+                entry.path != dir
             }
             // A directory that disappears later would make a partial listing look complete.
             Err(error) => has_started || !is_absent(error),
@@ -137,10 +137,4 @@ impl ArustioStore {
             path.relative_to(&self.root).unwrap_or_default(),
         )?)
     }
-}
-
-/// Returns whether `entry` is the temporary file of an upload.
-fn is_temporary(entry: &FileStatus) -> bool {
-    let name = entry.path.name().unwrap_or_default();
-    !entry.is_dir() && name.starts_with(TEMPORARY_PREFIX)
 }

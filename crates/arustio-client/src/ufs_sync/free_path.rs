@@ -31,14 +31,14 @@ use crate::mounts::OpenedMount;
 
 impl UfsSync {
     /// Returns proofs (evidence from a sync) that the store has nothing at `path`, so that a file
-    /// can be created there. If the result is empty, the command that creates the file requests a
-    /// sync itself. `parents` is whether that command creates missing directories.
+    /// can be created there. Also returns its mount. With `None`, the command that creates the file
+    /// requests a sync itself. `parents` is whether that command creates missing directories.
     pub(crate) async fn prove_free(
         &self,
         path: &FsPath,
         mode: CreateMode,
         parents: bool,
-    ) -> Result<Vec<Proof>> {
+    ) -> Result<Option<(MountId, Vec<Proof>)>> {
         // The command itself detects whether the namespace has gained the entry since.
         if mode == CreateMode::Exclusive
             && let Some(absent) = self.new_paths.take_missing(path)
@@ -46,13 +46,13 @@ impl UfsSync {
         {
             let path = path.clone();
             let seen = absent.position;
-            return Ok(vec![Proof { path, seen }]);
+            return Ok(absent.mount.zip(Some(vec![Proof { path, seen }])));
         }
         let absent = match self.find_free(path, mode, parents).await {
             Ok(Some(absent)) => absent,
             Err(error) if !is_not_found(&error) => return Err(error),
             // `NotFound` means that the parent directory was removed concurrently.
-            _ => return Ok(Vec::new()),
+            _ => return Ok(None),
         };
         let missing = absent.dir.join(&absent.name)?;
         // Other clients may create the parent directories concurrently, so prove every missing
@@ -63,7 +63,9 @@ impl UfsSync {
             seen: absent.position,
         };
         let paths = paths.filter(|path| path.starts_with(&missing));
-        Ok(paths.map(proof).collect())
+        Ok(absent
+            .mount
+            .map(|mount| (mount, paths.map(proof).collect())))
     }
 
     /// Returns whether recent syncs show that the store has nothing at `path`. `absent` is the

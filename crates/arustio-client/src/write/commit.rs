@@ -110,7 +110,7 @@ impl PendingWrite {
     /// upload, whose parts time out only without progress (U6).
     pub(super) fn needs_upload(&self, bytes: u64, error: &FsError) -> bool {
         let capabilities = self.mounted.ufs.capabilities();
-        let put_if = match self.grant.expected {
+        let put_if = match *self.expected.lock() {
             Some(_) => capabilities.replace_if,
             None => capabilities.create_only,
         };
@@ -172,7 +172,7 @@ impl PendingWrite {
         in_doubt: Option<SentRequest>,
         change: &AttributeChange,
     ) -> Result<FileStatus> {
-        let modified = change.modified.or(self.modified);
+        let modified = change.modified.or(self.plan.options.attributes.modified);
         let attributes = AttributeChange {
             modified: None,
             ..change.clone()
@@ -202,7 +202,7 @@ impl PendingWrite {
             version: written.version,
             modified: modified.unwrap_or_else(|| self.write_path.clock.now()),
             in_doubt: in_doubt.map(time_until_expiry),
-            target: self.target.clone(),
+            target: self.plan.target.clone(),
             attributes: attributes.clone(),
             headers: headers.clone(),
         });
@@ -219,7 +219,7 @@ impl PendingWrite {
                     // The process may exit next, and its lease would then block the path.
                     self.intent.release().await;
                 }
-                let replaced = self.replaced.iter();
+                let replaced = self.plan.replaced.iter();
                 replaced.for_each(|file| self.write_path.cache.mark_obsolete(file));
                 let namespace = &self.write_path.namespace;
                 let mut status = namespace.ensure_attributes(status, attributes).await?;
@@ -273,13 +273,13 @@ impl PendingWrite {
 
     async fn stored_object(&self) -> Result<StoredObject> {
         let found = self.mounted.ufs.head(&self.grant.key).await;
-        let expected = self.grant.expected.as_ref();
+        let expected = self.expected.lock().clone();
         Ok(match found.map_err(|error| self.ufs_failed(error))? {
             Some(object) if object.write_id == Some(self.write_id) => StoredObject::Ours(Written {
                 headers: object.headers,
                 ..Written::acknowledged(object.version)
             }),
-            found if found.as_ref().map(|object| &object.version) == expected => {
+            found if found.as_ref().map(|object| &object.version) == expected.as_ref() => {
                 StoredObject::Expected
             }
             _ => StoredObject::Foreign,
@@ -289,7 +289,7 @@ impl PendingWrite {
     /// Returns the error of a write whose key another writer has changed.
     pub(super) fn precondition_failed(&self) -> FsError {
         let place = self.location();
-        if self.grant.expected.is_none() {
+        if self.expected.lock().is_none() {
             let message = format!("{place} already exists in the store; nothing was written");
             return FsError::on(ErrorKind::AlreadyExists, &self.path, message);
         }

@@ -119,7 +119,14 @@ impl WriteCopy {
     pub(super) async fn commit(&self) -> Result<CommitOutcome> {
         let write = &self.write;
         for _ in 0..MAX_STAGINGS {
-            if let Err(error) = self.stage().await {
+            let prepare = async {
+                if !self.copy.is_staged() {
+                    write.release_path().await?;
+                }
+                self.stage().await?;
+                write.claim_path().await
+            };
+            if let Err(error) = prepare.await {
                 return Ok(CommitOutcome::NotStored(error));
             }
             let commit = |deadline| self.copy.commit(write.mode(), deadline);

@@ -305,7 +305,8 @@ impl WritePath {
         let attempt = || {
             let content = cached_content.lock().take();
             let content = content.unwrap_or_else(|| self.entropy.content_id());
-            self.record_intent(path, options.clone(), None, Some((upload.id, content)))
+            let plan = self.plan(path, options.clone(), None, Some((upload.id, content)));
+            async { plan.await?.record(true).await }
         };
         let write = self.effects.store_retry().run(attempt).await;
         let write = Arc::new(write.map_err(not_committed)?);

@@ -165,7 +165,7 @@ impl PendingWrite {
                     checksum_algorithm: None,
                     ..self.storage.clone()
                 },
-                mode: Some(self.mode()),
+                mode: (!self.plan.is_unconditional()).then(|| self.mode()),
                 ..UfsUploadOptions::new(self.write_id, deadline)
             };
             let key = &self.grant.key;

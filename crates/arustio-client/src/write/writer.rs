@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use super::claim::{MAX_UNUSED_CLAIM, WritePlan};
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::copy::{CopySource, ProgressSink, WriteCopy};
 use super::tee::Tee;
@@ -45,10 +46,10 @@ pub(crate) struct Writer {
     path: FsPath,
     content: ContentId,
     tasks: ClientTasks,
+    /// The write, unless its intent was deferred.
     write: Weak<PendingWrite>,
-    /// `None` once a commit or an abort has taken the state. It is locked by the task of the current
-    /// call, which may outlive the future that started it.
-    state: Arc<Mutex<Option<WriteState>>>,
+    /// Locked by the task of the current call, which may outlive the future that started it.
+    state: Arc<Mutex<WriteStage>>,
     /// Canceled to abort the write, unless its commit has started.
     ended: CancellationToken,
     /// The statistics after the last successful `write`.
@@ -57,6 +58,81 @@ pub(crate) struct Writer {
     change: AttributeChange,
     /// Whether a `write` has failed or was canceled, so that an unknown part of its bytes is missing.
     failed: bool,
+}
+
+#[derive(Debug, Default)]
+enum WriteStage {
+    Deferred(Box<DeferredWrite>),
+    Recorded(Box<WriteState>),
+    /// A commit or an abort has taken the state.
+    #[default]
+    Ended,
+}
+
+/// A write that has no intent yet, because its data may still fit into one request.
+#[derive(Debug)]
+struct DeferredWrite {
+    plan: WritePlan,
+    buffer: WriteBuffer,
+    /// See [`WriteState::changed_end`].
+    changed_end: u64,
+}
+
+impl WriteStage {
+    /// Returns the state of the write. First records a deferred intent, with a claim if `claims` is set.
+    async fn recorded(&mut self, claims: bool) -> Result<&mut WriteState> {
+        let mut buffered = None;
+        if let Self::Deferred(deferred) = self {
+            let plan = deferred.plan.clone();
+            let write_path = Arc::clone(&plan.write_path);
+            let mut retry = write_path.effects.store_retry();
+            let record = async move { retry.run(|| plan.clone().record(claims)).await };
+            // An intent whose response is dropped would last as long as the session. A commit is a
+            // change, which already waits for that response.
+            let write = if claims {
+                record.await
+            } else {
+                write_path.tasks.run_to_completion(record).await
+            };
+            let mut state = WriteState::new(Arc::new(write.map_err(not_committed)?));
+            state.changed_end = deferred.changed_end;
+            deferred.buffer.flush_small();
+            buffered = Some(std::mem::take(&mut deferred.buffer.buffers));
+            *self = Self::Recorded(Box::new(state));
+        }
+        let Self::Recorded(state) = self else {
+            return Err(client_closed());
+        };
+        for bytes in buffered.into_iter().flatten() {
+            state.write(bytes, false).await.map_err(not_committed)?;
+        }
+        Ok(state)
+    }
+
+    /// Ends the stage, and returns the state if the write has an intent.
+    fn take(&mut self) -> Option<Box<WriteState>> {
+        match std::mem::take(self) {
+            Self::Recorded(state) => Some(state),
+            Self::Deferred(_) | Self::Ended => None,
+        }
+    }
+}
+
+impl DeferredWrite {
+    fn has_space_for(&self, bytes: &Bytes) -> bool {
+        self.buffer.bytes + bytes.len() as u64 <= self.plan.write_path.config.part.get()
+    }
+
+    fn write(&mut self, bytes: Bytes, is_new: bool) -> WriteStats {
+        self.buffer.push(bytes);
+        if is_new {
+            self.changed_end = self.buffer.bytes;
+        }
+        WriteStats {
+            bytes: self.buffer.bytes,
+            ..WriteStats::default()
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -123,45 +199,46 @@ impl WriteBuffer {
 
 impl Writer {
     pub(crate) fn new(write: PendingWrite) -> Self {
-        let grant = &write.grant;
-        let filler = write.write_path.cache.write_through();
-        let filler = filler.filter(|_| grant.write_type == WriteType::CacheThrough);
-        let tee = filler.map(|filler| {
-            Tee::new(
-                filler,
-                grant.content,
-                grant.block_size,
-                grant.mount,
-                write.length,
-            )
-        });
-        let content = grant.content;
         let write = Arc::new(write);
-        let state = Arc::new(Mutex::new(Some(WriteState {
-            write: Arc::clone(&write),
+        let stage = WriteStage::Recorded(Box::new(WriteState::new(Arc::clone(&write))));
+        let tasks = write.write_path.tasks.clone();
+        let mut writer = Self::start(tasks, write.path.clone(), write.grant.content, stage);
+        writer.write = Arc::downgrade(&write);
+        writer
+    }
+
+    /// Returns a writer that records its intent only when it needs the store.
+    pub(super) fn deferred(plan: WritePlan, content: ContentId) -> Self {
+        let tasks = plan.write_path.tasks.clone();
+        let path = plan.begin.path.clone();
+        let deferred = DeferredWrite {
+            plan,
             buffer: WriteBuffer::default(),
             changed_end: 0,
-            upload_start: None,
-            multipart: None,
-            copy: None,
-            orphan_request: None,
-            tee,
-            stats: WriteStats::default(),
-        })));
-        let tasks = write.write_path.tasks.clone();
+        };
+        Self::start(
+            tasks,
+            path,
+            content,
+            WriteStage::Deferred(Box::new(deferred)),
+        )
+    }
+
+    fn start(tasks: ClientTasks, path: FsPath, content: ContentId, stage: WriteStage) -> Self {
+        let state = Arc::new(Mutex::new(stage));
         let ended = tasks.closing_token();
-        let abort = abort_after(ended.clone(), Arc::clone(&state));
-        let path = write.path.clone();
+        let abort = supervise(ended.clone(), Arc::clone(&state));
+        let file = path.clone();
         tasks.required(async move {
             if let Err(error) = abort.await {
-                tracing::debug!(%path, %error, "failed to abort an unfinished write; leaving it to recovery");
+                tracing::debug!(path = %file, %error, "failed to abort an unfinished write; leaving it to recovery");
             }
         });
         Self {
-            path: write.path.clone(),
+            path,
             content,
             tasks,
-            write: Arc::downgrade(&write),
+            write: Weak::new(),
             state,
             ended,
             stats: WriteStats::default(),
@@ -175,11 +252,16 @@ impl Writer {
         let was_failed = std::mem::replace(&mut self.failed, true);
         let write = async move {
             let mut state = state.lock().await;
-            let state = state.as_mut().ok_or_else(client_closed)?;
             if was_failed {
                 let message = "an earlier write failed; abort this file and write it again";
                 return Err(FsError::new(ErrorKind::InvalidArgument, message));
             }
+            if let WriteStage::Deferred(deferred) = &mut *state
+                && deferred.has_space_for(&bytes)
+            {
+                return Ok(deferred.write(bytes, is_new));
+            }
+            let state = Box::pin(state.recorded(false)).await?;
             match state.write(bytes, is_new).await {
                 Ok(()) => Ok(state.stats),
                 Err(error) if is_failed_precondition(&error) => Err(state.fail(error).await),
@@ -218,7 +300,7 @@ impl Writer {
         self.failed = true;
         let stage = async move {
             let mut state = state.lock().await;
-            let state = state.as_mut().ok_or_else(client_closed)?;
+            let state = Box::pin(state.recorded(false)).await?;
             if let Some(mut tee) = state.tee.take() {
                 tee.abandon();
             }
@@ -250,13 +332,21 @@ impl Writer {
     /// the write.
     async fn finish(self: Box<Self>) -> Result<Committed> {
         let mut slot = self.state.lock().await;
-        let state = slot.as_mut().ok_or_else(client_closed)?;
-        let sent = if self.failed {
+        if self.failed && !matches!(*slot, WriteStage::Ended) {
             let message = "an earlier write failed; nothing was published";
-            Err(FsError::new(ErrorKind::InvalidArgument, message))
-        } else {
-            state.send_rest().await
-        };
+            let error = FsError::new(ErrorKind::InvalidArgument, message);
+            return Err(match slot.take() {
+                Some(mut state) => state.fail(error).await,
+                None => error,
+            });
+        }
+        let state = Box::pin(slot.recorded(true)).await?;
+        let mut sent = state.send_rest().await;
+        if sent.is_ok() {
+            sent = state.write.claim_path().await;
+        }
+        // A claim can still be abandoned.
+        cancellation::checkpoint()?;
         // The intent is the record of this change.
         Proposal::begin()?.accepted();
         let mut state = slot.take().ok_or_else(client_closed)?;
@@ -264,16 +354,23 @@ impl Writer {
     }
 }
 
-/// Aborts the write in `state` once `ended` is canceled, unless a call has taken it by then.
-async fn abort_after(
-    ended: CancellationToken,
-    state: Arc<Mutex<Option<WriteState>>>,
-) -> Result<()> {
+/// Releases a claim that the write in `state` does not use in time. Aborts the write once `ended` is
+/// canceled, unless a call has taken it by then.
+async fn supervise(ended: CancellationToken, state: Arc<Mutex<WriteStage>>) -> Result<()> {
+    let release = async {
+        tokio::time::sleep(MAX_UNUSED_CLAIM).await;
+        if let WriteStage::Recorded(state) = &mut *state.lock().await
+            && let Err(error) = state.write.release_path().await
+        {
+            tracing::debug!(%error, "failed to release a path; its write will fail");
+        }
+    };
+    ended.run_until_cancelled(release).await;
     ended.cancelled().await;
     abort(state).await
 }
 
-async fn abort(state: Arc<Mutex<Option<WriteState>>>) -> Result<()> {
+async fn abort(state: Arc<Mutex<WriteStage>>) -> Result<()> {
     // The lock is held until the end, so that a second abort waits for the first.
     let mut slot = state.lock().await;
     let Some(mut state) = slot.take() else {
@@ -337,6 +434,32 @@ impl FileWriter for Writer {
 }
 
 impl WriteState {
+    fn new(write: Arc<PendingWrite>) -> Self {
+        let grant = &write.grant;
+        let filler = write.write_path.cache.write_through();
+        let filler = filler.filter(|_| grant.write_type == WriteType::CacheThrough);
+        let tee = filler.map(|filler| {
+            Tee::new(
+                filler,
+                grant.content,
+                grant.block_size,
+                grant.mount,
+                write.plan.options.length,
+            )
+        });
+        Self {
+            write,
+            buffer: WriteBuffer::default(),
+            changed_end: 0,
+            upload_start: None,
+            multipart: None,
+            copy: None,
+            orphan_request: None,
+            tee,
+            stats: WriteStats::default(),
+        }
+    }
+
     async fn write(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         // More data means that the full part is not the last. Send it before these bytes are
         // counted as changed.
@@ -374,7 +497,7 @@ impl WriteState {
             max_parts: capabilities.max_parts.into(),
             // Equal parts are large, but a single request must meet a deadline.
             equal_parts: capabilities.equal_parts && self.multipart.is_some(),
-            length: self.write.length,
+            length: self.write.plan.options.length,
         };
         sizes.part_size(
             self.multipart
@@ -385,6 +508,7 @@ impl WriteState {
 
     async fn send_part(&mut self) -> Result<()> {
         if self.multipart.is_none() {
+            self.write.release_path().await?;
             self.begin_upload().await?;
             if self.buffer.bytes < self.next_part_size() {
                 return Ok(());
@@ -518,7 +642,7 @@ impl WriteState {
             let payload = self.buffer.peek();
             let put = |deadline| {
                 let options = UfsWriteOptions {
-                    link: write.target.is_some(),
+                    link: write.plan.target.is_some(),
                     keep_headers: write.is_edit,
                     kept_encoding: write.kept_encoding(),
                     headers: write.headers.clone(),

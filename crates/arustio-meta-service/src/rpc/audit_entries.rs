@@ -130,6 +130,7 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         }
         Command::RecordUpload { intent: id, .. } => intent("write.upload", id),
         Command::CommitWrite(write) => intent("write.commit", &write.intent),
+        Command::ReleasePath { intent: id, .. } => intent("write.release", id),
         Command::AbortWrite { intent: id } => intent("write.abort", id),
         Command::NoteInDoubt { pending_op, .. } => ("pending.in_doubt", pending(*pending_op)),
         Command::Claim { pending_op } => ("pending.claim", pending(*pending_op)),

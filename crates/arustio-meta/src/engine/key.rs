@@ -17,8 +17,11 @@ const RECORD: u8 = 0;
 /// awaiting garbage collection.
 pub const RECORDS: &[u8] = &[RECORD];
 const BY_KEY: u8 = 1;
+/// The key prefix of the index entries of all intents that have claimed their path.
+pub const CLAIMS: &[u8] = &[BY_KEY];
 const BY_TREE: u8 = 2;
 const LOST_FILE: u8 = 3;
+const UNCLAIMED: u8 = 4;
 
 const SESSION_OUTCOME: u8 = 1;
 const SESSION_NONCE: u8 = 2;
@@ -171,6 +174,24 @@ pub fn pending_ops_on_key(mount: MountId, key: &str) -> Vec<u8> {
 /// keys that start with `prefix`.
 pub fn pending_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
+}
+
+/// Returns the index prefix of the intents without a claim whose object keys start with `prefix`.
+pub fn unclaimed_under(mount: MountId, prefix: &str) -> Vec<u8> {
+    tagged(UNCLAIMED, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
+}
+
+/// Returns the index prefix of the intents without a claim on exactly this object key.
+pub fn unclaimed_on_key(mount: MountId, key: &UfsKey) -> Vec<u8> {
+    [unclaimed_under(mount, key.as_str()), vec![0]].concat()
+}
+
+/// Returns the index prefix of the intents that reserve this object key in the directory `dir`, or
+/// that neither claim nor reserve it. An index key adds the intent's ID.
+pub fn unclaimed_in(mount: MountId, key: &UfsKey, dir: Option<InodeId>) -> Vec<u8> {
+    let mut prefix = unclaimed_on_key(mount, key);
+    prefix.extend(dir.map_or(0, InodeId::get).to_be_bytes());
+    prefix
 }
 
 /// Returns the index key, in the `effects` column family, that links an object key prefix to the

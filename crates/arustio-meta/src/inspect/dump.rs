@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use arustio_types::headers::{ObjectHeaders, STANDARD_HEADERS};
 use arustio_types::meta::FileKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::join_tokens::JoinTokenRecord;
 use arustio_types::meta::lock::HeldLock;
 use arustio_types::meta::mount::MountEntry;
@@ -348,6 +348,7 @@ fn intent(intent: &Intent) -> Value {
         "holder": intent.holder.get(),
         "unanswered_until": intent.in_doubt_until,
         "published": intent.published,
+        "claimed": intent.hold == PathHold::Claimed,
         "begun_at": intent.recorded_at.get(),
         "begun_time": intent.recorded_time,
         "file_id": intent.file_id.map(|id| id.get()),

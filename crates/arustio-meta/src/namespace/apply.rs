@@ -137,6 +137,8 @@ pub(crate) fn outcome_without_proposal(
 /// full disk accepts it.
 pub(crate) fn growth(command: &Command) -> Growth {
     match command {
+        // A write whose parts are already in the store must be able to finish.
+        Command::BeginWrite(request) if request.resumes.is_some() => Growth::Needed,
         Command::Mount(_)
         | Command::Mkdir { .. }
         | Command::SetMarker {
@@ -168,6 +170,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::Unmount { .. }
         | Command::ChangeUpload(_)
         | Command::RecordUpload { .. }
+        | Command::ReleasePath { .. }
         | Command::CommitWrite(_)
         | Command::AbortWrite { .. }
         | Command::NoteInDoubt { .. }
@@ -280,6 +283,9 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             intent::record_upload(txn, ctx, *intent, upload_id)
         }
         Command::CommitWrite(request) => intent::commit(txn, ctx, request),
+        Command::ReleasePath { intent, reserve } => {
+            intent::release_path(txn, ctx, *intent, *reserve)
+        }
         Command::AbortWrite { intent } => intent::abort(txn, ctx, *intent),
         Command::NoteInDoubt {
             pending_op,

@@ -101,6 +101,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::Rename { from, to, .. } => Rename(from, to),
         Command::Merge(merge) => Listing(merge.mount),
         Command::RecordUpload { intent, .. }
+        | Command::ReleasePath { intent, .. }
         | Command::CommitWrite(CommitWrite { intent, .. })
         | Command::AbortWrite { intent } => Pending(PendingOp::Intent(*intent)),
         Command::NoteInDoubt { pending_op, .. } | Command::Claim { pending_op } => {

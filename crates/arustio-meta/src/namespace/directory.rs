@@ -155,6 +155,7 @@ pub(crate) fn remove_empty_parents(txn: &mut Txn<'_>, ctx: &Context, path: &FsPa
             || dir.origin.is_some()
             || resolved.is_mount_point()
             || pending_ops::affects_dir(txn, mount_ctx, &resolved.path)?
+            || pending_ops::has_unclaimed_below(txn, mount_ctx, &resolved.path)?
         {
             break;
         }

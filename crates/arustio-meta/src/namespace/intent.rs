@@ -1,7 +1,10 @@
 //! The life cycle of a write: record an intent, record its uploads, then publish or abort (W1, W2,
 //! W3).
 //!
-//! A key has at most one intent. The file appears atomically with the commit, and nothing of the
+//! A key can have many intents, but at most one of them has the claim, which a writer needs for the
+//! request that creates the object. Claiming repeats all checks of the start of a write.
+//!
+//! The file appears atomically with the commit, and nothing of the
 //! write is visible before that. The commit checks again that the path still has the version that
 //! the intent expected.
 //!
@@ -16,7 +19,7 @@ use arustio_types::headers::{KeptEncoding, ObjectHeaders};
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
 };
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::upload::UploadRecord;
 use arustio_types::meta::{FileKind, FileStatus, mode_without_privileges};
 use arustio_types::{
@@ -54,13 +57,19 @@ pub(crate) fn begin(
         &attributes,
         &request.path,
     )?;
+    let resumed = request
+        .resumes
+        .map(|id| to_resume(txn, ctx, id))
+        .transpose()?;
+    let is_claimed = !request.unclaimed || upload.is_some();
+    // A completion that fails must leave no directories, so its commit creates them.
+    let creates_parents = is_claimed && upload.is_none();
     let current = resolve::lookup(txn, &request.path)?;
     let (mount_ctx, expected) = match &current {
         Ok(resolved) => prepare_replace(txn, ctx, request, resolved)?,
         Err(missing) => {
             let (mount_ctx, loaded) = prepare_create(txn, ctx, request, missing)?;
-            // A completion that fails must leave no directories, so its commit creates them.
-            if upload.is_none() {
+            if creates_parents {
                 directory::create_missing(txn, ctx, missing, missing.names.len() - 1, &loaded)?;
             }
             (mount_ctx, None)
@@ -69,8 +78,11 @@ pub(crate) fn begin(
     let conf = settings::effective(txn, &request.path)?;
     let write_type = request.write_type.unwrap_or(conf.effective_write_type());
     let block_size = request.block_size.unwrap_or(conf.effective_block_size());
-    let intent = Intent {
-        id: IntentId::new(txn.next_id(|next| &mut next.intent)?),
+    let mut intent = Intent {
+        id: match request.resumes {
+            Some(id) => id,
+            None => IntentId::new(txn.next_id(|next| &mut next.intent)?),
+        },
         mount: mount_ctx.id(),
         path: request.path.clone(),
         key: mount_ctx.file_key(&request.path),
@@ -88,19 +100,79 @@ pub(crate) fn begin(
         file_id: granted_id(ctx, request, current.as_ref().ok()),
         attributes,
         headers: requested_headers(request, current.as_ref().ok())?,
-        parents: request.parents && upload.is_none(),
+        parents: request.parents && creates_parents,
         md5: request.md5,
+        hold: if is_claimed {
+            PathHold::Claimed
+        } else {
+            PathHold::Unclaimed
+        },
     };
+    if let Some(resumed) = resumed {
+        if resumed.mount != intent.mount || resumed.key != intent.key {
+            let message = "the path's mount has changed since the write started; write it again";
+            return Err(Rejection::on(ErrorKind::Conflict, &request.path, message).into());
+        }
+        pending_ops::delete_intent(txn, &resumed);
+        intent.upload_ids = resumed.upload_ids;
+        intent.in_doubt_until = resumed.in_doubt_until;
+        intent.recorded_at = resumed.recorded_at;
+        intent.recorded_time = resumed.recorded_time;
+    }
+    let replaced = current.as_ref().ok().and_then(ResolvedPath::file);
+    let replaced = replaced
+        .and_then(|file| inode::content_of(file, &request.path, &mount_ctx, ctx.incarnation));
     pending_ops::put_intent(txn, &intent);
     Ok(Outcome::WriteStarted(WriteGrant {
         intent: intent.id,
         mount: intent.mount,
         key: intent.key,
         expected: intent.expected,
+        replaced,
         content: intent.content,
         block_size,
         write_type,
     }))
+}
+
+/// Returns the caller's intent `id`, which is about to claim its path, and ends its reservation.
+fn to_resume(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
+    let mut intent = pending_ops::held_intent(txn, ctx, id)?;
+    if intent.hold == PathHold::Claimed {
+        let message = "the write has already claimed its path; commit or abort it";
+        return Err(Rejection::on(ErrorKind::InvalidArgument, &intent.path, message).into());
+    }
+    set_hold(txn, &mut intent, PathHold::Unclaimed);
+    Ok(intent)
+}
+
+/// Releases the claim of the caller's intent. With `reserve`, other commands still cannot create the
+/// path. Aborts the command while a store request that got no response could still execute.
+pub(crate) fn release_path(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    id: IntentId,
+    reserve: bool,
+) -> Step<Outcome> {
+    let mut intent = pending_ops::held_intent(txn, ctx, id)?;
+    if intent.hold != PathHold::Claimed {
+        return Ok(Outcome::Done);
+    }
+    let target = intent.path.to_string();
+    pending_ops::await_in_doubt_expiry(ctx, PendingOp::Intent(id), target, intent.in_doubt_until)?;
+    let hold = match resolve::find(txn, &intent.path)? {
+        Resolution::MissingPath(missing) if reserve => PathHold::Reserved(missing.dir.id),
+        _ => PathHold::Unclaimed,
+    };
+    set_hold(txn, &mut intent, hold);
+    dentry::touch_path(txn, ctx, &intent.path)?;
+    Ok(Outcome::Done)
+}
+
+fn set_hold(txn: &mut Txn<'_>, intent: &mut Intent, hold: PathHold) {
+    pending_ops::delete_intent(txn, intent);
+    intent.hold = hold;
+    pending_ops::put_intent(txn, intent);
 }
 
 /// Returns the headers that the writer specified, or else those that an edit keeps (guarantee U9).
@@ -250,6 +322,10 @@ pub(crate) fn record_upload(
 /// rejects the commit with `Conflict`.
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
     let mut intent = pending_ops::held_intent(txn, ctx, request.intent)?;
+    if intent.hold != PathHold::Claimed {
+        let message = "the write has not claimed its path; claim it before storing the object";
+        return Err(Rejection::on(ErrorKind::InvalidArgument, &intent.path, message).into());
+    }
     let current = resolve::find(txn, &intent.path)?;
     let mut as_written = None;
     if intent.published {
@@ -534,11 +610,13 @@ pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outc
     Ok(Outcome::Done)
 }
 
-/// Deletes an intent. Also marks the file's path as changed, so that a store listing that started
+/// Deletes an intent. Also marks a claimed path as changed, so that a store listing that started
 /// before this command cannot overwrite or recreate its entry.
 fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
     pending_ops::delete_intent(txn, intent);
-    dentry::touch_path(txn, ctx, &intent.path)?;
+    if intent.hold == PathHold::Claimed {
+        dentry::touch_path(txn, ctx, &intent.path)?;
+    }
     if intent.parents {
         directory::remove_empty_parents(txn, ctx, &intent.path)?;
     }

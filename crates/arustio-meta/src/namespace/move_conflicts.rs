@@ -194,9 +194,11 @@ pub(crate) fn await_creatable(
     };
     permission::check_writable(mount_ctx, path)?;
     mount_ctx.check_new_key(path, kind)?;
+    let first = first_missing(missing)?;
+    pending_ops::await_reservation(txn, ctx, mount_ctx, missing.dir.id, &first)?;
     // A new directory can share its prefix with objects that have not moved away yet, but they
     // would hide a new file (U3).
-    let is_leaving = pending_departure(txn, mount_ctx, &first_missing(missing)?)?.is_some();
+    let is_leaving = pending_departure(txn, mount_ctx, &first)?.is_some();
     if is_leaving
         && kind == FileKind::File
         && let Some(pending_op) = pending_departure(txn, mount_ctx, path)?

@@ -4,12 +4,14 @@
 //! An intent or effect shares the lease of the session that holds it. It can be taken over once
 //! that lease has expired and no in-doubt request can still reach the store. The same two
 //! conditions fence off the requests and commands of a superseded holder.
+//!
+//! An intent covers its key only while it has a claim. The others have an index of their own.
 
 use std::time::Duration;
 
 use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON, TreeRename};
-use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, IntentId, MountId, SessionId, UfsKey};
 
 use super::resolve::MountContext;
@@ -26,20 +28,28 @@ const MAX_IN_DOUBT: Duration = Duration::from_secs(20 * 60);
 
 // ---------- storage ----------
 
+/// Stores `intent`. If its hold has changed, the caller must have deleted the previous record.
 pub(crate) fn put_intent(txn: &mut Txn<'_>, intent: &Intent) {
-    let id = intent.id.get();
-    txn.put(Family::Intents, key::pending_op(id), intent);
-    let index_key = key::pending_op_by_key(intent.mount, &intent.key, id);
-    txn.put_raw(Family::Intents, index_key, Vec::new());
+    txn.put(Family::Intents, key::pending_op(intent.id.get()), intent);
+    txn.put_raw(Family::Intents, intent_index_key(intent), Vec::new());
 }
 
 pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
+    txn.delete(Family::Intents, key::pending_op(intent.id.get()));
+    txn.delete(Family::Intents, intent_index_key(intent));
+}
+
+/// Returns the key of the index entry by which `intent` is found from its object key.
+pub(crate) fn intent_index_key(intent: &Intent) -> Vec<u8> {
     let id = intent.id.get();
-    txn.delete(Family::Intents, key::pending_op(id));
-    txn.delete(
-        Family::Intents,
-        key::pending_op_by_key(intent.mount, &intent.key, id),
-    );
+    let dir = match intent.hold {
+        PathHold::Claimed => return key::pending_op_by_key(intent.mount, &intent.key, id),
+        PathHold::Unclaimed => None,
+        PathHold::Reserved(dir) => Some(dir),
+    };
+    let mut index_key = key::unclaimed_in(intent.mount, &intent.key, dir);
+    index_key.extend(id.to_be_bytes());
+    index_key
 }
 
 /// Records and returns a new effect, which the caller's session is to execute (guarantee P1).
@@ -168,7 +178,32 @@ pub(crate) fn covering_path(
     Ok(trees.first().map(|effect| PendingOp::Effect(effect.id)))
 }
 
-/// Returns the unfinished write on exactly this object key, if any.
+/// Aborts the command with `Outcome::Pending` if a writer has reserved `path`, whose parent is `dir`.
+pub(crate) fn await_reservation(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    dir: InodeId,
+    path: &FsPath,
+) -> Step<()> {
+    let index = key::unclaimed_in(mount_ctx.id(), &mount_ctx.file_key(path), Some(dir));
+    match first_id(txn, Family::Intents, &index)? {
+        Some(id) => Err(pending_outcome(txn, ctx, PendingOp::Intent(IntentId::new(id)))?.into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns `true` if a write under `dir` has an intent but no claim.
+pub(crate) fn has_unclaimed_below(
+    txn: &Txn<'_>,
+    mount_ctx: &MountContext,
+    dir: &FsPath,
+) -> Read<bool> {
+    let index = key::unclaimed_under(mount_ctx.id(), mount_ctx.dir_key(dir).as_str());
+    Ok(first_id(txn, Family::Intents, &index)?.is_some())
+}
+
+/// Returns the write that has claimed exactly this object key, if any.
 pub(crate) fn intent_on_key(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<Option<Intent>> {
     let prefix = key::pending_ops_on_key(mount, key.as_str());
     let id = first_id(txn, Family::Intents, &prefix)?;
@@ -588,7 +623,9 @@ pub(crate) fn list_for_mount(
             .collect()
     };
     let mut intents = Vec::new();
-    for id in ids_of(txn.keys(Family::Intents, &index, limit)?) {
+    let mut intent_keys = txn.keys(Family::Intents, &index, limit)?;
+    intent_keys.extend(txn.keys(Family::Intents, &key::unclaimed_under(mount, ""), limit)?);
+    for id in ids_of(intent_keys) {
         intents.extend(txn.intent(IntentId::new(id))?);
     }
     let mut ids = ids_of(txn.keys(Family::Effects, &index, limit)?);

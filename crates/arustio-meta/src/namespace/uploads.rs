@@ -223,6 +223,7 @@ pub(crate) fn query(
     query: &UploadQuery,
 ) -> Read<QueryResponse> {
     let mut has_pending_op = false;
+    let mut unclaimed_writes = 0;
     let uploads = match query {
         UploadQuery::One { path, id } => match load(txn, path, *id)? {
             Some(upload) if !is_owner(caller, &upload) => {
@@ -263,6 +264,8 @@ pub(crate) fn query(
                 && caller.can_write(mount_ctx.id())
             {
                 has_pending_op = pending_ops::covering_path(txn, mount_ctx, path)?.is_some();
+                let index = key::unclaimed_on_key(mount_ctx.id(), &mount_ctx.file_key(path));
+                unclaimed_writes = txn.keys(Family::Intents, &index, 2)?.len() as u64;
             }
             let prefix = key::uploads_on(path.as_str());
             let is_listed = |upload: &UploadRecord| caller.can_write(upload.mount);
@@ -282,6 +285,7 @@ pub(crate) fn query(
         uploads,
         now,
         has_pending_op,
+        unclaimed_writes,
     }))
 }
 

@@ -197,6 +197,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::DecideHeld { .. } => ["HDAHDUA" "confirm e1"],
         Command::RecordUpload { .. } => ["HDAHDUA" "upload i1 U"],
         Command::CommitWrite(_) => ["HDAHDUA" "commit i1 v=N"],
+        Command::ReleasePath { .. } => ["HDAHDUA" "release-path i1"],
         Command::AbortWrite { .. } => ["HDAHDUA" "abort i1"],
         Command::NoteInDoubt { .. } => ["HDAHDUA" "unanswered i1 9", "HDAHDUA" "unanswered e1 9"],
         Command::CopyCompleted { .. } => ["HDAHDUA" "settle e1 v=G2"],

@@ -96,7 +96,9 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::NoteInDoubt {
             pending_op: target, ..
         } => *target = retarget_op(*target),
-        Command::RecordUpload { intent, .. } | Command::AbortWrite { intent } => {
+        Command::RecordUpload { intent, .. }
+        | Command::ReleasePath { intent, .. }
+        | Command::AbortWrite { intent } => {
             *intent = IntentId::new(number);
         }
         Command::CommitWrite(request) => request.intent = IntentId::new(number),

@@ -182,7 +182,8 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 35] = [
+const PAIR_KEYS: [&str; 36] = [
+    "resumes",
     "md5",
     "leaf",
     "bytes",
@@ -537,6 +538,8 @@ impl World {
                     id: args.value("id").map(|id| id.parse().unwrap()),
                     replaces: self.replaced_content(args),
                     md5: args.value("md5").map(|md5| md5.parse().unwrap()),
+                    unclaimed: args.flag("unclaimed"),
+                    resumes: args.value("resumes").map(intent),
                     attributes: attributes(args),
                     headers: None,
                 };

@@ -203,8 +203,8 @@ class Client:
         exception in a `with` block, `abort()`, garbage collection and the exit of the interpreter
         all discard it. A wrapper that calls `close()` after an exception still publishes it.
 
-        If a process is killed while it writes a file, the next change of that path waits for about
-        80 s. A unique name for each attempt avoids that, and so does a SIGTERM handler that raises.
+        An open file does not block other writers. If one of them creates or replaces the file
+        first, `close()` fails. Only mode "x" reserves the name while the file is open.
 
         Args:
             path: The file.

@@ -718,7 +718,7 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         key = self._resolve(path)
         earlier = self._writers.get(key)
         if earlier is not None and earlier.closed and mode == "wb":
-            # A transaction writes the path again, and a path can have only one writer.
+            # A transaction writes the path again, and only one of two writers could commit.
             earlier.discard()
             self._superseded.add(key)
         self._writers[key] = writer = _Writer(

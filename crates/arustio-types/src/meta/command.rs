@@ -217,6 +217,13 @@ pub enum Command {
     /// expected version. The command then points the file at the new data and deletes the record of
     /// the write in progress.
     CommitWrite(CommitWrite),
+    /// Releases an intent's claim on its path. No request that creates its object may be in flight.
+    ReleasePath {
+        /// The intent that has the claim.
+        intent: IntentId,
+        /// Whether to keep other commands from creating the path.
+        reserve: bool,
+    },
     /// Clears an intent after the sender has established that its object was not written and never
     /// will be.
     AbortWrite {
@@ -517,6 +524,12 @@ pub struct BeginWrite {
     pub headers: Option<Arc<ObjectHeaders>>,
     /// The MD5 of the data, if it is to be the file's entity tag (guarantee S14).
     pub md5: Option<ContentMd5>,
+    /// Records the intent without claiming the path, and creates no directory. The writer may then
+    /// only upload parts.
+    pub unclaimed: bool,
+    /// The caller's unclaimed intent for this path, which the command updates instead of recording
+    /// a new one.
+    pub resumes: Option<IntentId>,
 }
 
 /// The arguments of [`Command::CommitWrite`], which publishes a written file.
@@ -555,6 +568,8 @@ pub struct WriteGrant {
     pub key: UfsKey,
     /// The object version that the write may replace, or `None` if the object must not exist.
     pub expected: Option<ObjectVersion>,
+    /// The content id of the file that the write replaces, if there is one.
+    pub replaced: Option<ContentId>,
     /// The content id under which the written data is cached.
     pub content: ContentId,
     /// The block size with which to split the content for caching.

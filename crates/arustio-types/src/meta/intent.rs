@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::content::{ContentId, ContentMd5, ObjectVersion, UfsKey, WriteId};
 use crate::headers::ObjectHeaders;
-use crate::id::{FileId, IntentId, LogIndex, MountId, SessionId};
+use crate::id::{FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
 use crate::meta::command::AttributeChange;
 use crate::path::FsPath;
 
@@ -61,4 +61,18 @@ pub struct Intent {
     pub parents: bool,
     /// The MD5 of the data, if it is to be the file's entity tag.
     pub md5: Option<ContentMd5>,
+    /// What the write keeps other commands from doing.
+    pub hold: PathHold,
+}
+
+/// What an [`Intent`] blocks (guarantee W2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PathHold {
+    /// The writer may send the request that creates the object. All other changes of the path wait,
+    /// and so does a rename or delete of a directory above it.
+    Claimed,
+    /// The writer may only upload parts, and blocks nothing.
+    Unclaimed,
+    /// Like `Unclaimed`, but no other command can create the path while its parent is this directory.
+    Reserved(InodeId),
 }

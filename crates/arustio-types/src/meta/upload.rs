@@ -128,6 +128,8 @@ pub struct UploadList {
     pub uploads: Vec<UploadRecord>,
     /// The current time on the cluster clock, in milliseconds.
     pub now: u64,
-    /// For [`UploadQuery::OnPath`], whether an intent or effect covers the path.
+    /// For [`UploadQuery::OnPath`], whether a writer's claim or an effect covers the path.
     pub has_pending_op: bool,
+    /// For [`UploadQuery::OnPath`], the number of the path's intents without a claim, up to two.
+    pub unclaimed_writes: u64,
 }

@@ -50,6 +50,7 @@ mod rewrites;
 mod runtimes;
 mod slow_links;
 mod stores;
+mod successors;
 mod swaps;
 mod takeover;
 mod throttling;

@@ -11,6 +11,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::Intent;
+use arustio_types::meta::intent::PathHold;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
@@ -146,6 +147,7 @@ fn intent() -> Intent {
         headers: None,
         parents: false,
         md5: None,
+        hold: PathHold::Claimed,
     }
 }
 

@@ -24,12 +24,12 @@ impl Verifier<'_> {
                 self.report.intents += 1;
                 last_id = intent.id.get();
                 self.check_mount_and_holder("intent", last_id, intent.mount, intent.holder);
-                let record_key = key::pending_op_by_key(intent.mount, &intent.key, last_id);
+                let record_key = pending_ops::intent_index_key(&intent);
                 self.check_indexed(Family::Intents, &record_key, last_id)
             },
         )?;
         self.check_id_issued("intent", last_id, self.counters.intent);
-        self.check_one_intent_per_key()?;
+        self.check_one_claim_per_key()?;
         self.check_index_size(Family::Intents, self.report.intents, self.report.intents)
     }
 
@@ -55,23 +55,25 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Checks that no object key has two intents. They would be adjacent in the index.
-    fn check_one_intent_per_key(&mut self) -> Read<()> {
+    /// Checks that no object key has two claims. They would be adjacent in the index.
+    fn check_one_claim_per_key(&mut self) -> Read<()> {
         let mut previous: Vec<u8> = Vec::new();
-        each(self.engine, Family::Intents, &[], &mut |record_key, _| {
-            if record_key.starts_with(key::RECORDS) {
-                return Ok(());
-            }
-            let key_prefix = &record_key[..record_key.len().saturating_sub(8)];
-            if previous == key_prefix {
-                let id =
-                    key::last_number(record_key).ok_or_else(|| malformed_key(Family::Intents))?;
-                self.report
-                    .add_problem(format!("intent {id} has the same key as another intent"));
-            }
-            previous = key_prefix.to_vec();
-            Ok(())
-        })
+        each(
+            self.engine,
+            Family::Intents,
+            key::CLAIMS,
+            &mut |record_key, _| {
+                let key_prefix = &record_key[..record_key.len().saturating_sub(8)];
+                if previous == key_prefix {
+                    let id = key::last_number(record_key)
+                        .ok_or_else(|| malformed_key(Family::Intents))?;
+                    self.report
+                        .add_problem(format!("intent {id} has the same key as another intent"));
+                }
+                previous = key_prefix.to_vec();
+                Ok(())
+            },
+        )
     }
 
     /// Checks that `family` contains exactly `records` records and `entries` index entries, and

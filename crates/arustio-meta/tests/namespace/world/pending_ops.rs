@@ -23,6 +23,10 @@ pub(super) fn command(args: &ScriptLine<'_>) -> Command {
             attributes: attributes(args),
             headers: None,
         }),
+        "release-path" => Command::ReleasePath {
+            intent: intent(args.at(2)),
+            reserve: args.flag("reserve"),
+        },
         "abort" => Command::AbortWrite {
             intent: intent(args.at(2)),
         },

@@ -8,7 +8,8 @@ mod every_point;
 use std::time::Duration;
 
 use arustio_client::{
-    Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, MultipartControl as _, UploadOptions,
+    Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, MultipartControl as _, Precondition,
+    UploadOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
@@ -58,7 +59,15 @@ async fn f1_a_call_that_is_canceled_while_it_waits_for_a_writer_never_runs() {
     let (fs, notices) = client_with_notices(&cluster, |_| ()).await;
     fs.write_new("/data/source", "source").await.unwrap();
     fs.write_new("/data/dir/kept", "kept").await.unwrap();
-    let mut writer = other.create("/data/dir/open").await.unwrap();
+    let mut writer = other
+        .create_with(
+            &p("/data/dir/open"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     writer.write("other".into()).await.unwrap();
 
     cancel_while_waiting(fs.rename("/data/source", "/data/dir/open"), &notices).await;
@@ -82,7 +91,15 @@ async fn f1_a_canceled_rename_does_not_replace_a_file_that_is_committed_later() 
     let fs = &client.fs;
     fs.write("/data/source", "source").await.unwrap();
     for messages in 0..8 {
-        let mut writer = fs.create("/data/target").await.unwrap();
+        let mut writer = fs
+            .create_with(
+                &p("/data/target"),
+                CreateOptions::new()
+                    .precondition(Precondition::Any)
+                    .keep_claim(),
+            )
+            .await
+            .unwrap();
         writer.write("new".into()).await.unwrap();
         client.delay_after(messages);
         tokio::select! {

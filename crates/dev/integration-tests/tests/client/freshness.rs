@@ -12,8 +12,8 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::store_access::{ListingHint, RefreshRequest, RefreshScope};
 use arustio_client::types::meta::{Command, FileStatus};
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, ListOptions, MountControl as _, Result, StatOptions,
-    SyncOptions,
+    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
+    Precondition, Result, StatOptions, SyncOptions,
 };
 use arustio_meta::MetadataStore as _;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -578,7 +578,15 @@ async fn l2_a_range_sends_no_request_for_a_neighbor_that_is_being_written() {
     let (mut cluster, fs) = cluster_with(&keys).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
-    let writer = fs.create("/data/set/0003/busy").await.unwrap();
+    let writer = fs
+        .create_with(
+            &p("/data/set/0003/busy"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     cluster.put("set/0003/busy", "x");
     take_lists(&cluster);
     stat_all(&fs, &keys).await;

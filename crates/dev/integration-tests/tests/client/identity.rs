@@ -440,7 +440,11 @@ async fn w3_w8_recovery_publishes_a_file_with_its_id_and_mode() {
     let killable = KillableClient::connect(&cluster).await;
     let options = CreateOptions::new().id(MINTED).attributes(mode(0o600));
     let client = killable.fs.clone();
-    let created = killable.start(async move { client.create_with(&p("/data/f"), options).await });
+    let created = killable.start(async move {
+        client
+            .create_with(&p("/data/f"), options.keep_claim())
+            .await
+    });
     let mut writer = created.await.unwrap().unwrap();
     // The store receives the object, but the commit never reaches the metadata service.
     killable.disconnect();

@@ -45,11 +45,11 @@ async fn n8_handles_that_are_open_become_stale() {
 }
 
 #[tokio::test]
-async fn n8_open_write_blocks_unmount_unless_forced() {
+async fn n8_open_upload_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/old", "old").await.unwrap();
     let mut writer = fs
-        .create_with(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::new().length(1 << 30))
         .await
         .unwrap();
     writer.write("half".into()).await.unwrap();

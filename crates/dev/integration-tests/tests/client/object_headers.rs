@@ -267,7 +267,11 @@ async fn s8_recovery_publishes_a_file_with_its_headers() {
     let mut writers = Vec::new();
     for path in ["/data/f", "/local/f"] {
         let client = killable.fs.clone();
-        let create = async move { client.create_with(&p(path), with(all_headers())).await };
+        let create = async move {
+            client
+                .create_with(&p(path), with(all_headers()).keep_claim())
+                .await
+        };
         writers.push(killable.start(create).await.unwrap().unwrap());
     }
     // The stores receive the objects, but the commits never reach the metadata service.

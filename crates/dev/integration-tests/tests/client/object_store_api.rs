@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
-use arustio_client::{Client, MountControl as _, MountRequest};
+use arustio_client::{Client, CreateOptions, FileSystem as _, MountControl as _, MountRequest};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::TryStreamExt as _;
@@ -72,14 +72,9 @@ async fn run_multipart_suite(store: &ArustioStore) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn integration_suite_passes_on_an_s3_mount() {
-    let (cluster, _fs, store) = start().await;
+    let (_cluster, _fs, store) = start().await;
     Box::pin(run_integration_suite(&store)).await;
     Box::pin(run_multipart_suite(&store)).await;
-    let keys = cluster.keys();
-    assert!(
-        !keys.iter().any(|key| key.contains(".arustio-upload-")),
-        "{keys:?}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -244,29 +239,29 @@ async fn failed_and_dropped_uploads_leave_nothing_behind() {
     let mut second = store.put_multipart(&"f".into()).await.unwrap();
     first.put_part(vec![1; 9 << 20].into()).await.unwrap();
     second.put_part("second".into()).await.unwrap();
-    // The first upload still holds the key.
+    let options = CreateOptions::new().keep_claim();
+    let claim = fs.create_with(&p("/data/f"), options).await.unwrap();
     with_timeout(second.complete()).await.unwrap_err();
     second.put_part("late".into()).await.unwrap_err();
     drop(first);
+    drop(claim);
     fs.wait_until_no_pending_ops().await;
     assert!(cluster.keys().is_empty(), "{:?}", cluster.keys());
 }
 
 #[tokio::test]
-async fn upload_that_is_aborted_while_it_waits_for_its_key_is_never_published() {
-    let (cluster, fs, store) = start().await;
+async fn an_open_upload_blocks_no_other_write_and_the_last_one_wins() {
+    let (cluster, _fs, store) = start().await;
     let mut first = store.put_multipart(&"k".into()).await.unwrap();
     let mut second = store.put_multipart(&"k".into()).await.unwrap();
-    first.put_part("first".into()).await.unwrap();
+    first.put_part(vec![1; 9 << 20].into()).await.unwrap();
     second.put_part("second".into()).await.unwrap();
-    // This cannot finish while the first upload is open.
-    let completed = tokio::time::timeout(Duration::from_secs(1), second.complete()).await;
-    assert!(completed.is_err(), "{completed:?}");
-    second.abort().await.unwrap();
+    put(&store, "k", "put").await.unwrap();
+    second.complete().await.unwrap();
+    assert_eq!(cluster.object("k").unwrap(), "second");
     first.complete().await.unwrap();
-    fs.close().await.unwrap();
+    assert_eq!(cluster.object("k").unwrap().len(), 9 << 20);
     assert_eq!(cluster.keys(), ["k"]);
-    assert_eq!(cluster.object("k").unwrap(), "first");
 }
 
 #[tokio::test]

@@ -334,7 +334,7 @@ async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
     let killable = KillableClient::connect(&cluster).await;
     let created = killable
         .fs
-        .create_with(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default().keep_claim())
         .await;
     killable.disconnect();
     let claimed = Arc::new(Notify::new());
@@ -403,7 +403,7 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
     )
     .await;
     drop(
-        fs.create_with(&p("/data/g"), CreateOptions::default())
+        fs.create_with(&p("/data/g"), CreateOptions::default().keep_claim())
             .await
             .unwrap(),
     );
@@ -421,12 +421,12 @@ async fn p4_a_client_clears_its_intent_under_a_new_session_after_its_lease_expir
     let killable = KillableClient::connect(&cluster).await;
     let created = killable
         .fs
-        .create_with(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default().keep_claim())
         .await;
     let writer = created.unwrap();
     let second = killable
         .fs
-        .create_with(&p("/data/g"), CreateOptions::default())
+        .create_with(&p("/data/g"), CreateOptions::default().keep_claim())
         .await;
     killable.disconnect();
     // This waits until the lease has expired.

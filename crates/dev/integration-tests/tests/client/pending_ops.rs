@@ -32,7 +32,7 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
     cluster.fault(broken.clone().on(S3Operation::CopyObject));
     cluster.fault(broken.on(S3Operation::CreateMultipartUpload));
     let writer = fs
-        .create_with(&p("/data/w"), CreateOptions::default())
+        .create_with(&p("/data/w"), CreateOptions::default().keep_claim())
         .await
         .unwrap();
     let (one, tree, moved) = tokio::join!(
@@ -127,11 +127,14 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
 }
 
 #[tokio::test]
-async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
+async fn p2_a_claim_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "old").await.unwrap();
     let overwrite = CreateOptions::new().precondition(Precondition::Any);
-    let mut writer = fs.create_with(&p("/data/d/f"), overwrite).await.unwrap();
+    let mut writer = fs
+        .create_with(&p("/data/d/f"), overwrite.keep_claim())
+        .await
+        .unwrap();
     let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(50))
         .await;

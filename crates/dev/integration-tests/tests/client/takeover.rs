@@ -333,7 +333,11 @@ async fn w3_w8_late_commit_keeps_attributes_changed_after_the_data_became_visibl
         cluster.put("f", "old");
         let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions::new().precondition(Precondition::Any);
-        let mut writer = killable.fs.create_with(&path, options).await.unwrap();
+        let mut writer = killable
+            .fs
+            .create_with(&path, options.keep_claim())
+            .await
+            .unwrap();
         writer.write("newer".into()).await.unwrap();
         killable.disconnect();
         writer.set_attributes(change(Some(0o4755), Some("ann"), Some(1_000)));
@@ -369,7 +373,7 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
             });
         let mut writer = killable
             .fs
-            .create_with(&p("/data/f"), options)
+            .create_with(&p("/data/f"), options.keep_claim())
             .await
             .unwrap();
         writer.write("newer".into()).await.unwrap();
@@ -538,7 +542,9 @@ async fn p4_server_recovers_local_stores_only_if_listed_in_allowed_stores() {
         let killable = KillableClient::connect(&cluster).await;
         let client = killable.fs.clone();
         let writing = killable.start(async move {
-            let writer = client.create_with(&p(path), CreateOptions::default()).await;
+            let writer = client
+                .create_with(&p(path), CreateOptions::default().keep_claim())
+                .await;
             let _held = writer.unwrap();
             std::future::pending::<()>().await;
         });

@@ -94,13 +94,13 @@ async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
 }
 
 #[tokio::test]
-async fn w2_second_writer_waits_for_the_first_and_then_rechecks_the_path() {
+async fn w2_second_writer_waits_for_a_claim_and_then_rechecks_the_path() {
     let (cluster, fs) = TestCluster::mounted().await;
     let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(100))
         .await;
     let mut first = fs
-        .create_with(&p("/data/f"), CreateOptions::default())
+        .create_with(&p("/data/f"), CreateOptions::default().keep_claim())
         .await
         .unwrap();
     first.write("first".into()).await.unwrap();
@@ -341,7 +341,7 @@ async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
     let (fs, sent) = counted_client(&cluster).await;
     // The file's object exists but is not published yet, so a listing has to skip it.
     let writer = other
-        .create_with(&p("/data/busy"), CreateOptions::default())
+        .create_with(&p("/data/busy"), CreateOptions::default().keep_claim())
         .await;
     cluster.put("busy", "x");
     fs.names("/data").await;
@@ -417,13 +417,19 @@ async fn p2_p10_busy_timeout_applies_only_to_writes_of_other_clients() {
         .client_with(|config| config.busy_timeout = Some(Duration::from_millis(1)))
         .await;
     let path = p("/data/f");
-    let writer = other.create_with(&path, overwrite()).await.unwrap();
+    let writer = other
+        .create_with(&path, overwrite().keep_claim())
+        .await
+        .unwrap();
     let error = assert_fails(fs.overwrite("/data/f", "x").await, ErrorKind::Conflict);
     assert!(error.is_busy(), "{error}");
     assert!(error.to_string().contains("after 0 s"), "{error}");
     writer.abort().await.unwrap();
 
-    let writer = fs.create_with(&path, overwrite()).await.unwrap();
+    let writer = fs
+        .create_with(&path, overwrite().keep_claim())
+        .await
+        .unwrap();
     let content = writer.content_id();
     let mut waiting = fs.overwrite("/data/f", "second");
     let early = tokio::time::timeout(Duration::from_millis(300), &mut waiting).await;

@@ -2,7 +2,8 @@
 
 use arustio_admin::Admin;
 use arustio_client::{
-    CacheControl as _, FileSystem as _, ListOptions, LoadOptions, MountControl as _, PinOptions,
+    CacheControl as _, CreateOptions, FileSystem as _, ListOptions, LoadOptions, MountControl as _,
+    PinOptions, Precondition,
 };
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, eventually, p};
@@ -23,7 +24,15 @@ async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
         let uri = format!("s3://test-bucket/{name}");
         cluster.mount_unprobed(&root, &path, &uri).await;
     }
-    let _writer = root.create("/hidden/unfinished").await.unwrap();
+    let _writer = root
+        .create_with(
+            &p("/hidden/unfinished"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     root.read("/hidden/hidden.bin").await.unwrap();
     let token = cluster.add_user("ann-the-reader", false, &[]).await;
     cluster.grant("ann-the-reader", "/open", Access::Read).await;

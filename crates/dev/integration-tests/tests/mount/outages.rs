@@ -150,7 +150,11 @@ fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
 fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
     isolated(|| {
         let cluster = Cluster::start();
-        let here = cluster.mount("here");
+        let options = MountOptions {
+            options: &["timeout=10s"],
+            ..MountOptions::default()
+        };
+        let here = cluster.mount_with("here", &options);
         here.shell("mkdir new out x y; echo 1 > new/f; echo 2 > x/f; echo 3 > out/other");
         // The dead writer's lease outlasts the test.
         cluster.set_session_ttl("10m");
@@ -169,6 +173,64 @@ fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() 
             assert_errno(blocked.join().unwrap(), Errno::BUSY);
         });
         assert_eq!(read(here.path("new/f")), "1\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_dead_or_hung_writer_does_not_block_a_restarted_job() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        here.shell("mkdir run");
+        // The predecessors' leases outlast the test.
+        cluster.set_session_ttl("10m");
+        let hung = cluster.mount("hung");
+        let dead = cluster.mount("dead");
+        let _open = [&hung, &dead].map(|mount| {
+            let mut file = File::create(mount.path("run/model.tmp")).unwrap();
+            file.write_all(&vec![0; 16 * MIB]).unwrap();
+            file
+        });
+        eventually(|| match cluster.s3.backdoor().uploads(BUCKET).len() {
+            2 => Ok(()),
+            count => Err(count),
+        });
+        drop(dead);
+        write(here.path("run/model.tmp"), "new").unwrap();
+        fs::rename(here.path("run/model.tmp"), here.path("run/model")).unwrap();
+        fs::rename(here.path("run"), here.path("done")).unwrap();
+        assert_eq!(read(here.path("done/model")), "new");
+        fs::create_dir(here.path("run")).unwrap();
+        fs::remove_dir_all(here.path("run")).unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_call_waits_beyond_the_timeout_for_the_claim_of_a_dead_writer() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let options = MountOptions {
+            options: &["timeout=16s"],
+            ..MountOptions::default()
+        };
+        let here = cluster.mount_with("here", &options);
+        here.shell("mkdir run");
+        cluster.set_session_ttl("20s");
+        let dead = cluster.mount("dead");
+        let faults = cluster.s3.faults();
+        let put = faults.add(
+            FaultRule::new(FaultAction::Hang)
+                .on(S3Operation::PutObject)
+                .times(1),
+        );
+        let path = dead.path("run/model");
+        let writer = thread::spawn(move || write(path, "old"));
+        eventually(|| (faults.hits(put) == 1).then_some(()).ok_or("no request"));
+        dead.signal(Signal::KILL);
+        writer.join().unwrap().unwrap_err();
+        fs::rename(here.path("run"), here.path("done")).unwrap();
     });
 }
 

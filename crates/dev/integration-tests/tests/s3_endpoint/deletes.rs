@@ -198,7 +198,11 @@ async fn a_delete_that_waits_for_an_overwrite_or_an_append_removes_the_new_versi
                 .precondition(Precondition::version_of(&old))
                 .id(old.id);
         }
-        let mut writer = fixture.fs.create_with(&path, options).await.unwrap();
+        let mut writer = fixture
+            .fs
+            .create_with(&path, options.keep_claim())
+            .await
+            .unwrap();
         writer.write("old and new".into()).await.unwrap();
         // The rule only signals that the delete has looked up the old version.
         let probe = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
@@ -319,7 +323,9 @@ async fn s13_a_conditional_delete_that_waits_for_an_append_spares_the_new_versio
     let written = fixture.put(path.as_str(), "old").await.success();
     let old = fixture.fs.metadata(path.as_str()).await.unwrap();
     let options = CreateOptions::new().precondition(Precondition::version_of(&old));
-    let writer = fixture.fs.create_with(&path, options.id(old.id));
+    let writer = fixture
+        .fs
+        .create_with(&path, options.id(old.id).keep_claim());
     let mut writer = writer.await.unwrap();
     writer.write("old and new".into()).await.unwrap();
     // The delete sends this request after it has accepted the old version.
@@ -351,7 +357,16 @@ async fn p9_a_batch_reports_denied_missing_invalid_and_busy_keys_separately() {
     }
     let bucket = fixture.cluster.bucket();
     assert!(bucket.deny_deletes("test-bucket", "bucket/denied"));
-    let _writer = fixture.fs.create("/bucket/busy").await.unwrap();
+    let _writer = fixture
+        .fs
+        .create_with(
+            &p("/bucket/busy"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     let keys = ["busy", "denied", "free", "missing", "a//b", "free"].map(str::to_owned);
     let response = delete_all(&fixture, "bucket", &keys).await;
     let deleted = ["<Key>free</Key>", "<Key>missing</Key>", "<Key>free</Key>"];
@@ -386,7 +401,15 @@ async fn f1_a_delete_whose_client_has_disconnected_spares_a_later_write() {
     let fixture = Fixture::start().await;
     fixture.put("/bucket/f", "old").await.success();
     let fs = fixture.cluster.client().await;
-    let mut writer = fs.create("/bucket/f").await.unwrap();
+    let mut writer = fs
+        .create_with(
+            &p("/bucket/f"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     writer.write("new".into()).await.unwrap();
     // The delete checks the object before it waits for the writer.
     let no_delay = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use arustio_client::{
-    Client, FileSystem as _, ListOptions, MountControl as _, RecoveryControl as _, Result,
-    SyncOptions, UsageOptions,
+    Client, CreateOptions, FileSystem as _, ListOptions, MountControl as _, Precondition,
+    RecoveryControl as _, Result, SyncOptions, UsageOptions,
 };
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
@@ -57,7 +57,15 @@ async fn a5_a_writer_of_one_nested_mount_can_use_it_and_sees_nothing_else() {
     let (cluster, root, token) = nested_mounts().await;
     // The nested mount hides this object, so a sync must not wait for it to appear.
     cluster.put("team/secret/shadowed", "x");
-    let unfinished = root.create("/other/unfinished").await.unwrap();
+    let unfinished = root
+        .create_with(
+            &p("/other/unfinished"),
+            CreateOptions::new()
+                .precondition(Precondition::Any)
+                .keep_claim(),
+        )
+        .await
+        .unwrap();
     let fs = cluster.connect_as(&token).await;
 
     assert_eq!(fs.read_to_string("/org/team/f").await.unwrap(), "team");

@@ -168,6 +168,8 @@ async fn commands(m: &Matrix, foreign_file: &FileStatus) {
             id: None,
             replaces: None,
             md5: None,
+            unclaimed: false,
+            resumes: None,
             attributes: AttributeChange::default(),
             headers: None,
         });

@@ -246,6 +246,8 @@ impl Client {
                 id: None,
                 replaces: None,
                 md5: None,
+                unclaimed: false,
+                resumes: None,
                 attributes: AttributeChange::default(),
                 headers: None,
             })
