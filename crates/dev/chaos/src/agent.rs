@@ -136,6 +136,13 @@ fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
         (_, ErrorKind::Internal | ErrorKind::Corrupt) => Reply::Violation(message),
         (_, ErrorKind::Unauthenticated | ErrorKind::PermissionDenied) => Reply::Denied(message),
         (_, ErrorKind::NotFound) => Reply::NotFound,
+        // Another writer has created the file since it was opened (W2).
+        (
+            Operation::Write {
+                overwrite: true, ..
+            },
+            ErrorKind::AlreadyExists,
+        ) => Reply::Failed(message),
         (_, ErrorKind::AlreadyExists) => Reply::Exists,
         (Operation::Read { .. } | Operation::ReadCached { .. } | Operation::List { .. }, _) => {
             Reply::Failed(message)
