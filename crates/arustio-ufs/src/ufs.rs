@@ -711,6 +711,8 @@ pub struct ListPage {
     /// The last key or common prefix that this page covers, if more may follow. `None` means that
     /// the listing is complete.
     pub next: Option<UfsKey>,
+    /// The store's own time when it listed this page, if it reports one (the `Date` header).
+    pub store_time: Option<Timestamp>,
 }
 
 impl ListPage {

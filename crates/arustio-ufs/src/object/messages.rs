@@ -107,6 +107,11 @@ pub(super) fn parse_http_date(text: &str) -> Option<Timestamp> {
     Some(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
+/// Returns the time of a response on the store's clock, if it has a valid `Date`.
+pub(super) fn response_time(headers: &HeaderMap) -> Option<Timestamp> {
+    parse_http_date(headers.get("date")?.to_str().ok()?)
+}
+
 /// Wraps `body` so that it fails if it is shorter or longer than `range`.
 pub(super) fn enforce_body_length(
     at: KeyLocation,

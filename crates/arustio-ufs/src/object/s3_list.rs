@@ -20,7 +20,7 @@ use http::Method;
 
 use super::fault::{Fault, PreconditionFailure};
 use super::http::read_body;
-use super::messages::{parse_http_date, version_from_etag, with_timeout};
+use super::messages::{response_time, version_from_etag, with_timeout};
 use super::s3::Shared;
 use super::s3_requests::S3Request;
 use super::s3_xml::{
@@ -217,10 +217,11 @@ impl PageRequest<'_> {
             query: &query,
             ..S3Request::default()
         };
-        let body = with_timeout(PAGE_TIMEOUT, shared.client.request(request)).await?;
+        let (body, store_time) = fetch_page(shared, request).await?;
         let response: ListObjectsResponse = parse(&body)?;
         let is_truncated = response.is_truncated;
-        let page = StorePage::decode(response)?;
+        let mut page = StorePage::decode(response)?;
+        page.page.store_time = store_time;
         let problem = if is_truncated && page.token.is_none() {
             "a truncated listing page has no continuation token"
         } else if is_truncated && page.token.as_deref() == self.token {
@@ -275,6 +276,19 @@ impl StorePage {
             .chain(&self.page.common_prefixes)
             .map(UfsKey::as_str)
     }
+}
+
+/// Returns the body of the response to `request`, and its time on the store's clock.
+async fn fetch_page(
+    shared: &Shared,
+    request: S3Request<'_>,
+) -> Result<(Vec<u8>, Option<Timestamp>), Fault> {
+    let fetch = async {
+        let response = shared.client.send(request).await?;
+        let store_time = response_time(response.headers());
+        Ok((read_body(response.into_body()).await?, store_time))
+    };
+    with_timeout(PAGE_TIMEOUT, fetch).await
 }
 
 fn out_of_order(shared: &Shared, prefix: &str) -> UfsError {
@@ -337,13 +351,7 @@ async fn uploads_page(
         query: &query,
         ..S3Request::default()
     };
-    let (date, body) = with_timeout(PAGE_TIMEOUT, async {
-        let response = shared.client.send(request).await?;
-        let date = response.headers().get("date").cloned();
-        Ok((date, read_body(response.into_body()).await?))
-    })
-    .await?;
-    let now = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+    let (body, now) = fetch_page(shared, request).await?;
     let uploads: ListUploadsResponse = parse(&body)?;
     let encoding = uploads.encoding_type.as_deref();
     let mut found = Vec::new();

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderValue;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -205,6 +206,18 @@ impl KeyPattern {
     }
 }
 
+/// The `Date` of responses to `ListObjectsV2`, from which clients derive the age of objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ListingDate {
+    /// All objects appear old, so the expiry of a listing does not depend on the speed of a test.
+    #[default]
+    FarFuture,
+    /// The time on the server's clock.
+    Current,
+    /// The header is empty.
+    Missing,
+}
+
 /// The fault injection rules of one S3 server. Clones share the rules.
 #[derive(Clone, Debug, Default)]
 pub struct Faults(Arc<Mutex<Rules>>);
@@ -213,6 +226,7 @@ pub struct Faults(Arc<Mutex<Rules>>);
 struct Rules {
     next_id: u64,
     rules: Vec<ActiveRule>,
+    listing_date: ListingDate,
 }
 
 #[derive(Debug)]
@@ -243,6 +257,20 @@ impl Faults {
     /// Removes all rules. Requests that are already hanging continue to hang.
     pub fn clear(&self) {
         self.0.lock().rules.clear();
+    }
+
+    /// Sets the `Date` of later listings.
+    pub fn set_listing_date(&self, date: ListingDate) {
+        self.0.lock().listing_date = date;
+    }
+
+    /// Returns the header that replaces the current time in a listing, if any.
+    pub(crate) fn listing_date(&self) -> Option<HeaderValue> {
+        Some(HeaderValue::from_static(match self.0.lock().listing_date {
+            ListingDate::FarFuture => "Fri, 01 Jan 2100 00:00:00 GMT",
+            ListingDate::Current => return None,
+            ListingDate::Missing => "",
+        }))
     }
 
     /// Returns the number of requests that a rule has affected, or 0 if the rule does not exist.

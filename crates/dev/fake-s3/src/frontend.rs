@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use super::body::{CountedBody, ResponseBody, Truncation, discard};
 use super::exchange::Exchange;
-use super::faults::{FaultAction, FaultDecision};
+use super::faults::{FaultAction, FaultDecision, Faults};
 use super::operation::S3Operation;
 use super::stats::{RequestOutcome, Stats};
 
@@ -31,6 +31,7 @@ const MAX_DISCARD_BYTES: u64 = 64 << 20;
 pub(crate) struct Frontend {
     pub(crate) service: S3Service,
     pub(crate) stats: Stats,
+    pub(crate) faults: Faults,
     pub(crate) tasks: TaskTracker,
     pub(crate) stopping: CancellationToken,
     /// The bandwidth of each connection; `None` is unlimited.
@@ -72,6 +73,11 @@ impl Frontend {
         let mut response = response.ok_or(NoResponse)?;
         if response.status().is_success() {
             response.headers_mut().extend(exchange.reported());
+        }
+        if exchange.operation() == S3Operation::ListObjectsV2
+            && let Some(date) = self.faults.listing_date()
+        {
+            response.headers_mut().insert("date", date);
         }
         if !waits_for_continue {
             discard(&remainder, MAX_DISCARD_BYTES).await;

@@ -51,7 +51,7 @@ mod upload;
 
 pub use self::backdoor::{Backdoor, ObjectInfo, UploadSummary};
 pub use self::copy_rate::CopyRate;
-pub use self::faults::{FaultAction, FaultRule, Faults, RuleId};
+pub use self::faults::{FaultAction, FaultRule, Faults, ListingDate, RuleId};
 pub use self::object::ObjectAttributes;
 pub use self::operation::S3Operation;
 pub use self::profile::Profile;

@@ -11,7 +11,9 @@ use std::num::NonZeroU64;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, Profile, S3Server, SyntheticDataSet};
+use arustio_fake_s3::{
+    DataSetLayout, FaultAction, FaultRule, ListingDate, Profile, S3Server, SyntheticDataSet,
+};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -146,6 +148,7 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_fake_s3::StartE
     for bucket in &arguments.buckets {
         server.backdoor().put_synthetic(bucket, data_set);
     }
+    server.faults().set_listing_date(ListingDate::Current);
     server.copy_rate().set(arguments.copy_rate);
     if arguments.delay_ms > 0 {
         let delay = Duration::from_millis(arguments.delay_ms);

@@ -225,6 +225,7 @@ impl S3ServerBuilder {
         let stats = Stats::new();
         let accepted_keys = AcceptedKeys::new(&self.access_key, &self.secret_key);
         let frontend = Frontend {
+            faults: faults.clone(),
             service: service(
                 &store,
                 &faults,

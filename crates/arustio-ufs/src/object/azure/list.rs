@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_types::UfsKey;
 use arustio_types::azure_keys::{UNADDRESSABLE_REASON, is_addressable, is_reserved};
+use arustio_types::{Timestamp, UfsKey};
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, try_unfold};
 use percent_encoding::percent_decode_str;
@@ -25,7 +25,9 @@ use super::container::{BlobRequest, Container, HIERARCHY_OPTION};
 use crate::error::{Result, UfsError};
 use crate::object::fault::{Fault, sanitize_message};
 use crate::object::http::read_body;
-use crate::object::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
+use crate::object::messages::{
+    READ_DEADLINE, parse_http_date, response_time, version_from_etag, with_timeout,
+};
 use crate::ufs::{EntryKind, ListPage, ObjectEntry, Skipped, UfsListOptions};
 
 /// Maximum number of entries per request.
@@ -43,6 +45,8 @@ struct EnumerationResults {
     blobs: Blobs,
     #[serde(default)]
     next_marker: String,
+    #[serde(skip)]
+    store_time: Option<Timestamp>,
 }
 
 #[derive(Default, Deserialize)]
@@ -210,6 +214,7 @@ impl Walk {
                 continue;
             };
             page.entries = found.entries;
+            page.store_time = found.store_time;
             page.skipped.truncate(MAX_PAGE_ENTRIES);
             page.skipped.append(&mut found.skipped);
             if let Some(prefix) = found.common_prefixes.pop() {
@@ -246,6 +251,8 @@ struct Listing {
     complete_through: UfsKey,
     /// The last key that was returned.
     last: Option<UfsKey>,
+    /// The store's time in the latest response.
+    store_time: Option<Timestamp>,
 }
 
 impl Listing {
@@ -264,6 +271,7 @@ impl Listing {
             pending_bytes: 0,
             complete_through: UfsKey::default(),
             last: None,
+            store_time: None,
         }
     }
 
@@ -301,6 +309,7 @@ impl Listing {
             self.fetch(&marker).await?;
             self.fill(&mut page);
         }
+        page.store_time = self.store_time;
         if self.marker.is_some() || !self.pending.is_empty() {
             page.next = page.last_key();
         } else {
@@ -376,6 +385,7 @@ impl Listing {
         let bound = |item| lower_bound_after(&self.sort_key(item), start);
         let bounds = results.items().map(bound);
         self.complete_through = bounds.fold(self.complete_through.clone(), Ord::max);
+        self.store_time = results.store_time;
         self.marker = Some(results.next_marker).filter(|marker| !marker.is_empty());
         Ok(())
     }
@@ -538,9 +548,14 @@ impl Listing {
             }
             response => response?,
         };
+        let store_time = response_time(response.headers());
         let body = with_timeout(READ_DEADLINE, read_body(response.into_body())).await;
         let results = body.and_then(|body| parse(&body));
-        results.map_err(|fault| self.error(fault))
+        let results = results.map_err(|fault| self.error(fault))?;
+        Ok(EnumerationResults {
+            store_time,
+            ..results
+        })
     }
 }
 

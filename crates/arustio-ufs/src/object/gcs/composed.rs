@@ -432,7 +432,7 @@ fn list_all(bucket: Arc<Bucket>, prefix: &str) -> BoxStream<'static, Result<(Obj
             return Ok::<_, UfsError>(None);
         }
         let (objects, _) = listing.next(usize::MAX).await?;
-        let now = listing.store_time;
+        let now = listing.store_time.unwrap_or_default();
         let aged = objects.into_iter().map(move |object| {
             let age = now.since(object.created);
             Ok((object, age))

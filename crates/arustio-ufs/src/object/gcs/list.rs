@@ -15,7 +15,7 @@ use super::bucket::{Bucket, Call, is_staged};
 use super::resource::Object;
 use crate::error::Result;
 use crate::object::fault::Fault;
-use crate::object::messages::{READ_DEADLINE, parse_http_date, with_timeout};
+use crate::object::messages::{READ_DEADLINE, response_time, with_timeout};
 use crate::ufs::{ListPage, UfsListOptions};
 
 /// Number of entries requested per page, which is the maximum that the store returns.
@@ -38,7 +38,7 @@ pub(super) struct Listing {
     /// Whether the last page has been returned.
     pub(super) is_done: bool,
     /// The store's time when it returned the latest page.
-    pub(super) store_time: Timestamp,
+    pub(super) store_time: Option<Timestamp>,
 }
 
 impl Listing {
@@ -48,7 +48,7 @@ impl Listing {
             bucket,
             options,
             is_done: false,
-            store_time: Timestamp::default(),
+            store_time: None,
         }
     }
 
@@ -110,8 +110,7 @@ impl Listing {
         let (response, headers) = fetched.map_err(|fault| {
             bucket.map_missing_bucket(bucket.read_error(&options.prefix, fault))
         })?;
-        let date = headers.get("date").and_then(|date| date.to_str().ok());
-        self.store_time = date.and_then(parse_http_date).unwrap_or_default();
+        self.store_time = response_time(&headers);
         Ok(response)
     }
 }
@@ -156,6 +155,7 @@ async fn next_page(listing: &mut Listing, limit: usize) -> Result<ListPage> {
             page.common_prefixes.pop();
         }
     }
+    page.store_time = listing.store_time;
     page.next = page.last_key().filter(|_| has_more);
     Ok(page)
 }

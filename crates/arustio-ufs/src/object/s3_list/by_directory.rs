@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use arustio_types::UfsKey;
+use arustio_types::{Timestamp, UfsKey};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::{BoxStream, try_unfold};
@@ -62,6 +62,8 @@ struct DirectoryListing {
     /// The objects, and with `None` the common prefixes, that have not been returned yet.
     buffered: BTreeMap<UfsKey, Option<ObjectEntry>>,
     remaining: usize,
+    /// The store's time in the latest response.
+    store_time: Option<Timestamp>,
 }
 
 /// Returns a stream of the pages of the listing described by `options`.
@@ -80,6 +82,7 @@ pub(super) fn pages(
         cursors: BTreeSet::new(),
         sought_dirs: BTreeSet::new(),
         buffered: BTreeMap::new(),
+        store_time: None,
         remaining: options.limit.map_or(usize::MAX, |limit| limit.max(1)),
         options,
     };
@@ -162,6 +165,7 @@ impl DirectoryListing {
                 Err(error) => return Err(error),
             }
         }
+        page.store_time = self.store_time;
         self.remaining -= page.key_count();
         let is_complete = self.cursors.is_empty() && self.buffered.is_empty();
         page.next = page.last_key().filter(|_| !is_complete);
@@ -186,6 +190,7 @@ impl DirectoryListing {
         for (cursor, response) in cursors.iter().zip(responses) {
             if let Ok(response) = response {
                 self.cursors.remove(cursor);
+                self.store_time = response.page.store_time;
                 self.merge(cursor.clone(), response);
             }
         }
