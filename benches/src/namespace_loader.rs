@@ -227,6 +227,7 @@ impl NamespaceLoader {
                 range,
                 entries,
                 restamp: false,
+                ticket: None,
                 leaves: Vec::new(),
             });
             match session.propose(&merge).await? {

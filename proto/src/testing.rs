@@ -527,6 +527,7 @@ fn merge() -> impl Strategy<Value = Merge> {
     )
         .prop_map(|(first, second, restamp)| Merge {
             restamp,
+            ticket: restamp.then_some(u64::MAX),
             leaves: vec![LeafDirectory {
                 name: second.0.clone(),
                 files: second.2.clone(),

@@ -151,6 +151,14 @@ impl Client {
             .await
     }
 
+    /// Makes this client's later lookups and listings reflect all changes that the store has now at
+    /// or under `path`, or fail. It sends no request: each entry is checked when it is next used.
+    pub fn invalidate_metadata(&self, path: &FsPath) {
+        let namespace = &self.services.namespace;
+        namespace.ufs_sync.invalidations.add(path);
+        namespace.statuses.invalidate_tree(path);
+    }
+
     /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
     /// and reports the result.
     ///

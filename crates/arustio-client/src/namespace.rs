@@ -42,6 +42,7 @@ use crate::namespace::commands::{CommandRunner, ExecutedCommand};
 use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
+use crate::ufs_sync::invalidations::limit_interval;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 use crate::ufs_sync::{HeaderCheck, SyncOutcome, UfsSync};
 
@@ -165,7 +166,6 @@ impl NamespaceOps {
             };
         }
         let force = sync_policy == SyncPolicy::Always;
-        let is_strict = sync_policy != SyncPolicy::IfExpired;
         let check = if headers {
             HeaderCheck::Record
         } else {
@@ -178,7 +178,8 @@ impl NamespaceOps {
         let mut blocker_checked = false;
         let mut by_key_at: Option<Instant> = None;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
-            let response = match self.metadata.query_status(path, guards, headers).await {
+            let limit = self.ufs_sync.invalidations.max_age(path);
+            let mut response = match self.metadata.query_status(path, guards, headers).await {
                 Err(error)
                     if !blocker_checked
                         && self.revalidate_blocker(path, &error, force, guards).await? =>
@@ -188,6 +189,8 @@ impl NamespaceOps {
                 }
                 response => response?,
             };
+            let is_strict = limit.is_some_and(|it| limit_interval(&mut response, it))
+                || sync_policy != SyncPolicy::IfExpired;
             match response {
                 QueryResponse::Status(mut status) => {
                     if refreshed

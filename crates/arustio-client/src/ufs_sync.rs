@@ -11,6 +11,7 @@
 //!   directories.
 //! - [`tree`] loads everything under a directory.
 //! - [`revalidate`] decides whether a lookup or a listing has to check the store.
+//! - [`invalidations`] has the paths whose metadata the application no longer trusts.
 //! - [`neighbors`] lists a key range or a directory instead of probing many entries.
 //! - [`keys`] syncs the keys of a batch delete.
 //! - [`scan_credit`] limits such listings if the entries are scattered.
@@ -29,6 +30,7 @@ mod by_key;
 mod delegated;
 mod free_parents;
 mod free_path;
+pub(crate) mod invalidations;
 mod key_window;
 pub(crate) mod keys;
 pub(crate) mod links;
@@ -72,7 +74,7 @@ use crate::runtime::tasks::ClientTasks;
 use links::LinkChecks;
 pub(crate) use lock::SyncLock;
 use neighbors::ScanLimits;
-use new_paths::NewPaths;
+use new_paths::{CheckStart, NewPaths};
 use outage::StoreChecks;
 use probe::ProbeResult;
 use scan_credit::ScanCredit;
@@ -90,6 +92,7 @@ pub(crate) struct UfsSync {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     new_paths: NewPaths,
+    pub(crate) invalidations: invalidations::Invalidations,
     key_lookups: by_key::KeyLookups,
     missing_name_credit: ScanCredit,
     reader_credit: ScanCredit,
@@ -210,6 +213,7 @@ impl UfsSync {
             entropy,
             config,
             new_paths: NewPaths::default(),
+            invalidations: invalidations::Invalidations::default(),
             key_lookups: by_key::KeyLookups::default(),
             missing_name_credit: ScanCredit::for_missing_names(),
             reader_credit: ScanCredit::for_reader(),
@@ -517,8 +521,8 @@ impl UfsSync {
                 .await;
             let completion = result.as_ref().map(|synced| SyncCompletion {
                 complete: synced.is_current,
-                keys: 0,
                 found_directory: matches!(synced.found, ProbeResult::Directory(_)),
+                ..SyncCompletion::default()
             });
             lock.release_with(completion.unwrap_or_default()).await;
             let synced = result?;
@@ -622,17 +626,19 @@ impl UfsSync {
         range: KeyRange,
         entries: Vec<MergeEntry>,
     ) -> Result<MergeReport> {
-        self.merge_with_leaves(target_dir, range, entries, Vec::new())
+        self.merge_with_leaves(target_dir, range, entries, Vec::new(), None)
             .await
     }
 
     /// Merges like [`Self::merge`], and also adds the files of the `leaves` that are new.
+    /// `ticket` is the [`Merge::ticket`].
     async fn merge_with_leaves(
         &self,
         target_dir: &SyncDir,
         range: KeyRange,
         entries: Vec<MergeEntry>,
         leaves: Vec<LeafDirectory>,
+        ticket: Option<u64>,
     ) -> Result<MergeReport> {
         let merge = Merge {
             dir: target_dir.path.clone(),
@@ -643,6 +649,7 @@ impl UfsSync {
             entries,
             restamp: target_dir.restamp,
             leaves,
+            ticket,
         };
         match self.sessions.propose(Command::Merge(merge)).await?.0 {
             Outcome::Merged(report) => Ok(report),
@@ -683,7 +690,10 @@ impl UfsSync {
     ) -> BoxFuture<'a, Result<NameSyncResult>> {
         Box::pin(async move {
             let path = target_dir.path.join(name)?;
-            let started = Instant::now();
+            let started = CheckStart {
+                at: Instant::now(),
+                seen: target_dir.seen,
+            };
             let mut target_dir = target_dir.clone();
             let mut merged = false;
             loop {

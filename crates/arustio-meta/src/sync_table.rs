@@ -19,10 +19,12 @@
 //! - `ranges` holds the records of key ranges.
 //! - `demand` measures how a mount is being read.
 //! - `ages` finds the records that cover a path.
+//! - `expiry` ends listings and missing names early while another program is writing.
 //! - `plan` decides whether a client checks one entry or lists its neighbors too.
 
 mod ages;
 mod demand;
+mod expiry;
 mod locks;
 mod plan;
 mod ranges;
@@ -38,10 +40,11 @@ use arustio_types::meta::status::is_within;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
 };
-use arustio_types::{InodeId, LogIndex, MountId, Timestamp};
+use arustio_types::{FsPath, InodeId, LogIndex, MountId, Timestamp};
 use parking_lot::Mutex;
 
 use demand::{Demand, Misses, ScanBudget, WorkingSet};
+use expiry::Discoveries;
 use locks::{Lock, Locks};
 use ranges::{MIN_FULL_RANGE_KEYS, Ranges};
 
@@ -93,6 +96,7 @@ pub struct SyncTable {
 #[derive(Debug)]
 struct Inner {
     locks: Locks,
+    discoveries: Discoveries,
     mounts: HashMap<MountId, MountState>,
 }
 
@@ -119,6 +123,8 @@ struct Record {
     applied: LogIndex,
     ticket: u64,
     keys: usize,
+    /// The age that the newest external object had when it was listed.
+    newest_age: Option<Duration>,
     demand: Demand,
 }
 
@@ -130,6 +136,7 @@ impl Record {
             applied,
             ticket: lock.ticket,
             keys: 0,
+            newest_age: None,
             demand: Demand::default(),
         }
     }
@@ -151,6 +158,7 @@ impl SyncTable {
             limits,
             inner: Mutex::new(Inner {
                 locks: Locks::new(limits, seed),
+                discoveries: Discoveries::new(limits.max_entries),
                 mounts: HashMap::new(),
             }),
         }
@@ -202,13 +210,14 @@ impl SyncTable {
         applied: LogIndex,
         now: SyncTime,
     ) {
-        let Inner { locks, mounts } = &mut *self.inner.lock();
+        let Inner { locks, mounts, .. } = &mut *self.inner.lock();
         let Some((lock, entry)) = locks.release(ticket) else {
             return;
         };
         if completion.complete {
             entry.record_sync(Record {
                 keys: completion.keys,
+                newest_age: completion.newest_age,
                 ..Record::new(&lock, applied, now)
             });
         }
@@ -225,6 +234,27 @@ impl SyncTable {
         } else if lookup.kind == LookupKind::Listing && is_small {
             misses.add(&PathRange::under(&lookup.path).from, now.elapsed);
         }
+    }
+
+    /// Expires the listings and missing names at and below `dir`, including those of syncs in flight
+    /// other than `ticket`. Call it before proposing a merge that adds a name to `dir`, so that no
+    /// client can see the name first.
+    pub fn record_discovery(
+        &self,
+        mount: MountId,
+        dir: &FsPath,
+        ticket: Option<u64>,
+        applied: LogIndex,
+        now: Duration,
+    ) {
+        let discoveries = &mut self.inner.lock().discoveries;
+        discoveries.add(mount, dir, ticket, applied, now);
+    }
+
+    /// Expires all listings and missing names if the Raft term has changed, because another leader
+    /// may have discovered names. Call it before [`Self::acquire`] and [`Self::add_ages`].
+    pub fn enter_term(&self, term: u64, applied: LogIndex, now: Duration) {
+        self.inner.lock().discoveries.enter_term(term, applied, now);
     }
 
     /// Returns the directory of the lock that `ticket` holds, or `None` if it holds none.
@@ -277,7 +307,10 @@ impl Inner {
         let Some(lock) = self.locks.held_in(dir, ticket) else {
             return false;
         };
-        let record = Record::new(lock, applied, now);
+        let record = Record {
+            newest_age: request.progress.newest_age,
+            ..Record::new(lock, applied, now)
+        };
         let ranges = &mut self.mounts.entry(lock.mount).or_default().ranges;
         // A recursive sync of a parent overtakes the holder without taking its lock.
         let is_newer = |other: &Record| {

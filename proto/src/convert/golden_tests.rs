@@ -188,6 +188,7 @@ fn merge() -> Merge {
         mount: MountId::new(2),
         seen: LogIndex::new(40),
         restamp: false,
+        ticket: None,
         leaves: Vec::new(),
         range: KeyRange {
             from: "a".to_owned(),

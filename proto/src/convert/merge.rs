@@ -27,6 +27,7 @@ impl From<&Merge> for wire::Merge {
             entries: messages(&merge.entries),
             leaves: messages(&merge.leaves),
             restamp: merge.restamp,
+            ticket: merge.ticket,
         }
     }
 }
@@ -46,6 +47,7 @@ impl TryFrom<wire::Merge> for Merge {
             entries: list(merge.entries, MAX_MERGE_ENTRIES, "merge.entries")?,
             leaves: list(merge.leaves, MAX_MERGE_ENTRIES, "merge.leaves")?,
             restamp: merge.restamp,
+            ticket: merge.ticket,
         })
     }
 }

@@ -179,6 +179,7 @@ impl From<&Absent> for wire::Absent {
             interval: Some((&absent.interval).into()),
             age_micros: absent.age.map(whole_micros),
             unloaded_since: absent.unloaded_since.map(LogIndex::get),
+            expired_before: absent.expired_before.get(),
         }
     }
 }
@@ -195,6 +196,7 @@ impl TryFrom<wire::Absent> for Absent {
             interval: message(absent.interval, "absent.interval")?,
             age: absent.age_micros.map(Duration::from_micros),
             unloaded_since: absent.unloaded_since.map(LogIndex::new),
+            expired_before: LogIndex::new(absent.expired_before),
         })
     }
 }

@@ -11,7 +11,8 @@ use arustio_types::path::MAX_NAME;
 use arustio_types::{MountId, Source};
 
 use super::field::{
-    check_length, enum_from_code, limit, message, path, required, text, whole_millis, wire_limit,
+    check_length, enum_from_code, limit, message, path, required, text, whole_micros, whole_millis,
+    wire_limit,
 };
 use super::{ConvertError, MAX_REQUESTS_PER_BATCH};
 use crate::meta::v1 as wire;
@@ -148,6 +149,7 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
             walk_depth: request.hint.walk_depth.map(wire_limit),
             name_prefix: request.hint.name_prefix.clone(),
             skips_neighbors: request.hint.skips_neighbors,
+            elapsed_micros: whole_micros(request.hint.elapsed),
             mount: request.mount.get(),
             path: request.path.as_str().to_owned(),
             scope: Some(scope),
@@ -175,6 +177,7 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
                 walk_depth: request.walk_depth.map(limit),
                 name_prefix: text(request.name_prefix, MAX_NAME, "refresh.name_prefix")?,
                 skips_neighbors: request.skips_neighbors,
+                elapsed: Duration::from_micros(request.elapsed_micros),
             },
             mount: MountId::new(request.mount),
             path: path(&request.path, "refresh.path")?,

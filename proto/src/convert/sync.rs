@@ -13,7 +13,7 @@ use arustio_types::{InodeId, LogIndex};
 use super::ConvertError;
 use super::field::{
     enum_from_code, limit, list, message, messages, millis, optional, optional_text, path,
-    required, required_duration, text, timestamp, wire_limit,
+    required, required_duration, text, timestamp, whole_micros, wire_limit,
 };
 use crate::meta::v1 as wire;
 use crate::meta::v1::sync_acquired::Plan;
@@ -83,6 +83,7 @@ impl From<&SyncLookup> for wire::SyncLookup {
             unloaded_since: lookup.unloaded_since.map(LogIndex::get),
             lists_ranges: lookup.unit.map(|unit| unit == SyncUnit::Range),
             walk_depth: lookup.walk_depth.map(wire_limit),
+            elapsed_micros: whole_micros(lookup.elapsed),
         }
     }
 }
@@ -108,6 +109,7 @@ impl TryFrom<wire::SyncLookup> for SyncLookup {
             unloaded_since: lookup.unloaded_since.map(LogIndex::new),
             unit: lookup.lists_ranges.map(unit),
             walk_depth: lookup.walk_depth.map(limit),
+            elapsed: Duration::from_micros(lookup.elapsed_micros),
         })
     }
 }
@@ -169,6 +171,7 @@ impl From<&SyncRequest> for wire::SyncRequest {
             listed_ranges: messages(&request.progress.ranges),
             children_from: children.map(|range| range.from.clone()),
             children_to: children.and_then(|range| range.to.clone()),
+            newest_age: request.progress.newest_age.and_then(millis),
         }
     }
 }
@@ -191,6 +194,7 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
                     "sync.listed_ranges",
                 )?,
                 children: from.map(|from| KeyRange { from, to }),
+                newest_age: request.newest_age.map(Into::into),
             },
         })
     }

@@ -1,5 +1,7 @@
 //! Strategies that generate queries and their responses.
 
+use std::time::Duration;
+
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::merge::KeyRange;
@@ -129,6 +131,7 @@ fn namespace_response() -> impl Strategy<Value = QueryResponse> {
             interval: conf.effective_sync_interval(),
             age: conf.names_ttl,
             unloaded_since: mount.map(|_| position),
+            expired_before: position,
             dir,
             dir_inode,
             mount,
@@ -262,15 +265,24 @@ fn sync_lookup() -> impl Strategy<Value = SyncLookup> {
         Just(LookupKind::Listing)
     ];
     let unit = prop_oneof![Just(SyncUnit::Directory), Just(SyncUnit::Range)];
-    (path(), kind, of(index()), of(unit), of(0..100_usize)).prop_map(
-        |(path, kind, unloaded_since, unit, walk_depth)| SyncLookup {
-            path,
-            kind,
-            unloaded_since,
-            unit,
-            walk_depth,
-        },
+    (
+        path(),
+        kind,
+        of(index()),
+        of(unit),
+        of(0..100_usize),
+        any::<u64>(),
     )
+        .prop_map(
+            |(path, kind, unloaded_since, unit, walk_depth, micros)| SyncLookup {
+                elapsed: Duration::from_micros(micros),
+                path,
+                kind,
+                unloaded_since,
+                unit,
+                walk_depth,
+            },
+        )
 }
 
 fn path_range() -> impl Strategy<Value = PathRange> {
@@ -281,8 +293,13 @@ fn sync_progress() -> impl Strategy<Value = SyncProgress> {
     let listed = (path_range(), 0..5_000_usize, duration())
         .prop_map(|(range, keys, delay)| ListedRange { range, keys, delay });
     let children = (NAME, of(NAME)).prop_map(|(from, to)| KeyRange { from, to });
-    (vec(listed, 0..3), of(children))
-        .prop_map(|(ranges, children)| SyncProgress { ranges, children })
+    (vec(listed, 0..3), of(children), of(duration())).prop_map(|(ranges, children, newest_age)| {
+        SyncProgress {
+            ranges,
+            children,
+            newest_age,
+        }
+    })
 }
 
 fn sync_plan() -> impl Strategy<Value = SyncPlan> {

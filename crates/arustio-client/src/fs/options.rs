@@ -262,8 +262,8 @@ pub struct ListOptions {
     /// Allows any metadata server to respond from its local state, however stale it is. The store
     /// is never queried, even for a directory that has not been loaded yet.
     pub stale_ok: bool,
-    /// Fails during an outage of the store instead of returning expired entries (guarantee R10). Set
-    /// it if a change depends on the result.
+    /// Lists the store, regardless of `sync.interval`, and fails during an outage (guarantee R10). Set
+    /// it if a change depends on the result, as when the entries are copied and then removed.
     pub current: bool,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,

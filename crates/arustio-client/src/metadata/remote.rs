@@ -526,6 +526,7 @@ impl MetadataClient for RemoteMetadata {
                     completed: coverage.complete,
                     keys: u32::try_from(coverage.keys).unwrap_or(u32::MAX),
                     found_directory: coverage.found_directory,
+                    newest_age: coverage.newest_age.map(Into::into),
                 };
                 service(channel).end_sync(request(end, time_left)).await
             });

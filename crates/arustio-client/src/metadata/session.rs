@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Outcome, RequestContext};
-use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, WallClock};
+use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, Timestamp, WallClock};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
@@ -311,6 +311,11 @@ impl Sessions {
     /// includes a margin for clock drift between this client and the store.
     pub(crate) fn expires_at(&self, sent: SentRequest) -> Instant {
         sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.config.late_request)
+    }
+
+    /// Returns the time on this client's wall clock.
+    pub(crate) fn wall_time(&self) -> Timestamp {
+        self.0.config.clock.now()
     }
 
     /// Returns how much longer the store could still execute the request `sent`. The result

@@ -85,6 +85,7 @@ impl NamespaceOps {
                 namespace: &namespace,
                 started: Instant::now(),
                 earlier_calls: options.elapsed,
+                top_limit: None,
                 sender,
                 paused: Arc::default(),
                 page_entries: AtomicUsize::new(FIRST_PAGE_ENTRIES),
@@ -122,6 +123,8 @@ struct Lister<'a> {
     started: Instant,
     /// How long the listing had been running in earlier calls ([`ListOptions::elapsed`]).
     earlier_calls: Duration,
+    /// The [`Self::age_limit`] of the top directory, from before its status was queried.
+    top_limit: Option<Duration>,
     sender: mpsc::Sender<EntryBatch>,
     /// `true` while the listing is blocked on its consumer. Another client may then take over the
     /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
@@ -242,6 +245,7 @@ impl<'a> Lister<'a> {
             let message = "start_after cannot be used in a recursive listing";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
+        self.top_limit = self.age_limit(path);
         let status = self
             .namespace
             .stat_guarded(path, self.sync_policy, &self.guards)
@@ -354,6 +358,20 @@ impl<'a> Lister<'a> {
         Ok(())
     }
 
+    /// Returns the age beyond which a sync of `dir` precedes this listing, if that has to be
+    /// current, or else an invalidation. It is rounded down to the milliseconds of the protocol.
+    fn age_limit(&self, dir: &FsPath) -> Option<Duration> {
+        let limit = if self.sync_policy == SyncPolicy::Strict {
+            self.earlier_calls.saturating_add(self.started.elapsed())
+        } else {
+            self.namespace.ufs_sync.invalidations.max_age(dir)?
+        };
+        Some(Duration::new(
+            limit.as_secs(),
+            limit.subsec_millis() * 1_000_000,
+        ))
+    }
+
     /// Starts a sync of `dir`, unless it was fresh when the listing started. Returns `None` if its
     /// entries can now be read from the namespace.
     async fn sync_if_expired(
@@ -370,15 +388,28 @@ impl<'a> Lister<'a> {
         let ufs_sync = &self.namespace.ufs_sync;
         // Measured before the query, so that only a sync after the start can be within it.
         let mut elapsed = self.earlier_calls;
+        let mut limit = self.top_limit;
         if dir.freshness.is_none() {
             elapsed = elapsed.saturating_add(self.started.elapsed());
+            limit = self.age_limit(&dir.path);
             dir = ufs_sync.current_dir(&dir).await?;
         }
-        let Some(max_age) = listing_max_age(&dir, elapsed) else {
+        let mounts = &self.namespace.mounts;
+        let interval = dir.freshness.and_then(|it| it.interval.max_age());
+        if self.sync_policy != SyncPolicy::Strict {
+            limit.take_if(|limit| interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit));
+        }
+        if limit.is_some() && mounts.mounted(mount).await?.entry.spec.is_immutable() {
+            limit = None;
+        }
+        let Some(max_age) = listing_max_age(&dir, elapsed, limit) else {
             return Ok(None);
         };
-        let is_strict = self.sync_policy == SyncPolicy::Strict;
-        let mounts = &self.namespace.mounts;
+        let is_strict = limit.is_some();
+        let hint = &ListingHint {
+            elapsed: self.earlier_calls.saturating_add(self.started.elapsed()),
+            ..hint.clone()
+        };
         if !mounts.mounted(mount).await?.is_reader() {
             let start = || self.start_sync(mount, &dir, max_age, hint).boxed();
             let started = if !is_strict && is_listable_in_outage(&dir) {

@@ -181,8 +181,8 @@ impl UfsSync {
             };
             let completion = SyncCompletion {
                 complete: is_added,
-                keys: 0,
                 found_directory: missing != *path,
+                ..SyncCompletion::default()
             };
             lock.release_with(completion).await;
             if is_added {

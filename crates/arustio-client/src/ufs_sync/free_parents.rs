@@ -131,8 +131,8 @@ impl WindowCheck<'_> {
         let is_decided = has_keys.is_some() && !matches!(finding, WindowFinding::Undecided);
         let completion = SyncCompletion {
             complete: is_decided && !has_object,
-            keys: 0,
             found_directory: has_keys == Some(true),
+            ..SyncCompletion::default()
         };
         lock.release_with(completion).await;
         Ok(finding)

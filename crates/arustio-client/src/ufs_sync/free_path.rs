@@ -22,6 +22,7 @@ use arustio_types::{FsPath, MountId};
 use tokio::time::Instant;
 
 use super::free_parents::{WindowCheck, WindowFinding};
+use super::new_paths::CheckStart;
 use super::probe::probe_prefix;
 use super::scan_credit::ScanCredit;
 use super::tree::is_not_found;
@@ -78,11 +79,13 @@ impl UfsSync {
     }
 
     /// Returns when a sync showed that the store has nothing at `missing`, if that is recent enough.
-    fn free_since(&self, mount: MountId, missing: &FsPath, absent: &Absent) -> Option<Instant> {
+    fn free_since(&self, mount: MountId, missing: &FsPath, absent: &Absent) -> Option<CheckStart> {
         let max_age = super::max_age_of_absence(absent);
         let age = absent.age.filter(|_| is_within(absent.age, max_age));
         let synced_at = age.and_then(|age| Instant::now().checked_sub(age));
-        synced_at.or_else(|| self.new_paths.free_since(mount, missing, max_age))
+        let seen = absent.position;
+        let synced = synced_at.map(|at| CheckStart { at, seen });
+        synced.or_else(|| self.new_paths.free_since(mount, missing, max_age))
     }
 
     /// Syncs the missing components of `path` until it finds one that the store lacks too, and returns
@@ -149,8 +152,12 @@ impl UfsSync {
             };
             match finding {
                 WindowFinding::Free(window) => {
+                    let listed = CheckStart {
+                        at: window.listed_at,
+                        seen: window.seen,
+                    };
                     if missing != *path {
-                        (self.new_paths).record_empty(mount, &missing, window.listed_at);
+                        (self.new_paths).record_empty(mount, &missing, listed);
                     }
                     drop(guard);
                     let may_exist = window.has_key(&mounted.file_key(path)?) != Some(false);
@@ -162,7 +169,7 @@ impl UfsSync {
                             return Ok(None);
                         }
                     }
-                    self.new_paths.record_empty(mount, path, window.listed_at);
+                    self.new_paths.record_empty(mount, path, listed);
                     return Ok(Some(absent));
                 }
                 WindowFinding::Synced => continue,

@@ -40,7 +40,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::ranges::{ScanBounds, UnreportedKeys};
 use super::lock::LockTicket;
-use super::open_dir::{CoveredRange, OpenDir};
+use super::open_dir::{CoveredRange, NewestAge, OpenDir, PageOrigin};
 use super::order::{self, DirPage};
 use super::tree::is_not_found;
 use super::{SyncDir, UfsSync};
@@ -120,6 +120,7 @@ pub(crate) struct DirWalk<'a> {
     pub(crate) prefetches: bool,
     /// When the work on the last page started.
     page_started: Instant,
+    origin: PageOrigin,
 }
 
 /// One uninterrupted store listing within a directory walk. The Raft log index is read once before
@@ -193,6 +194,7 @@ pub(crate) struct WalkResult {
     pub(crate) deferred: HashSet<FsPath>,
     /// The length of the longest listed key, in bytes.
     pub(crate) max_key_len: usize,
+    pub(super) newest_age: NewestAge,
 }
 
 impl Default for WalkResult {
@@ -204,6 +206,7 @@ impl Default for WalkResult {
             found_directory: false,
             deferred: HashSet::new(),
             max_key_len: 0,
+            newest_age: NewestAge::default(),
         }
     }
 }
@@ -216,6 +219,7 @@ impl WalkResult {
             complete: self.complete,
             keys: self.keys,
             found_directory: self.found_directory,
+            newest_age: self.newest_age.0,
         }
     }
 
@@ -226,6 +230,7 @@ impl WalkResult {
         self.max_key_len = self.max_key_len.max(other.max_key_len);
         self.keys += other.keys;
         self.found_directory |= other.found_directory;
+        self.newest_age.include(other.newest_age);
     }
 
     fn add_summary(&mut self, other: &SyncSummary) {
@@ -286,6 +291,7 @@ impl<'a> DirWalk<'a> {
             max_fetches: usize::MAX,
             prefetches: true,
             page_started: Instant::now(),
+            origin: PageOrigin::default(),
         }
     }
 
@@ -453,6 +459,7 @@ impl<'a> DirWalk<'a> {
             .retain(|prefix| !order::dir_name(prefix).starts_with(PROBE_NAME_PREFIX));
         self.result.found_directory |= !page.common_prefixes.is_empty();
         self.start_range(requested_at);
+        self.origin = PageOrigin::new(self.sync, &page, self.ticket.as_ref());
         Ok(Some(page))
     }
 
@@ -501,8 +508,9 @@ impl<'a> DirWalk<'a> {
                 char::MAX
             )));
         }
-        let covered = dir.merge_page(self.sync, page, &[]).await?;
-        if covered.is_some() {
+        let covered = dir.merge_page(self.sync, page, &[], self.origin).await?;
+        if let Some(covered) = &covered {
+            self.record_age(covered.newest_age);
             self.start_after = start_after;
         }
         Ok(covered)
@@ -519,7 +527,7 @@ impl<'a> DirWalk<'a> {
             return Ok(None);
         };
         let Some(covered) = dir
-            .merge_page(self.sync, outermost.page, &outermost.leaves)
+            .merge_page(self.sync, outermost.page, &outermost.leaves, self.origin)
             .await?
         else {
             return Ok(None);
@@ -533,6 +541,7 @@ impl<'a> DirWalk<'a> {
         }
         self.page_remainder = (!page.entries.is_empty()).then_some(page);
         let mut parents = vec![Some(ParentDir::new(dir))];
+        self.record_age(covered.newest_age);
         let mut open = self.open.split_off(1).into_iter();
         let mut skipped_dir = None;
         for level in levels {
@@ -544,6 +553,7 @@ impl<'a> DirWalk<'a> {
             parents.clear();
             for subdir in merged {
                 parents.push(subdir.parent);
+                self.record_age(subdir.newest_age);
                 stays_open |= subdir.open.is_some();
                 self.open.extend(subdir.open);
                 self.result.deferred.extend(subdir.deferred);
@@ -644,10 +654,12 @@ impl<'a> DirWalk<'a> {
         leaves: &[LeafDirectory],
     ) -> Result<Option<SubdirMerge>> {
         let continues = page.next.is_some();
-        if dir.merge_page(self.sync, page, leaves).await?.is_none() || dir.replaced {
+        let covered = dir.merge_page(self.sync, page, leaves, self.origin).await?;
+        let Some(covered) = covered.filter(|_| !dir.replaced) else {
             return Ok(None);
-        }
+        };
         let mut merged = SubdirMerge {
+            newest_age: covered.newest_age,
             parent: Some(ParentDir::new(&dir)),
             ..SubdirMerge::default()
         };
@@ -691,8 +703,7 @@ impl<'a> DirWalk<'a> {
         };
         let mut dir = OpenDir::new(target_dir, prefix);
         if let Some(scan) = &self.scan {
-            dir.start_at(scan.start_in(&dir.prefix));
-            dir.resyncs_skipped = false;
+            dir.start_scan_at(scan.start_in(&dir.prefix));
         }
         Ok(OpenResult::Dir(Box::new(dir)))
     }
@@ -842,6 +853,7 @@ struct SubdirMerge {
     open: Option<OpenDir>,
     finished: Option<SyncSummary>,
     deferred: Option<FsPath>,
+    newest_age: NewestAge,
 }
 
 /// The result of looking up a listed directory in the namespace.

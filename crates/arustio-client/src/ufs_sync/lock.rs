@@ -56,7 +56,7 @@ struct SyncLockGuard {
 pub(crate) struct LockTicket {
     metadata: Arc<dyn MetadataClient>,
     pub(super) target: SyncTarget,
-    number: u64,
+    pub(super) number: u64,
     /// A time after the grant of the lock, and before its first request to the store.
     pub(super) granted_at: Instant,
     paused: PausedFlag,
@@ -80,7 +80,11 @@ impl UfsSync {
         Box::pin(async move {
             let started = Instant::now();
             loop {
-                let result = self.metadata.begin_sync(request.clone()).await;
+                let mut attempt = request.clone();
+                if let Some(lookup) = &mut attempt.lookup {
+                    lookup.elapsed = lookup.elapsed.saturating_add(started.elapsed());
+                }
+                let result = self.metadata.begin_sync(attempt).await;
                 if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
                     // A write grant has been reduced or revoked since its mount was opened.
                     self.mounts.invalidate_all();

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::listing::{DirWalk, WalkScope};
 use super::tree::is_not_found;
-use super::{EntryCheck, SyncLock, UfsSync};
+use super::{EntryCheck, SyncLock, UNLIMITED_AGE, UfsSync};
 use crate::error::Result;
 use crate::mounts::OpenedMount;
 
@@ -70,6 +70,12 @@ impl UfsSync {
             unloaded_since: None,
             unit: may_list.then_some(unit),
             walk_depth: None,
+            // Under `sync.interval=never`, nothing expires early either.
+            elapsed: if max_age >= UNLIMITED_AGE {
+                max_age
+            } else {
+                Duration::ZERO
+            },
         }
     }
 
@@ -91,6 +97,7 @@ impl UfsSync {
                 let request = SyncRequest {
                     lookup: Some(SyncLookup {
                         unit,
+                        elapsed: lookup.elapsed.saturating_add(started.elapsed()),
                         ..lookup.clone()
                     }),
                     ..SyncRequest::new(target.clone(), Some(max_age))

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::query::Absent;
-use arustio_types::{FsPath, MountId};
+use arustio_types::{FsPath, LogIndex, MountId};
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -37,11 +37,18 @@ pub(super) struct NewPaths {
     path_locks: [tokio::sync::Mutex<()>; 64],
 }
 
+/// The time and the log index before a request to the store.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CheckStart {
+    pub(super) at: Instant,
+    pub(super) seen: LogIndex,
+}
+
 /// A path at and under which the store had nothing.
 #[derive(Debug)]
 struct EmptyPath {
-    checked_at: Instant,
-    /// When this client last created a file directly under it, or else `checked_at`.
+    checked: CheckStart,
+    /// When this client last created a file directly under it, or else the time of the check.
     filled_at: Instant,
 }
 
@@ -59,10 +66,10 @@ impl Default for NewPaths {
 
 impl NewPaths {
     /// Records that a sync that began at `started` found nothing at or under `path`.
-    pub(super) fn record_empty(&self, mount: MountId, path: &FsPath, started: Instant) {
+    pub(super) fn record_empty(&self, mount: MountId, path: &FsPath, started: CheckStart) {
         let empty = EmptyPath {
-            checked_at: started,
-            filled_at: started,
+            checked: started,
+            filled_at: started.at,
         };
         self.empty.lock().put((mount, path.clone()), empty);
     }
@@ -73,11 +80,11 @@ impl NewPaths {
         mount: MountId,
         path: &FsPath,
         max_age: Duration,
-    ) -> Option<Instant> {
+    ) -> Option<CheckStart> {
         let mut empty = self.empty.lock();
         std::iter::successors(Some(path.clone()), FsPath::parent)
-            .filter_map(|path| Some(empty.get(&(mount, path))?.checked_at))
-            .find(|checked_at| checked_at.elapsed() < max_age)
+            .filter_map(|path| Some(empty.get(&(mount, path))?.checked))
+            .find(|checked| checked.at.elapsed() < max_age)
     }
 
     /// Returns whether `path` itself was found empty within `max_age`. Whatever the namespace has
@@ -86,21 +93,29 @@ impl NewPaths {
         self.empty
             .lock()
             .get(&(mount, path))
-            .is_some_and(|it| it.checked_at.elapsed() < max_age)
+            .is_some_and(|it| it.checked.at.elapsed() < max_age)
     }
 
-    /// Returns whether `dir` was found empty within `max_age` and this client is now creating files
-    /// in it.
+    /// Returns whether `dir` was found empty within `max_age`, at the log index `min_seen` or later,
+    /// and this client is now creating files in it.
     ///
     /// Applications often create a directory and then stat each file before creating it. Those
     /// lookups can skip the store, because the directory was just found empty. Once the client
     /// stops creating files, lookups check the store again, because the application may be polling
     /// for another client's files.
-    pub(super) fn is_being_filled(&self, mount: MountId, dir: &FsPath, max_age: Duration) -> bool {
+    pub(super) fn is_being_filled(
+        &self,
+        mount: MountId,
+        dir: &FsPath,
+        max_age: Duration,
+        min_seen: LogIndex,
+    ) -> bool {
         let mut empty = self.empty.lock();
         let dir = empty.get(&(mount, dir.clone()));
         dir.is_some_and(|it| {
-            it.checked_at.elapsed() < max_age && it.filled_at.elapsed() < MAX_FILL_PAUSE
+            it.checked.at.elapsed() < max_age
+                && it.checked.seen >= min_seen
+                && it.filled_at.elapsed() < MAX_FILL_PAUSE
         })
     }
 
@@ -174,6 +189,13 @@ mod tests {
 
     const MOUNT: MountId = MountId::new(1);
 
+    fn now() -> CheckStart {
+        CheckStart {
+            at: Instant::now(),
+            seen: LogIndex::new(5),
+        }
+    }
+
     fn path(text: &str) -> FsPath {
         FsPath::new(text).unwrap()
     }
@@ -183,11 +205,11 @@ mod tests {
         let paths = NewPaths::default();
         let max_age = MAX_FILL_PAUSE * 5;
         for dir in ["/busy", "/idle"] {
-            paths.record_empty(MOUNT, &path(dir), Instant::now());
+            paths.record_empty(MOUNT, &path(dir), now());
         }
         for half_pauses in 0..12 {
             let filled = ["/busy", "/idle", "/old"]
-                .map(|it| paths.is_being_filled(MOUNT, &path(it), max_age));
+                .map(|it| paths.is_being_filled(MOUNT, &path(it), max_age, now().seen));
             assert_eq!(
                 filled,
                 [half_pauses < 10, half_pauses < 2, false],
@@ -204,15 +226,20 @@ mod tests {
         let paths = NewPaths::default();
         let max_age = Duration::from_secs(60);
         let free = |text| paths.free_since(MOUNT, &path(text), max_age).is_some();
-        paths.record_empty(MOUNT, &path("/new"), Instant::now());
+        paths.record_empty(MOUNT, &path("/new"), now());
         assert!(free("/new") && free("/new/f") && free("/new/deep/er/f") && !free("/newer"));
-        assert_eq!(
-            paths.free_since(MountId::new(2), &path("/new/f"), max_age),
-            None
-        );
-        assert_eq!(
-            paths.free_since(MOUNT, &path("/new/f"), Duration::ZERO),
-            None
-        );
+        for (mount, max_age) in [(MountId::new(2), max_age), (MOUNT, Duration::ZERO)] {
+            assert!(paths.free_since(mount, &path("/new/f"), max_age).is_none());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_discovery_ends_the_trust_in_a_directory_that_was_just_found_empty() {
+        let paths = NewPaths::default();
+        paths.record_empty(MOUNT, &path("/new"), now());
+        let is_trusted = |index| {
+            paths.is_being_filled(MOUNT, &path("/new"), MAX_FILL_PAUSE, LogIndex::new(index))
+        };
+        assert!(is_trusted(5) && !is_trusted(6));
     }
 }

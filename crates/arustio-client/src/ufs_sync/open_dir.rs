@@ -5,15 +5,17 @@
 //! differs.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use arustio_types::meta::merge::{KeyRange, LeafDirectory, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::path::{MAX_NAME, MAX_PATH};
-use arustio_types::{LogIndex, ObjectVersion, UfsKey};
+use arustio_types::{LogIndex, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::ListPage;
 use futures::future::try_join_all;
 
+use super::lock::LockTicket;
 use super::order::{self, KnownEntries, ListingSlice};
 use super::report::ShadowTracker;
 use super::{SyncDir, UfsSync};
@@ -24,6 +26,43 @@ use crate::fs::SyncSummary;
 /// skips an entry that a client changed in the namespace during the listing. The second sync
 /// detects whether an external writer has also changed that entry in the store.
 const MAX_RESYNCED_ENTRIES: usize = 16;
+/// The precision of the times that stores report.
+const STORE_TIME_PRECISION: Duration = Duration::from_secs(1);
+
+/// When and by which sync a page was fetched.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PageOrigin {
+    store_time: Timestamp,
+    ticket: Option<u64>,
+    /// How long the sync had been running.
+    elapsed: Duration,
+}
+
+impl PageOrigin {
+    /// Describes a page that has just arrived. Without the store's time, it uses the client's.
+    pub(super) fn new(sync: &UfsSync, page: &ListPage, ticket: Option<&LockTicket>) -> Self {
+        Self {
+            store_time: page.store_time.unwrap_or_else(|| sync.sessions.wall_time()),
+            ticket: ticket.map(|it| it.number),
+            elapsed: ticket.map_or(Duration::ZERO, |it| it.granted_at.elapsed()),
+        }
+    }
+
+    fn age_of(self, modified: Option<Timestamp>) -> NewestAge {
+        NewestAge(modified.map(|time| self.store_time.since(time)))
+    }
+}
+
+/// The age of the newest external object in a listing, which limits the listing's lifetime (R3).
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NewestAge(pub(super) Option<Duration>);
+
+impl NewestAge {
+    /// Adds the objects of another part of the listing.
+    pub(super) fn include(&mut self, other: Self) {
+        self.0 = self.0.into_iter().chain(other.0).min();
+    }
+}
 
 /// A directory that is being listed.
 #[derive(Debug)]
@@ -53,7 +92,9 @@ pub(super) struct OpenDir {
     skipped: Vec<String>,
     /// Whether that second sync runs. A listing of neighbors omits it, so that a read neither pays
     /// nor waits for the files that other clients are changing.
-    pub(super) resyncs_skipped: bool,
+    resyncs_skipped: bool,
+    /// Whether the sync may have fetched keys under this directory before the next page.
+    has_earlier_pages: bool,
     shadows: ShadowTracker,
     summary: SyncSummary,
 }
@@ -76,6 +117,7 @@ pub(crate) struct CoveredRange {
     pub(crate) directories: Vec<String>,
     /// Whether the range has at least one entry.
     pub(crate) has_entries: bool,
+    pub(super) newest_age: NewestAge,
 }
 
 impl OpenDir {
@@ -96,6 +138,7 @@ impl OpenDir {
             marker: None,
             skipped: Vec::new(),
             resyncs_skipped: true,
+            has_earlier_pages: false,
             shadows: ShadowTracker::default(),
             summary: SyncSummary {
                 directories: 1,
@@ -136,6 +179,13 @@ impl OpenDir {
         self.from = from;
     }
 
+    /// Starts a listing of neighbors at the child key `from`.
+    pub(super) fn start_scan_at(&mut self, from: String) {
+        self.resyncs_skipped = false;
+        self.has_earlier_pages = !from.is_empty();
+        self.start_at(from);
+    }
+
     /// Returns the child keys that are final, while more pages follow.
     pub(super) fn synced_children(&self) -> KeyRange {
         let unresolved = self.skipped.iter().chain(&self.oversized_dirs);
@@ -153,16 +203,20 @@ impl OpenDir {
         sync: &UfsSync,
         page: ListPage,
         leaves: &[LeafDirectory],
+        origin: PageOrigin,
     ) -> Result<Option<CoveredRange>> {
         self.loaded_leaves.clear();
         if self.merged_elsewhere {
             return Ok(Some(CoveredRange::default()));
         }
+        // A local file can be new although it has an old mtime, as after `cp -p`.
+        let has_recent_file = page.entries.iter().any(|it| it.recently_modified);
         let slice = order::slice(&self.prefix, self.from.clone(), page)?;
-        let covered = CoveredRange {
+        let mut covered = CoveredRange {
             to: slice.range.to.clone(),
             directories: directories(&slice.entries),
             has_entries: !slice.entries.is_empty(),
+            newest_age: NewestAge::default(),
         };
         let mut shadows = self.shadows.clone();
         let unusable = slice.unusable + self.count_unusable_keys(&slice.entries, &mut shadows);
@@ -178,17 +232,38 @@ impl OpenDir {
         let completes_load = self.target.status.as_ref().is_some_and(|dir| !dir.loaded)
             && slice.range.to.is_none()
             && (slice.range.from.is_empty() || slice.entries.is_empty());
+        let mut newest = order::newest_file(&slice.entries);
         if !is_empty_range
-            && (completes_load || self.differs(sync, &slice).await? || needs_stamps)
-            && !self.merge_slice(sync, slice, leaves).await?
+            && (completes_load || self.differs(sync, &slice, &mut newest).await? || needs_stamps)
         {
-            return Ok(None);
+            let is_outdated = self.may_outdate_earlier_pages(origin, newest);
+            let ticket = origin.ticket.filter(|_| !is_outdated);
+            if !self.merge_slice(sync, slice, leaves, ticket).await? {
+                return Ok(None);
+            }
         }
+        let loaded = leaves
+            .iter()
+            .filter(|leaf| self.loaded_leaves.contains(&leaf.name));
+        newest = newest.max(order::newest_file(loaded.flat_map(|leaf| &leaf.files)));
+        if has_recent_file && newest.is_some() {
+            newest = Some(origin.store_time);
+        }
+        covered.newest_age = origin.age_of(newest);
+        self.has_earlier_pages = true;
         self.from = covered.to.clone().unwrap_or_default();
         self.summary.unusable += unusable;
         self.shadows = shadows;
         self.marker = marker.or_else(|| self.marker.take());
         Ok(Some(covered))
+    }
+
+    /// Returns whether a new name on a page may have been written after an earlier page was fetched.
+    /// In a first listing, every name is new, so the time of the `newest` one decides.
+    fn may_outdate_earlier_pages(&self, origin: PageOrigin, newest: Option<Timestamp>) -> bool {
+        let was_loaded = self.target.status.as_ref().is_some_and(|dir| dir.loaded);
+        let is_recent = |age| age <= origin.elapsed + STORE_TIME_PRECISION;
+        self.has_earlier_pages && (was_loaded || origin.age_of(newest).0.is_some_and(is_recent))
     }
 
     /// Counts the store keys that cannot become namespace entries for a reason that the page alone
@@ -237,7 +312,14 @@ impl OpenDir {
         Ok(self.summary)
     }
 
-    async fn differs(&mut self, sync: &UfsSync, slice: &ListingSlice) -> Result<bool> {
+    /// Returns whether `slice` may differ from the namespace. If it compares their entries, it sets
+    /// `newest` to the modification time of the newest external one.
+    async fn differs(
+        &mut self,
+        sync: &UfsSync,
+        slice: &ListingSlice,
+        newest: &mut Option<Timestamp>,
+    ) -> Result<bool> {
         let Some(known) = &mut self.known else {
             return Ok(true);
         };
@@ -270,6 +352,7 @@ impl OpenDir {
             }
         }
         let difference = known.names.compare(slice);
+        *newest = difference.newest_external;
         let stale = &difference.stale;
         stale.iter().for_each(|file| sync.cache.mark_obsolete(file));
         Ok(difference.has_new || !stale.is_empty())
@@ -282,13 +365,14 @@ impl OpenDir {
         sync: &UfsSync,
         slice: ListingSlice,
         leaves: &[LeafDirectory],
+        ticket: Option<u64>,
     ) -> Result<bool> {
         for (mut range, mut entries) in order::split_for_merge(slice) {
             loop {
                 let leaves = order::leaves_in(leaves, &range);
                 let names: Vec<_> = leaves.iter().map(|leaf| leaf.name.clone()).collect();
                 let report = sync
-                    .merge_with_leaves(&self.target, range.clone(), entries.clone(), leaves)
+                    .merge_with_leaves(&self.target, range.clone(), entries.clone(), leaves, ticket)
                     .await?;
                 let loaded = report
                     .loaded_leaves

@@ -13,7 +13,7 @@ use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind,
 };
 use arustio_types::path::name_fault;
-use arustio_types::{ErrorKind, ObjectVersion, UfsKey};
+use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::key::{Child, classify_child};
 use arustio_ufs::{ListPage, ObjectEntry};
 
@@ -419,10 +419,16 @@ impl KnownEntries {
         let mut difference = Difference::default();
         for entry in &slice.entries {
             match known.remove(&child_key(entry)) {
-                Some(status) if matches_entry(&status, entry) => {}
+                // Only a change through Arustio gives a file an owner.
+                Some(status) if matches_entry(&status, entry) => {
+                    if !status.owner.is_empty() {
+                        continue;
+                    }
+                }
                 Some(status) => difference.stale.push(status),
                 None => difference.has_new = true,
             }
+            difference.newest_external = difference.newest_external.max(newest_file([entry]));
         }
         difference.stale.extend(known.into_values());
         difference
@@ -434,8 +440,21 @@ impl KnownEntries {
 pub(crate) struct Difference {
     /// Whether the store has entries that the namespace does not.
     pub(crate) has_new: bool,
+    /// The last modification time of the listed files that were not written through Arustio.
+    pub(crate) newest_external: Option<Timestamp>,
     /// The namespace's entries that are missing from the store or have changed there.
     pub(crate) stale: Vec<FileStatus>,
+}
+
+/// Returns the last modification time of the files among `entries`.
+pub(super) fn newest_file<'a>(
+    entries: impl IntoIterator<Item = &'a MergeEntry>,
+) -> Option<Timestamp> {
+    let times = entries.into_iter().filter_map(|entry| match entry.kind {
+        MergeKind::File { modified, .. } => Some(modified),
+        MergeKind::Directory { .. } => None,
+    });
+    times.max()
 }
 
 /// Returns whether the namespace's `status` already matches the store's `entry`, so that it needs
@@ -493,6 +512,7 @@ mod tests {
     #[test]
     fn l1_a_page_covers_a_key_range_and_tolerates_invalid_keys() {
         let page = ListPage {
+            store_time: None,
             entries: vec![
                 object("d/", 0),
                 object("d/a", 3),

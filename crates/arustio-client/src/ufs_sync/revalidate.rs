@@ -106,7 +106,10 @@ impl UfsSync {
     /// Returns whether a read can use `status` as it is. If the leader expects more reads after it
     /// expires, also starts revalidating it in the background.
     pub(crate) fn use_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
-        self.refresh_ahead_if_fresh(status, true)
+        let in_effect = status.freshness.and_then(|it| it.max_age());
+        let limit = self.invalidations.max_age(&status.path);
+        let is_invalidated = limit.is_some_and(|limit| in_effect.is_none_or(|it| limit < it));
+        !is_invalidated && self.refresh_ahead_if_fresh(status, true)
     }
 
     fn refresh_ahead_if_fresh(self: &Arc<Self>, status: &FileStatus, may_list: bool) -> bool {
@@ -156,7 +159,9 @@ impl UfsSync {
         let max_age = max_age_of_absence(absent);
         let recheck = by_key.filter(|(file, _)| self.must_recheck(file, absent));
         if is_within(absent.age, max_age)
-            || self.new_paths.is_being_filled(mount, &absent.dir, max_age)
+            || self
+                .new_paths
+                .is_being_filled(mount, &absent.dir, max_age, absent.expired_before)
         {
             if let Some((file, request)) =
                 recheck.filter(|(file, _)| mounted.check_key_len(file).is_ok())
@@ -216,10 +221,12 @@ impl UfsSync {
                 Some(_) => MAX_RANGES_IN_WALK,
                 None => MAX_RANGES_PER_LISTING,
             };
+            let lookup = self.lookup(&mounted, &dir.path, LookupKind::Listing, max_age);
             let lookup = SyncLookup {
+                elapsed: lookup.elapsed.max(hint.elapsed),
                 walk_depth,
                 unloaded_since: (!dir.loaded).then_some(dir.changed_at),
-                ..self.lookup(&mounted, &dir.path, LookupKind::Listing, max_age)
+                ..lookup
             };
             let target = SyncTarget::name_prefix(dir.inode, prefix);
             let check = EntryCheck::new(max_age, HeaderCheck::Skip);
@@ -256,13 +263,17 @@ impl UfsSync {
 }
 
 /// Returns the maximum age of a sync that a listing of `dir` accepts, or `None` if it needs no sync.
-/// `elapsed` is the time since the listing started.
-pub(crate) fn listing_max_age(dir: &FileStatus, elapsed: Duration) -> Option<Duration> {
+/// `elapsed` is the time since the listing started. A `limit` replaces `sync.interval`.
+pub(crate) fn listing_max_age(
+    dir: &FileStatus,
+    elapsed: Duration,
+    limit: Option<Duration>,
+) -> Option<Duration> {
     let freshness = dir.freshness?;
-    let Some(interval) = freshness.interval.max_age() else {
+    let interval = freshness.interval.max_age();
+    let Some(max_age) = limit.or(interval.map(|it| it.saturating_add(elapsed))) else {
         return (!dir.loaded).then_some(UNLIMITED_AGE);
     };
-    let max_age = interval.saturating_add(elapsed);
     (!dir.loaded || !is_within(freshness.listing_age, max_age)).then_some(max_age)
 }
 

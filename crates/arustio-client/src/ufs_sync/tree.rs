@@ -123,7 +123,8 @@ impl UfsSync {
             let seen = target_dir.seen;
             let mount = target_dir.mount;
             let walked = self.walk_tree(target_dir, &lock).await;
-            if let (Ok(WalkResult { complete: true, .. }), Some(ticket)) = (&walked, lock.ticket())
+            if let (Ok(walked), Some(ticket)) = (&walked, lock.ticket())
+                && walked.complete
             {
                 // This fills the gaps between the pages that were reported.
                 let ranges = vec![ListedRange {
@@ -135,6 +136,7 @@ impl UfsSync {
                     .renew(SyncProgress {
                         ranges,
                         children: None,
+                        newest_age: walked.newest_age.0,
                     })
                     .await?;
             }
@@ -168,7 +170,7 @@ impl UfsSync {
             while running.len() < self.config.parallel
                 && let Some(task) = queue.pop()
             {
-                running.push(self.advance(task, mount, &root, restamp));
+                running.push(self.advance(task, mount, &root, restamp, lock));
             }
             match running.next().await.transpose()? {
                 None if deferred.is_empty() => return Ok(total),
@@ -220,6 +222,7 @@ impl UfsSync {
         mount: MountId,
         root: &FsPath,
         restamp: bool,
+        lock: &SyncLock,
     ) -> Result<Progress<'a>> {
         let mut walk = match task {
             TreeTask::Walk(walk) => walk,
@@ -229,7 +232,9 @@ impl UfsSync {
                         restamp,
                         ..target_dir
                     };
-                    Box::new(DirWalk::begin(self, target_dir, WalkScope::Tree).await?)
+                    let mut walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+                    walk.ticket = lock.ticket();
+                    Box::new(walk)
                 }
                 Err(error) if !is_not_found(&error) => return Err(error),
                 // The directory was deleted, or belongs to another mount.
@@ -328,6 +333,7 @@ impl UfsSync {
                 unloaded_since: None,
                 unit: None,
                 walk_depth: None,
+                elapsed: Duration::ZERO,
             }),
             ..SyncRequest::new(SyncTarget::directory(inode), Some(Duration::ZERO))
         };

@@ -2,17 +2,23 @@
 //!
 //! Commands need nothing here, because the state machine authorizes them when it applies them.
 
+use std::time::Duration;
+
+use arustio_meta::MetadataStore as _;
 use arustio_meta::namespace::SyncAccess;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::ReadOptions;
-use arustio_meta::sync_table::SyncTime;
+use arustio_meta::sync_table::{SyncTable, SyncTime};
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
 use arustio_types::InodeId;
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
-use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncPlan, SyncRequest};
-use arustio_types::meta::{Consistency, Query, QueryResponse, Rejection};
+use arustio_types::meta::merge::Merge;
+use arustio_types::meta::sync::{
+    LookupKind, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest,
+};
+use arustio_types::meta::{Consistency, FileKind, Query, QueryResponse, Rejection};
 
 use super::map_store_result;
 use crate::node::MetadataNode;
@@ -59,7 +65,7 @@ impl MetadataNode {
     pub(crate) fn acquire_sync_lock(
         &self,
         principal: &Principal,
-        request: &SyncRequest,
+        request: &mut SyncRequest,
         now: SyncTime,
     ) -> Result<Checked<SyncLockResult>, Failure> {
         // Read the index from the state, because the published status can lag behind command
@@ -71,7 +77,12 @@ impl MetadataNode {
         let access = self.sync_access(principal, request.target.dir)?;
         let denied = matches!(access, SyncAccess::Denied(_) | SyncAccess::Hidden);
         let result = match access {
-            SyncAccess::Allowed(mount) => Ok(self.syncs.acquire(mount, request, seen, now)),
+            SyncAccess::Allowed(mount) => {
+                self.update_lookup(request)?;
+                Ok(self
+                    .current_syncs(now.elapsed)
+                    .acquire(mount, request, seen, now))
+            }
             SyncAccess::Denied(rejection) => Err(rejected(rejection)),
             // This ticket holds no lock. The caller's merge then reports that the directory no
             // longer exists, as it does after any sync of a deleted directory.
@@ -110,6 +121,48 @@ impl MetadataNode {
             .with_state(|state| state.applied().position.index);
         self.syncs.finish(ticket, completion, applied, now);
         done(false)
+    }
+
+    /// Returns the sync table, after notifying it of the current Raft term.
+    pub(crate) fn current_syncs(&self, now: Duration) -> &SyncTable {
+        let status = self.store.status();
+        self.syncs.enter_term(status.term, status.applied, now);
+        &self.syncs
+    }
+
+    /// Expires the listings that `merge` outdates by adding a name (R3).
+    pub(crate) fn expire_listings(
+        &self,
+        principal: &Principal,
+        merge: &Merge,
+        now: Duration,
+    ) -> Result<(), Failure> {
+        self.store.with_state(|state| {
+            if state.discovers_name(principal, merge).map_err(failure)? {
+                let applied = state.applied().position.index;
+                self.syncs
+                    .record_discovery(merge.mount, &merge.dir, merge.ticket, applied, now);
+            }
+            Ok(())
+        })
+    }
+
+    /// Treats the lookup of a missing name as that of a known entry if a sync has added it since.
+    /// The other discoveries of a first epoch would otherwise make the caller repeat that sync.
+    fn update_lookup(&self, request: &mut SyncRequest) -> Result<(), Failure> {
+        if let (Some(lookup), Some(name)) = (&mut request.lookup, &request.target.name)
+            && lookup.kind == LookupKind::Missing
+        {
+            let kind = self
+                .store
+                .with_state(|state| state.entry_kind(request.target.dir, name));
+            lookup.kind = match kind.map_err(failure)? {
+                Some(FileKind::File) => LookupKind::File,
+                Some(FileKind::Directory) => LookupKind::Directory,
+                None => LookupKind::Missing,
+            };
+        }
+        Ok(())
     }
 
     fn sync_access(&self, principal: &Principal, dir: InodeId) -> Result<SyncAccess, Failure> {

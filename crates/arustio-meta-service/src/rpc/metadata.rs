@@ -132,6 +132,7 @@ impl MetadataService for MetadataHandler {
                 complete: request.completed,
                 keys: request.keys as usize,
                 found_directory: request.found_directory,
+                newest_age: request.newest_age.map(Into::into),
             };
             let principal = &caller.principal;
             let ticket = request.ticket;
@@ -308,6 +309,9 @@ impl MetadataNode {
         {
             check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
+        if let Command::Merge(merge) = &command {
+            self.expire_listings(&context.principal, merge, self.monotonic.now())?;
+        }
         let session = context.id.session;
         let locked_file = match &command {
             Command::Lock(request) => Some(request.key),
@@ -481,8 +485,9 @@ impl MetadataNode {
 
     /// Adds the times of the last syncs to the response to a query that started at `queried_at`.
     fn with_sync_ages(&self, mut response: QueryResponse, queried_at: Duration) -> QueryResponse {
-        self.syncs
-            .add_ages(&mut response, queried_at, self.monotonic.now());
+        let now = self.monotonic.now();
+        self.current_syncs(now)
+            .add_ages(&mut response, queried_at, now);
         response
     }
 
@@ -499,9 +504,9 @@ impl MetadataNode {
         caller: &Caller,
         request: wire::BeginSyncRequest,
     ) -> Result<wire::BeginSyncResponse, Failure> {
-        let request = decode_required(request.request, "the sync request")?;
+        let mut request = decode_required(request.request, "the sync request")?;
         require_leader(&self.store)?;
-        let checked = self.acquire_sync_lock(&caller.principal, &request, self.now())?;
+        let checked = self.acquire_sync_lock(&caller.principal, &mut request, self.now())?;
         if checked.denied {
             let target = format!("inode {}", request.target.dir);
             audit.record(caller, "sync.lock", &target, AuditOutcome::Denied);

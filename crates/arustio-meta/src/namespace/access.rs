@@ -7,15 +7,18 @@ use std::collections::BTreeSet;
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::join_tokens::JoinTokenRecord;
+use arustio_types::meta::merge::Merge;
 use arustio_types::meta::s3_keys::S3KeyRecord;
 use arustio_types::meta::users::{Grant, Grantee, MAX_USER_GROUPS, OIDC_PREFIX, TokenRecord, User};
-use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection, RequestContext};
+use arustio_types::meta::{
+    Command, FileKind, Outcome, Query, QueryResponse, Rejection, RequestContext,
+};
 use arustio_types::{InodeId, MountId};
 
 use super::apply;
 use super::caller::{Caller, needs_write_grant};
 use super::query::{self, QueryView};
-use super::{Namespace, authorize, join_tokens, parents, s3_keys, users};
+use super::{Namespace, authorize, join_tokens, merge, parents, s3_keys, users};
 use crate::error::StateMachineError;
 
 /// Whether a caller may hold the sync lock of a directory.
@@ -32,6 +35,30 @@ pub enum SyncAccess {
 }
 
 impl Namespace {
+    /// Returns whether `request` may add an external name to the namespace if `principal` proposes it.
+    pub fn discovers_name(
+        &self,
+        principal: &Principal,
+        request: &Merge,
+    ) -> Result<bool, StateMachineError> {
+        if self.sync_access(principal, request.dir_inode)? != SyncAccess::Allowed(request.mount) {
+            return Ok(false);
+        }
+        match merge::has_new_name(&self.txn(), request) {
+            Err(StateMachineError::WorkLimit) => Ok(true),
+            result => result,
+        }
+    }
+
+    /// Returns the kind of the entry `name` in `dir`, if it exists. The caller checks access.
+    pub fn entry_kind(
+        &self,
+        dir: InodeId,
+        name: &str,
+    ) -> Result<Option<FileKind>, StateMachineError> {
+        Ok(self.txn().dentry(dir, name)?.map(|entry| entry.kind))
+    }
+
     /// Returns the user with this name.
     pub fn user(&self, name: &str) -> Result<Option<User>, StateMachineError> {
         Ok(users::load(&self.txn(), name)?.map(|entry| entry.user))

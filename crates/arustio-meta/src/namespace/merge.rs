@@ -184,6 +184,25 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     Ok(Outcome::Merged(work.report))
 }
 
+/// Returns whether `request` has a name that its directory lacks, and that no pending operation
+/// accounts for.
+pub(super) fn has_new_name(txn: &Txn<'_>, request: &Merge) -> Read<bool> {
+    let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
+        return Ok(false);
+    };
+    for (name, found) in group_by_name(&dir.path, &request.entries, &request.range, false) {
+        let known = txn.dentry(dir.id, &name)?;
+        if known.is_some_and(|it| it.kind == FileKind::Directory || found.dir.is_none()) {
+            continue;
+        }
+        let path = resolve::path_in(&dir.path, &name)?;
+        if pending_ops::covering_path(txn, &mount_ctx, &path)?.is_none() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Records the results of `HEAD` requests for files whose link target, headers or checksum are
 /// unknown. A result applies only to the object version that it describes, so a stale one changes
 /// nothing (guarantee L2).

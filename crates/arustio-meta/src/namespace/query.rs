@@ -14,7 +14,7 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::store_access::StoreAccessMode;
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, Source, UfsKey};
 
 use super::caller::{Caller, Lookup, admins_only};
 use super::detached::{self, DetachedTree};
@@ -213,6 +213,7 @@ fn absent_response(
         interval: conf.effective_sync_interval(),
         age: None,
         unloaded_since: missing.dir.unloaded_since(),
+        expired_before: LogIndex::default(),
     });
     Ok(denied_if(hidden, absent))
 }

@@ -7,6 +7,7 @@ use arustio_types::meta::sync::{LookupKind, SyncRequest, SyncTarget};
 use arustio_types::meta::{FileKind, FileStatus, QueryResponse};
 use arustio_types::{FsPath, InodeId, LogIndex, MountId};
 
+use super::expiry::EarlyExpiry;
 use super::{Inner, Record, SyncTable};
 
 /// The maximum number of ranges that a query examines for the age of a listing. For a larger tree,
@@ -35,6 +36,7 @@ struct Position<'a> {
     /// The path key.
     key: String,
     unloaded_since: Option<LogIndex>,
+    expiry: EarlyExpiry,
 }
 
 impl<'a> Position<'a> {
@@ -46,6 +48,7 @@ impl<'a> Position<'a> {
             target: SyncTarget::entry(dir, path.name().unwrap_or_default()),
             key: [path.as_str(), slash].concat(),
             unloaded_since: None,
+            expiry: EarlyExpiry::default(),
         }
     }
 
@@ -65,7 +68,9 @@ impl SyncTable {
         let age = |record: Record| (record.reported_at <= queried_at).then(|| record.age(now));
         match response {
             QueryResponse::Status(status) => self.inner.lock().add_to_status(status, age, now),
-            QueryResponse::Absent(absent) => absent.age = self.absence_record(absent).and_then(age),
+            QueryResponse::Absent(absent) => {
+                absent.age = self.check_absence(absent, now).and_then(age)
+            }
             QueryResponse::Page(page) => self.add_to_page(page),
             // A hidden path gets the same response as a missing one (A5).
             QueryResponse::Denied(visible) => self.add_ages(visible, queried_at, now),
@@ -73,14 +78,22 @@ impl SyncTable {
         }
     }
 
-    fn absence_record(&self, absent: &Absent) -> Option<Record> {
+    /// Sets [`Absent::expired_before`], and returns the sync that shows the name to be missing.
+    fn check_absence(&self, absent: &mut Absent, now: Duration) -> Option<Record> {
+        let mount = absent.mount?;
         let path = absent.dir.join(&absent.name).ok()?;
         let mut inner = self.inner.lock();
+        let expiry = match absent.interval.max_age() {
+            Some(_) => inner.discoveries.expiry(mount, &path, now),
+            None => EarlyExpiry::default(),
+        };
+        absent.expired_before = expiry.min_index();
         inner.absence_record(
-            absent.mount?,
+            mount,
             absent.dir_inode,
             &path,
             absent.unloaded_since,
+            expiry,
         )
     }
 
@@ -90,7 +103,7 @@ impl SyncTable {
         let listing = dir.mount.and_then(|mount| {
             self.inner
                 .lock()
-                .listing_record(mount, dir.inode, &dir.path)
+                .listing_record(mount, dir.inode, &dir.path, EarlyExpiry::default())
         });
         dir.checked_at = listing.map(|record| record.started.wall);
         let has_child_entries = self.inner.lock().locks.has_child_entries(dir.inode);
@@ -101,15 +114,16 @@ impl SyncTable {
             let path = dir.path.join(entry.name).ok()?;
             let mut inner = self.inner.lock();
             let mount = entry.mount.filter(|_| entry.kind == FileKind::Directory);
-            let record =
-                match mount.and_then(|mount| inner.listing_record(mount, entry.inode, &path)) {
-                    Some(listing) => listing,
-                    None => {
-                        inner
-                            .newest(&Position::new(dir.mount?, dir.inode, &path, entry.kind))?
-                            .1
-                    }
-                };
+            let record = match mount.and_then(|mount| {
+                inner.listing_record(mount, entry.inode, &path, EarlyExpiry::default())
+            }) {
+                Some(listing) => listing,
+                None => {
+                    inner
+                        .newest(&Position::new(dir.mount?, dir.inode, &path, entry.kind))?
+                        .1
+                }
+            };
             Some(record.started.wall)
         });
     }
@@ -123,20 +137,24 @@ impl Inner {
         request: &SyncRequest,
         now: Duration,
     ) -> Option<Record> {
-        let is_fresh = |record: &Record| record.is_fresh(request.max_age, now);
+        let lookup = request.lookup.as_ref();
+        let expiry = lookup.map(|it| self.discoveries.expiry_for(mount, it, now));
+        let expiry = expiry.unwrap_or_default();
+        let is_fresh =
+            |record: &Record| record.is_fresh(request.max_age, now) && expiry.accepts(record);
         let dir = request.target.dir;
         let own =
             [&request.target, &SyncTarget::directory(dir)].map(|it| self.locks.get(it)?.last_sync);
         if let Some(record) = own.into_iter().flatten().find(is_fresh) {
             return Some(record);
         }
-        let lookup = request.lookup.as_ref()?;
+        let lookup = lookup?;
         let position = |kind| Position::new(mount, dir, &lookup.path, kind);
         let record = match lookup.kind {
             LookupKind::File => self.newest(&position(FileKind::File))?.1,
             LookupKind::Directory => self.newest(&position(FileKind::Directory))?.1,
             LookupKind::Missing => {
-                self.absence_record(mount, dir, &lookup.path, lookup.unloaded_since)?
+                self.absence_record(mount, dir, &lookup.path, lookup.unloaded_since, expiry)?
             }
             LookupKind::Listing => {
                 let is_usable =
@@ -161,8 +179,11 @@ impl Inner {
             return;
         };
         if status.kind == FileKind::Directory {
-            let listing = self.listing_record(mount, status.inode, &status.path);
-            status.checked_at = listing.map(|record| record.started.wall);
+            let expiry = self.discoveries.expiry(mount, &status.path, now);
+            let mut record =
+                |expiry| self.listing_record(mount, status.inode, &status.path, expiry);
+            status.checked_at = record(EarlyExpiry::default()).map(|it| it.started.wall);
+            let listing = record(expiry);
             // The entries are read after this response, so they reflect every reported sync.
             freshness.listing_age = listing.map(|record| record.age(now));
         }
@@ -236,17 +257,24 @@ impl Inner {
         state.working_set.interval(now)
     }
 
-    fn listing_record(&mut self, mount: MountId, dir: InodeId, path: &FsPath) -> Option<Record> {
+    fn listing_record(
+        &mut self,
+        mount: MountId,
+        dir: InodeId,
+        path: &FsPath,
+        expiry: EarlyExpiry,
+    ) -> Option<Record> {
         let own = self
             .locks
             .get(&SyncTarget::directory(dir))
-            .and_then(|entry| entry.last_sync);
+            .and_then(|entry| entry.last_sync)
+            .filter(|it| expiry.accepts(it));
         let mut budget = 0..MAX_RANGES_PER_QUERY;
         let state = self.mounts.get(&mount);
         let covering = state.and_then(|state| {
             state
                 .ranges
-                .oldest_under(path, |_| budget.next().is_some())
+                .oldest_under(path, |it| budget.next().is_some() && expiry.accepts(it))
                 .ok()
         });
         own.into_iter()
@@ -261,10 +289,12 @@ impl Inner {
         dir: InodeId,
         path: &FsPath,
         unloaded_since: Option<LogIndex>,
+        expiry: EarlyExpiry,
     ) -> Option<Record> {
         let mut newest = |kind| {
             self.newest(&Position {
                 unloaded_since,
+                expiry,
                 ..Position::new(mount, dir, path, kind)
             })
         };
@@ -285,6 +315,7 @@ impl Inner {
         ]
         .into_iter()
         .filter_map(|source| Some((source, *self.record(source, position)?)))
+        .filter(|(_, record)| position.expiry.accepts(record))
         .max_by_key(|(_, record)| record.started.elapsed)
     }
 

@@ -38,7 +38,13 @@ impl Inner {
         let is_fresh = |record: &Record| record.is_fresh(request.max_age, now);
         let state = self.mounts.entry(mount).or_default();
         state.lists_by_directory = *unit == SyncUnit::Directory;
-        let key = state.first_expired_key(lookup, is_fresh);
+        let expiry = self.discoveries.expiry_for(mount, lookup, now);
+        let key = state.first_expired_key(lookup, |it| is_fresh(it) && expiry.accepts(it));
+        // Each page of a first scan finds new names, which is no reason to list its neighbors again.
+        let is_in_gap = key
+            .as_ref()
+            .is_none_or(|key| state.ranges.find(key).is_none());
+        let is_fresh = |it: &Record| is_fresh(it) && (is_in_gap || expiry.accepts(it));
         if self.is_being_synced(
             mount,
             &request.target,

@@ -37,6 +37,7 @@ fn lookup(dir: u64, path: &str, kind: LookupKind, max_age: u64) -> SyncRequest {
         unloaded_since: None,
         unit: None,
         walk_depth: None,
+        elapsed: Duration::ZERO,
     });
     request
 }
@@ -339,6 +340,115 @@ fn the_ranges_of_ten_million_long_keys_fit_into_the_default_limit() {
     let inner = table.inner.lock();
     assert!(inner.mounts[&MOUNT].ranges.find(&key(0)).is_some());
     assert!(inner.range_bytes() < 8 << 20, "{}", inner.range_bytes());
+}
+
+fn discover(table: &SyncTable, dir: &str, ticket: Option<u64>, millis: u64) {
+    let dir = FsPath::new(dir).unwrap();
+    table.record_discovery(MOUNT, &dir, ticket, LogIndex::new(9), at(millis).elapsed);
+}
+
+/// Returns whether a read of `path` that starts at `millis` needs no sync.
+fn is_served(table: &SyncTable, path: &str, kind: LookupKind, millis: u64) -> bool {
+    let request = lookup(5, path, kind, 60_000);
+    table
+        .inner
+        .lock()
+        .fresh_record(MOUNT, &request, at(millis).elapsed)
+        .is_some()
+}
+
+fn start_listing(table: &SyncTable, millis: u64) -> u64 {
+    ticket(&table.acquire(
+        MOUNT,
+        &request(5, None, Some(0)),
+        LogIndex::new(9),
+        at(millis),
+    ))
+}
+
+#[test]
+fn a_discovery_expires_listings_and_missing_names_below_it_but_no_known_entry() {
+    let table = SyncTable::new(SyncLimits::default(), 1);
+    report(&table, under("/t"), 10);
+    discover(&table, "/t/out", None, 20);
+    for (path, kind, expected) in [
+        ("/t/out", LookupKind::Listing, false),
+        ("/t/out/a/b", LookupKind::Listing, false),
+        ("/t/out/a/part", LookupKind::Missing, false),
+        ("/t/out/a/part", LookupKind::File, true),
+        ("/t/out/a", LookupKind::Directory, true),
+        ("/t", LookupKind::Listing, true),
+        ("/t/output/part", LookupKind::Missing, true),
+    ] {
+        assert_eq!(is_served(&table, path, kind, 30), expected, "{path}");
+    }
+    report(&table, under("/t"), 40);
+    assert!(is_served(&table, "/t/out", LookupKind::Listing, 50));
+}
+
+#[test]
+fn a_listing_in_flight_survives_only_its_own_discoveries() {
+    for other in [None, Some("/t"), Some("/t/out")] {
+        let table = SyncTable::new(SyncLimits::default(), 1);
+        let held = start_listing(&table, 10);
+        if let Some(dir) = other {
+            discover(&table, dir, Some(!held), 20);
+        }
+        discover(&table, "/t/out", Some(held), 30);
+        discover(&table, "/t/out", Some(held), 40);
+        finish(&table, held, true);
+        assert_eq!(
+            is_served(&table, "/t/out", LookupKind::Listing, 50),
+            other.is_none()
+        );
+
+        let mut waiter = lookup(5, "/t/out", LookupKind::Listing, 60_000);
+        waiter.lookup.as_mut().unwrap().elapsed = Duration::from_millis(45);
+        let result = table.acquire(MOUNT, &waiter, LogIndex::new(9), at(50));
+        assert!(matches!(result, SyncLockResult::Fresh { .. }));
+    }
+}
+
+#[test]
+fn a_listing_lasts_as_long_as_its_newest_object_is_old_within_bounds() {
+    for (age, lifetime) in [
+        (Some(0), 2_000),
+        (Some(9), 9_000),
+        (Some(3_600), 60_000),
+        (None, 60_000),
+    ] {
+        let table = SyncTable::new(SyncLimits::default(), 1);
+        let completion = SyncCompletion {
+            complete: true,
+            newest_age: age.map(Duration::from_secs),
+            ..SyncCompletion::default()
+        };
+        table.finish(
+            start_listing(&table, 0),
+            &completion,
+            LogIndex::new(9),
+            at(0),
+        );
+        for (path, kind) in [("/t", LookupKind::Listing), ("/t/a", LookupKind::Missing)] {
+            assert!(is_served(&table, path, kind, lifetime));
+            assert!(!is_served(&table, path, kind, lifetime + 1));
+        }
+        assert!(is_served(&table, "/t/a", LookupKind::File, 60_000));
+    }
+}
+
+#[test]
+fn an_evicted_discovery_still_expires_its_listings() {
+    let limits = SyncLimits {
+        max_entries: 3,
+        ..SyncLimits::default()
+    };
+    let table = SyncTable::new(limits, 1);
+    report(&table, under("/t"), 10);
+    for number in 0..10 {
+        discover(&table, &format!("/t/{number}"), None, 20);
+    }
+    assert!(!is_served(&table, "/t/0", LookupKind::Listing, 30));
 }
 
 proptest! {

@@ -148,6 +148,7 @@ impl Job {
             unloaded_since: None,
             unit: Some(SyncUnit::Range),
             walk_depth: None,
+            elapsed: Duration::ZERO,
         });
         request
     }

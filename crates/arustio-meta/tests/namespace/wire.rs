@@ -231,6 +231,7 @@ fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
         dir: dir.clone(),
         seen: world.position(),
         restamp: false,
+        ticket: None,
         leaves: Vec::new(),
         range: KeyRange::all(),
         entries: ["a".to_owned(), "z".repeat(250)]
@@ -265,6 +266,7 @@ fn a_merge_with_an_oversized_key_range_is_handled() {
         mount: status.mount.unwrap(),
         seen: LogIndex::new(u64::MAX),
         restamp: false,
+        ticket: None,
         leaves: Vec::new(),
         range: KeyRange {
             from: "d".repeat(60_000),

@@ -622,6 +622,7 @@ impl World {
             dir,
             seen,
             restamp: false,
+            ticket: None,
             leaves: args
                 .pairs
                 .iter()

@@ -40,6 +40,9 @@ pub struct Merge {
     /// The contents of subdirectories in `entries`, with at most [`MAX_MERGE_ENTRIES`] files in total.
     /// They apply only to directories that this command adds, and save a command for each.
     pub leaves: Vec<LeafDirectory>,
+    /// The ticket of the sync lock whose results stay valid if this merge finds a new name, because
+    /// none of them under `dir` was fetched before that name existed (guarantee R3).
+    pub ticket: Option<u64>,
 }
 
 /// A directory without subdirectories, whose keys are all on the page that listed its parent.

@@ -272,10 +272,13 @@ pub struct Absent {
     /// negative result.
     pub interval: SyncInterval,
     /// The time since the start of the last sync that covered the name, if the server has a record
-    /// of one.
+    /// of one that has not expired early.
     pub age: Option<Duration>,
     /// The log index at which `dir` appeared at its path, or `None` if it is fully loaded.
     pub unloaded_since: Option<LogIndex>,
+    /// A check of the store that started at a lower log index no longer shows that the name is
+    /// missing, because a new name has since been found in `dir` or above it (guarantee R3).
+    pub expired_before: LogIndex,
 }
 
 /// One page of a directory listing.

@@ -159,7 +159,8 @@ pub struct Freshness {
     /// Whether the entry is in sustained use and expires soon, so that a reader should revalidate
     /// it in the background.
     pub refresh_ahead: bool,
-    /// For a directory, the age of its listing, if the server has determined it.
+    /// For a directory, the age of its listing, if the server has determined it and the listing
+    /// has not expired early.
     pub listing_age: Option<Duration>,
     /// The time since the last refresh of this entry from the store started, measured on the
     /// server's monotonic clock. `None` if the server has no record of a refresh.

@@ -77,6 +77,8 @@ pub struct ListingHint {
     pub name_prefix: String,
     /// Whether a lookup checks only its own entry, because its neighbors are unlikely to be read.
     pub skips_neighbors: bool,
+    /// The time since the listing started.
+    pub elapsed: Duration,
 }
 
 /// The request with which a lookup finds a file in its store. The body of a `GET` serves a read of

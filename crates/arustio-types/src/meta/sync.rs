@@ -96,6 +96,9 @@ pub struct SyncLookup {
     /// For a listing that is part of a walk of a whole tree, the depth of that tree's root. For a
     /// missing name, the depth of the directory under which further lookups are expected.
     pub walk_depth: Option<usize>,
+    /// The time since the read started. It can use any sync that has started since then, even one
+    /// that has expired early.
+    pub elapsed: Duration,
 }
 
 /// What a [`SyncLookup`] needs to check in the store.
@@ -200,6 +203,8 @@ pub struct SyncProgress {
     pub ranges: Vec<ListedRange>,
     /// The child keys of the locked directory that a listing of its own entries has covered.
     pub children: Option<KeyRange>,
+    /// The age of the newest external object that was listed, on the store's clock.
+    pub newest_age: Option<Duration>,
 }
 
 /// The result that a client reports when it releases a sync lock (the exclusive right to refresh a
@@ -214,6 +219,8 @@ pub struct SyncCompletion {
     /// Whether the sync found a directory whose contents it did not list. It then does not show
     /// that a recursive listing of its neighbors would be useful.
     pub found_directory: bool,
+    /// The age of the newest external object that was listed, on the store's clock.
+    pub newest_age: Option<Duration>,
 }
 
 /// The response to a request for a sync lock (the exclusive right to refresh a directory or entry

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::{DirWalk, OpenResult, ParentDir, WalkScope, is_under};
 use crate::error::{Result, not_found};
+use crate::ufs_sync::open_dir::{NewestAge, PageOrigin};
 use crate::ufs_sync::{SyncLock, UfsSync};
 
 /// The keys of a recursive listing that have been merged since its last report.
@@ -24,6 +25,7 @@ pub(super) struct UnreportedKeys {
     from: String,
     requested_at: Instant,
     pub(super) count: usize,
+    newest_age: NewestAge,
 }
 
 /// The limits of a page from the middle of a tree.
@@ -112,6 +114,7 @@ impl<'a> DirWalk<'a> {
             from: range.from.clone(),
             requested_at: Instant::now(),
             count: 0,
+            newest_age: NewestAge::default(),
         });
         let mut pages = self.mounted.ufs.list(UfsListOptions {
             start_after,
@@ -131,6 +134,7 @@ impl<'a> DirWalk<'a> {
                 break page;
             }
         };
+        self.origin = PageOrigin::new(self.sync, &page, self.ticket.as_ref());
         // The first key after the range shows whether the directories at its end still exist.
         let in_range = page
             .entries
@@ -145,8 +149,7 @@ impl<'a> DirWalk<'a> {
             to: range.to.clone(),
         });
         if let Some(root) = self.open.first_mut() {
-            root.start_at(scan.start_in(&prefix));
-            root.resyncs_skipped = false;
+            root.start_scan_at(scan.start_in(&prefix));
         }
         Ok(page)
     }
@@ -199,7 +202,16 @@ impl<'a> DirWalk<'a> {
                 from,
                 requested_at,
                 count: 0,
+                newest_age: NewestAge::default(),
             });
+        }
+    }
+
+    /// Adds the age of merged objects to the next report, and to the result of the walk.
+    pub(super) fn record_age(&mut self, age: NewestAge) {
+        self.result.newest_age.include(age);
+        if let Some(unreported) = &mut self.unreported {
+            unreported.newest_age.include(age);
         }
     }
 
@@ -215,6 +227,7 @@ impl<'a> DirWalk<'a> {
             && !dir.replaced
         {
             progress.children = Some(dir.synced_children());
+            progress.newest_age = self.result.newest_age.0;
         }
         self.report(progress).await
     }
@@ -267,6 +280,7 @@ impl<'a> DirWalk<'a> {
                 .map(|range| ListedRange { range, keys, delay })
                 .collect(),
             children: None,
+            newest_age: unreported.newest_age.0,
         }
     }
 

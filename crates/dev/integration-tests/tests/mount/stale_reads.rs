@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Command;
 
-use arustio_testkit::s3::S3Operation;
+use arustio_testkit::s3::{ListingDate, S3Operation};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -207,5 +207,47 @@ fn m19_a_stale_read_outlasts_any_number_of_directory_renames() {
         assert_errno(fs::remove_file(mount.path("backup/f")), Errno::STALE);
         assert_eq!(cluster.text("backup/f"), "corrected");
         fs::remove_file(mount.path("backup/f")).unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_marker_is_not_seen_before_its_parts() {
+    isolated(|| {
+        let cluster = start();
+        cluster.put("out/day=1/part-0", "rows");
+        let mount = cluster.mount("mount");
+        let count_parts = || fs::read_dir(mount.path("out/day=1")).unwrap().count();
+        assert_eq!(count_parts(), 1);
+        assert!(!mount.path("out/day=1/part-1").exists());
+        for key in ["out/day=1/part-1", "out/day=1/part-2", "out/_SUCCESS"] {
+            cluster.put(key, "rows");
+        }
+        assert!(mount.path("out/_SUCCESS").exists());
+        assert!(mount.path("out/day=1/part-1").exists());
+        assert_eq!(count_parts(), 3);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn mv_off_the_mount_takes_the_parts_that_followed_a_listing_of_new_files() {
+    isolated(|| {
+        let cluster = start();
+        cluster.s3.faults().set_listing_date(ListingDate::Current);
+        let mount = cluster.mount("mount");
+        cluster.cli(&["fs", "mkdir", "/data/out", "/data/timer"]);
+        for dir in ["out", "timer"] {
+            cluster.put(&format!("{dir}/part-0"), "rows");
+        }
+        cluster.cli(&["fs", "sync", "-r", "/data"]);
+        for dir in ["out", "timer"] {
+            cluster.put(&format!("{dir}/part-1"), "rows");
+        }
+        // Both directories are on one page, so their listings expire together.
+        let target = cluster.path("moved");
+        mount.shell("until ls timer | grep -q part-1; do sleep 0.2; done");
+        mount.shell(&format!("mv out '{}'", target.display()));
+        assert_eq!(fs::read_dir(target).unwrap().count(), 2);
     });
 }

@@ -209,3 +209,22 @@ async fn u12_a_copy_in_parts_rejects_the_size_from_an_outdated_listing() {
         .await
         .assert_error(412, "PreconditionFailed");
 }
+
+#[tokio::test]
+async fn a_poller_that_finds_the_marker_lists_all_parts() {
+    let s3 = Fixture::start().await;
+    for (name, user) in User::both(&s3).await {
+        let count_keys = async || {
+            let request = s3.request("GET", "/bucket").query("list-type", "2");
+            let request = request.query("prefix", &format!("{name}/")).key(&user.key);
+            request.send().await.success().elements("Key").len()
+        };
+        user.put(&format!("{name}/day=1/part-0"), b'a', 1);
+        user.head(&format!("{name}/day=1/part-0")).await.success();
+        assert_eq!(count_keys().await, 1);
+        user.put(&format!("{name}/day=1/part-1"), b'a', 1);
+        user.put(&format!("{name}/_SUCCESS"), 0, 0);
+        user.head(&format!("{name}/_SUCCESS")).await.success();
+        assert_eq!(count_keys().await, 3);
+    }
+}

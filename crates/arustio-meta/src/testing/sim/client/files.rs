@@ -531,6 +531,7 @@ impl Client {
             range,
             entries,
             restamp: false,
+            ticket: None,
             leaves: Vec::new(),
         });
         let session = self.session().await;
