@@ -431,6 +431,11 @@ impl Connection {
         })
     }
 
+    fn invalidate(&self, path: &str) -> PyResult<()> {
+        self.client()?.invalidate_metadata(&parse(path)?);
+        Ok(())
+    }
+
     fn exists(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
         self.call(py, path, |fs, path| async move { fs.exists(path).await })
     }

@@ -165,6 +165,29 @@ def test_refresh_shows_a_change_that_was_made_in_the_bucket(fs, s3):
     assert fs.ls(f"{s3.bucket}/d", refresh=True) == [a, b]
 
 
+@pytest.mark.parametrize("scope", [None, "d", "d/sub"])
+def test_invalidate_cache_shows_the_changes_that_were_made_in_the_bucket(fs, s3, scope):
+    a, b, c = (f"{s3.bucket}/d/sub/{name}" for name in "abc")
+    fs.pipe(a, b"old")
+    assert fs.find(f"{s3.bucket}/d") == [a]
+    s3.s3fs().pipe({a: b"newer", b: b"", c: b""})
+    fs.invalidate_cache(scope and f"{s3.bucket}/{scope}")
+    assert fs.cat([a]) == {a: b"newer"}
+    assert fs.exists(b)
+    assert fs.find(f"{s3.bucket}/d") == [a, b, c]
+
+
+@pytest.mark.parametrize("source", ["d/sub/", "d/sub/*", "d/**"])
+@pytest.mark.parametrize("method", ["copy", "get"])
+def test_a_recursive_copy_lists_the_bucket(fs, s3, tmp_path, method, source):
+    fs.pipe(f"{s3.bucket}/d/sub/a", b"a")
+    assert len(fs.find(f"{s3.bucket}/d")) == 1
+    s3.s3fs().pipe(f"{s3.bucket}/d/sub/b", b"b")
+    target = f"{s3.bucket if method == 'copy' else tmp_path}/archive/"
+    getattr(fs, method)(f"{s3.bucket}/{source}", target, recursive=True)
+    assert len((fs if method == "copy" else fsspec.filesystem("file")).find(target)) == 2
+
+
 def test_get_of_uncached_files_takes_one_request_each(fs, s3, tmp_path):
     s3.s3fs().pipe({f"{s3.bucket}/d/{number}": b"data" for number in range(20)})
     fs.find(s3.bucket)

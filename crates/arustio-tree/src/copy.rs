@@ -79,6 +79,9 @@ impl TreeRunner<'_> {
         summary: &mut TreeSummary,
     ) -> Result<()> {
         let planned = self.plan(sources, target, options.recursive).await?;
+        let stores = &StoreLocator::load(self.mounts).await?;
+        let planned = planned.map(|item| async move { self.refresh_source(item?, stores).await });
+        let planned = planned.buffered(self.concurrency).boxed();
         let modes = DirectoryModes::new(&target.place, !self.preserve_links);
         let steps = planned.flat_map(|item| match item {
             Ok(item) => self.steps(item, &target.place, &modes),
@@ -174,15 +177,10 @@ impl TreeRunner<'_> {
             Ok(top) => top,
             Err(error) => return stream::iter([Err(error)]).boxed(),
         };
-        let source = from.clone();
-        let entries = async move {
-            let has_valid_keys = has_valid_keys || self.sync_if_listed_by_directory(&source).await;
-            let entries = source.walk(self.fs, self.preserve_links);
-            // Scan the store for unusable keys concurrently with the copy.
-            let uncopied_keys = self.uncopied_keys(&source, has_valid_keys);
-            stream::select(entries, uncopied_keys.map(Err)).boxed()
-        };
-        let entries = stream::once(entries).flatten();
+        // Scan the store for unusable keys concurrently with the copy.
+        let uncopied_keys = self.uncopied_keys(&from, has_valid_keys);
+        let entries = from.walk(self.fs, self.preserve_links);
+        let entries = stream::select(entries, uncopied_keys.map(Err));
         let mut empty = EmptyDirectories::new(to.clone());
         // Append `None` as an end marker, so that an empty last directory is created too.
         let entries = entries.map(Some).chain(stream::iter([None]));
@@ -208,15 +206,30 @@ impl TreeRunner<'_> {
         steps.boxed()
     }
 
-    /// Syncs the tree `from` if its store needs one request per directory, and returns whether all
-    /// of its keys are valid paths. That saves a second listing. The walk reports any error.
-    async fn sync_if_listed_by_directory(&self, from: &TreePath) -> bool {
-        let TreePath::Namespace(path) = from else {
-            return false;
+    /// Syncs the source of `planned` with its stores, because the user may remove it next (U12).
+    async fn refresh_source(
+        &self,
+        mut planned: PlannedCopy,
+        stores: &StoreLocator,
+    ) -> Result<PlannedCopy> {
+        let TreePath::Namespace(path) = &planned.from else {
+            return Ok(planned);
         };
-        let stores = StoreLocator::load(self.mounts).await;
-        stores.is_ok_and(|it| it.lists_by_directory(path))
-            && self.refresh(path).await.unwrap_or(false)
+        if planned.source.kind == TreeKind::Directory {
+            planned.has_valid_keys = self.refresh(path).await?;
+            for mount in stores.nested(&planned.from) {
+                self.refresh(&mount).await?;
+            }
+        } else if matches!(planned.to, TreePath::Local(_)) {
+            // A copy within the namespace checks its source itself.
+            let options = OpenOptions::new().current(true).revalidate(true);
+            self.fs
+                .open_with(path, options)
+                .await?
+                .read_at(0, 0)
+                .await?;
+        }
+        Ok(planned)
     }
 
     /// Executes one step of a copy, which copies a file or link or creates an empty directory. With

@@ -323,7 +323,12 @@ async fn existing(
 ) -> Result<Vec<FsPath>> {
     let mut matches = Vec::new();
     for path in paths {
-        match fs.stat(&path, StatOptions::new().current(true)).await {
+        let mut found = fs.stat(&path, StatOptions::new().current(true)).await;
+        if found.as_ref().is_err_and(is_missing) {
+            // A name that is only cached as missing would be omitted without an error.
+            found = fs.stat(&path, StatOptions::new().refresh(true)).await;
+        }
+        match found {
             Ok(status) if only_directories && !status.is_dir() => {}
             Ok(_) => matches.push(path),
             Err(error) if is_missing(&error) => {}

@@ -1,6 +1,7 @@
 //! The sources and targets of tree operations, which can be on the local disk or in the namespace.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use arustio_client::{FileSystem, FsError, ListOptions, MountControl, Result, StatOptions};
 use arustio_types::meta::mount::MountEntry;
@@ -11,6 +12,9 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use crate::entry::{Scope, TreeEntry};
 use crate::local;
 use crate::pattern::Filter;
+
+/// How long after the sync of a tree its walk can start without listing the store again.
+const MAX_TIME_SINCE_SYNC: Duration = Duration::from_secs(86_400);
 
 /// The path of a source or target, either on the local disk or in the Arustio namespace. It need
 /// not exist.
@@ -81,8 +85,9 @@ impl TreePath {
             Self::Local(path) => return local::walk(path.clone(), scope, filter.clone()),
             Self::Namespace(path) => path.clone(),
         };
+        // The caller has synced the tree, so the walk continues that listing.
         let options = ListOptions::new()
-            .current(true)
+            .elapsed(MAX_TIME_SINCE_SYNC)
             .recursive(true)
             .skip_mounts(scope == Scope::SameMount);
         let entries = fs.list(&top, options);
@@ -127,14 +132,6 @@ pub(crate) struct StoreLocator(Vec<MountEntry>);
 impl StoreLocator {
     pub(crate) async fn load(fs: &dyn MountControl) -> Result<Self> {
         fs.mounts().await.map(Self)
-    }
-
-    /// Returns whether `path` is in an S3 store that is listed with one request per directory.
-    pub(crate) fn lists_by_directory(&self, path: &FsPath) -> bool {
-        let specs = self.0.iter().map(|entry| &entry.spec);
-        let enclosing = specs.filter(|spec| path.starts_with(&spec.path));
-        let innermost = enclosing.max_by_key(|spec| spec.path.depth());
-        innermost.is_some_and(|spec| spec.capabilities.sorts_listings)
     }
 
     /// Returns the namespace's mount points that are strictly below `place`. There are none for a

@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use arustio_client::{FsError, OpenOptions, Result};
+use arustio_client::{FsError, Result};
 use arustio_types::ErrorKind;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
@@ -144,20 +144,9 @@ impl Plan<'_> {
         if is_in(&to, &from) && (is_tree || is_in(&from, &to)) {
             return Err(copy_into_itself_error(&from, &to));
         }
-        let mut has_valid_keys = false;
-        // The user may remove the source next, so a download must not be out of date (U12).
-        if let (TreePath::Namespace(path), TreePath::Local(_)) = (&from, &to) {
-            if is_tree {
-                has_valid_keys = self.runner.refresh(path).await?;
-            } else {
-                let options = OpenOptions::new().current(true).revalidate(true);
-                let reader = self.runner.fs.open_with(path, options).await?;
-                reader.read_at(0, 0).await?;
-            }
-        }
         Ok(PlannedCopy {
             from,
-            has_valid_keys,
+            has_valid_keys: false,
             to,
             source,
         })

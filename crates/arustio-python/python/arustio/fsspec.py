@@ -6,7 +6,7 @@ again. `/data/x` and `data/x` are on the file system's own server.
 
 As in s3fs, a directory exists only while it has files or a marker, and only `touch("dir/")` writes
 a marker. The methods block, because fsspec's event loop does not survive a fork, and the coroutines
-run them in threads. No listings are cached.
+run them in threads. Listings are cached only by the cluster.
 """
 
 from __future__ import annotations
@@ -262,6 +262,15 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
             raise
         entries = list(self._list(name, entry.path)) if entry.is_dir else [_details(name, entry)]
         return entries if detail else [entry["name"] for entry in entries]
+
+    def invalidate_cache(self, path: str | None = None) -> None:
+        """Makes later calls see what the store has now at and under `path`, or everywhere."""
+        if path is not None:
+            client, absolute = self._resolve(path)
+            client._connect().invalidate(absolute)
+            return
+        for client in [c for c in list(self._clients.values()) if not c.closed] or [self.client]:
+            client._connect().invalidate("/")
 
     def walk(self, path: str, *args: Any, **kwargs: Any) -> Iterator[Any]:
         """Walks like `AbstractFileSystem.walk`. As in s3fs, a missing path yields no entries."""
@@ -801,6 +810,21 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         with contextlib.suppress(*_MISSING):
             client._connect().refresh(absolute, with_entries)
 
+    def _invalidate_source(self, path: str) -> None:
+        """Invalidates all that a path or pattern can select, because it may be removed next."""
+        client, top = self._resolve(path)
+        while has_magic(top):
+            top = top.rpartition("/")[0] or "/"
+        client._connect().invalidate(top)
+        try:
+            target = client.stat(top, follow_symlinks=True).path
+        except OSError as error:
+            if error.errno not in _LINK_ERRNOS:
+                raise
+        else:
+            if target != top:
+                client._connect().invalidate(target)
+
     def _list(self, name: str, directory: str, recursive: bool = False) -> Iterator[dict[str, Any]]:
         """Yields the entries of `directory`, the path in the namespace that `name` leads to."""
         client = self._resolve(name)[0]
@@ -1294,6 +1318,10 @@ def _plan(
         sources, targets = _as_list(source), _as_list(target)
     else:
         is_single = isinstance(source, str)
+        if isinstance(source_fs, ArustioFileSystem):
+            for path in _as_list(source):
+                if recursive or has_magic(path):
+                    source_fs._invalidate_source(path)
         sources = names = _expand(source_fs, source, recursive, maxdepth)
         if is_single and (not recursive or maxdepth is not None):
             sources = names = [path for path in sources if not source_fs.isdir(path)]

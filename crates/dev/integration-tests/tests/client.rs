@@ -39,6 +39,7 @@ mod pending_ops;
 mod permissions;
 mod placement;
 mod process;
+mod producers;
 mod quick_clusters;
 mod read_ahead;
 mod read_many;

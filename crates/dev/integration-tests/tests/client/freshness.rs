@@ -30,7 +30,7 @@ use crate::client::throttling::default_retry_client;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts a cluster whose bucket has `keys`, and whose metadata does not expire during a test.
-async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
+pub(super) async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
     let cluster = TestCluster::bootstrapped(1).await;
     let fs = cluster.client().await;
     cluster
@@ -59,7 +59,7 @@ pub(super) async fn set_interval(fs: &Client, interval: Duration) {
     fs.set_conf(&p("/data"), conf, vec![]).await.unwrap();
 }
 
-async fn reader(cluster: &TestCluster) -> Client {
+pub(super) async fn reader(cluster: &TestCluster) -> Client {
     let token = cluster.add_user("rob", false, &[]).await;
     cluster.grant("rob", "/data", Access::Read).await;
     cluster.connect_as(&token).await
@@ -82,7 +82,7 @@ async fn stat_all(fs: &Client, keys: &[String]) {
 }
 
 /// Returns the number of `LIST` requests since the last call.
-fn take_lists(cluster: &TestCluster) -> u64 {
+pub(super) fn take_lists(cluster: &TestCluster) -> u64 {
     let lists = cluster
         .s3
         .stats()
@@ -92,7 +92,7 @@ fn take_lists(cluster: &TestCluster) -> u64 {
     lists
 }
 
-fn heads(cluster: &TestCluster) -> u64 {
+pub(super) fn heads(cluster: &TestCluster) -> u64 {
     cluster
         .s3
         .stats()
