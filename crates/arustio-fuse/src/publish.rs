@@ -16,10 +16,11 @@ use std::time::Duration;
 
 use arustio_client::internal::FailedPublishes;
 use arustio_client::internal::entropy::Entropy;
-use arustio_client::{ErrorKind, FsError};
+use arustio_client::{ErrorKind, FsError, OpenOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{FileId, FsPath};
+use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
@@ -232,13 +233,19 @@ impl Publisher {
         trigger: Trigger,
     ) -> Result<()> {
         let has_work = |staging: Arc<Staging>| match scope {
-            Scope::All => staging.is_unpublished(),
+            Scope::All | Scope::Creation => staging.is_unpublished(),
             Scope::Acknowledged => staging.record().state.has_acknowledged(),
         };
         let mut result = Ok(());
         if inode.staging().is_some_and(has_work) {
             let _name = inode.lock_exclusive(&self.locks).await;
-            result = self.run(inode, scope, trigger).await;
+            let is_new = inode.staging().is_some_and(|it| it.record().base.is_none());
+            if is_new && trigger == Trigger::Timer {
+                result = self.run(inode, Scope::Creation, trigger).await;
+            }
+            if result.is_ok() {
+                result = self.run(inode, scope, trigger).await;
+            }
         }
         self.invalidate_stale_pages(inode).await;
         result
@@ -284,26 +291,16 @@ impl Publisher {
             let began = Instant::now();
             let result = self.commit(inode, &entry, &staging, slot.take()).await;
             staging.record().stream_permit = None;
-            let now = Instant::now();
             let result = match result {
                 Ok(status) => {
                     // Update the inode first. Lookups go to the namespace once the file is clean.
                     let status = Arc::new(status);
                     self.inodes.published(inode, &entry, Arc::clone(&status));
-                    let mut record = staging.record();
-                    record.state.publish_succeeded();
-                    record.timer.reset(now - began, now);
-                    if record.state.phase() == Phase::Dirty && record.state.poison().is_none() {
-                        record.timer.record_append(now);
-                    }
-                    (record.modified, record.changed) = (status.modified, status.changed);
-                    (record.base, record.new_id) = (Some(status), None);
-                    record.pending = AttributeChange::default();
-                    record.in_doubt.clear();
-                    record.last_read = None;
-                    record.logged = None;
-                    record.has_deferred_close = false;
-                    drop(record);
+                    let delay = inode.settings().append_delay;
+                    // An append may be in progress.
+                    staging
+                        .record_between_writes()
+                        .published(status, began, delay);
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
                     if !is_new {
@@ -319,10 +316,10 @@ impl Publisher {
                         .state
                         .publish_failed(errno, trigger == Trigger::Timer);
                     if is_transient(&error) {
-                        record.timer.postpone(now)
+                        record.timer.postpone(Instant::now())
                     } else {
                         record.has_deferred_close = false;
-                        record.timer.reset(Duration::ZERO, now)
+                        record.timer.cancel()
                     }
                     drop(record);
                     self.report(&entry, &staging, &error);
@@ -377,7 +374,9 @@ impl Publisher {
                 Resolution::Adopted(status) => {
                     // Open handles have not seen these contents, so they must not edit them.
                     if status.size > 0 {
-                        inode.io().remote_appends += 1;
+                        let mut io = inode.io();
+                        io.stale_pages = Some(0);
+                        io.remote_appends += 1;
                     }
                     return self.adopt(entry, staging, &status).await;
                 }
@@ -419,10 +418,57 @@ impl Publisher {
         {
             return Err(changed_since_read());
         }
+        if let Some(newest) = &newest {
+            self.rule_out_attempts(staging, newest).await?;
+        }
         let access = newest.as_ref().map_or(Rights::Owner, |newest| {
             self.rights_to(inode, staging, newest)
         });
         conflict::resolve(staging, newest.map(Arc::new), access)
+    }
+
+    /// Drops the appends in doubt that `newest` proves not to have been stored. If the file has only
+    /// grown since, a stored append directly follows the version that it was based on.
+    async fn rule_out_attempts(
+        &self,
+        staging: &Staging,
+        newest: &FileStatus,
+    ) -> Result<(), FsError> {
+        let (start, end) = {
+            let record = &mut *staging.record();
+            if record.state.mode() != WriteMode::Append || record.state.is_released() {
+                return Ok(());
+            }
+            let start = record.state.base_size();
+            record.in_doubt.retain(|attempt| attempt.size > start);
+            let is_same_file = record
+                .base
+                .as_ref()
+                .is_some_and(|base| base.id == newest.id);
+            match record.in_doubt.iter().map(|attempt| attempt.size).min() {
+                Some(end) if is_same_file && newest.size > start => (start, end),
+                _ => return Ok(()),
+            }
+        };
+        let options = OpenOptions::new().version(Arc::new(newest.clone()));
+        let reader = self.namespace.fs.open_with(&newest.path, options).await?;
+        let mut stored = reader.stream(start..end.min(newest.size));
+        let mut offset = start;
+        while let Some(bytes) = stored.try_next().await? {
+            let length = bytes.len() as u64;
+            if staging
+                .read_for_upload(offset, length)
+                .map_err(errno::disk_error)?
+                != bytes
+            {
+                break;
+            }
+            offset += length;
+        }
+        if offset < end {
+            staging.record().in_doubt.clear();
+        }
+        Ok(())
     }
 
     /// Returns the access that all processes using `inode` have to `other`, a file that now exists

@@ -206,6 +206,35 @@ impl Record {
         deadline.filter(|_| self.state.is_unpublished())
     }
 
+    /// Records that the publish that started at `began` has stored `status`, and schedules that of
+    /// any later appends. `append_delay` is the file's `append.delay` setting.
+    pub(crate) fn published(
+        &mut self,
+        status: Arc<FileStatus>,
+        began: Instant,
+        append_delay: Duration,
+    ) {
+        let now = Instant::now();
+        self.state.publish_succeeded();
+        self.timer.record_upload(status.size, now - began, now);
+        if self.state.has_acknowledged() {
+            self.timer.delay_for(append_delay, began);
+        }
+        if self.state.phase() == Phase::Dirty && self.state.poison().is_none() {
+            self.timer.record_append(now);
+            self.modified = self.pending.modified.unwrap_or(self.modified);
+        } else {
+            (self.modified, self.changed) = (status.modified, status.changed);
+            self.has_deferred_close = false;
+        }
+        self.base = Some(status);
+        self.new_id = None;
+        self.pending = AttributeChange::default();
+        self.in_doubt.clear();
+        self.last_read = None;
+        self.logged = None;
+    }
+
     /// Advances the file's ctime to `now`. The new ctime is always later than the ctime of the
     /// stored version that the local changes are based on.
     pub(crate) fn advance_ctime(&mut self, now: Timestamp) {

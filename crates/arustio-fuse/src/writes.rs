@@ -36,6 +36,12 @@ fn is_too_large(change: Change<'_>) -> bool {
     end > MAX_FILE_BYTES
 }
 
+/// Returns whether a write is too far ahead of the store. An append never is, so that an outage
+/// does not stop a job through its log.
+fn must_wait_for_upload(staging: &Staging, access: Access) -> bool {
+    access.mode != WriteMode::Append && staging.record().state.streamable() > MAX_UNSENT_BYTES
+}
+
 /// Applies applications' writes to staging files, the local files that hold the data until it is
 /// uploaded.
 #[derive(Debug)]
@@ -60,7 +66,7 @@ impl Writes {
         access: Access,
     ) -> Option<Result<()>> {
         let staging = inode.staging()?;
-        if is_too_large(change) || staging.record().state.streamable() > MAX_UNSENT_BYTES {
+        if is_too_large(change) || must_wait_for_upload(&staging, access) {
             return None;
         }
         match self.apply_to(inode, &staging, change, access) {
@@ -93,7 +99,7 @@ impl Writes {
                 let error = FsError::new(ErrorKind::InvalidArgument, message);
                 return Err(self.fail(inode, &staging, &error, Errno::FBIG));
             }
-            while staging.record().state.streamable() > MAX_UNSENT_BYTES {
+            while must_wait_for_upload(&staging, access) {
                 self.publisher
                     .stream_part(inode, &staging, PART_BYTES)
                     .await;
@@ -435,12 +441,7 @@ impl Writes {
             return false;
         }
         self.has_deferred_closes.store(true, Ordering::SeqCst);
-        // Start early enough for the publish to finish within the delay.
-        let now = Instant::now();
-        let wait = delay / 4 * 3;
-        record
-            .timer
-            .delay_until(now.checked_add(wait).unwrap_or(now));
+        record.timer.delay_for(delay, Instant::now());
         drop(record);
         staging.timer_changed.notify_one();
         self.start_timer(inode, &staging);
@@ -494,7 +495,7 @@ impl Writes {
                 let _logged = self.publisher.publish(inode, Scope::All).await;
             }
             if staging.is_unpublished() {
-                staging.record().timer.reset(Duration::ZERO, Instant::now());
+                staging.record().timer.cancel();
                 staging.timer_changed.notify_one();
                 self.publisher.abort_upload(&staging).await;
                 let reason = "it was closed after an error";

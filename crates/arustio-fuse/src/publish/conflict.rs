@@ -84,7 +84,8 @@ pub(super) fn resolve(
         WriteMode::Append if !record.in_doubt.is_empty() => Err(append_in_doubt()),
         WriteMode::Append if is_regular && may_access && !state.is_released() => {
             let is_empty = state.publish_size() == state.base_size();
-            rebase_attributes(&mut record, newest.as_deref(), is_empty, rights)?;
+            let has_no_appends = state.size() == state.base_size();
+            rebase_attributes(&mut record, newest.as_deref(), has_no_appends, rights)?;
             drop(record);
             staging.rebase(newest.clone());
             Ok(newest
@@ -154,7 +155,7 @@ fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<
         return Some(Resolution::Committed(Arc::clone(newest)));
     }
     if is_append && attempt.size > state.publish_size() {
-        state.acknowledge_up_to(attempt.size);
+        state.extend_publish(attempt.size);
         return Some(Resolution::Committed(Arc::clone(newest)));
     }
     if is_append {

@@ -22,7 +22,7 @@ pub(crate) enum Phase {
     /// The file has no local changes: its contents equal the stored version.
     Clean,
     Dirty,
-    /// The file is being uploaded and committed, and writes wait for that.
+    /// The file is being uploaded and committed. Appends continue, and other writes wait.
     Uploading,
     /// The last attempt to upload and commit the file failed. The next `close` or `fsync` tries
     /// again.
@@ -77,6 +77,9 @@ pub(crate) enum Scope {
     /// Upload only the appends whose `close` has already returned, because `append.delay` deferred
     /// them.
     Acknowledged,
+    /// Create a new log as an empty file. If a later append gets no response, the file then shows
+    /// whether it was stored. A missing file would not, because it may have been renamed.
+    Creation,
 }
 
 #[derive(Debug, Clone)]
@@ -109,7 +112,8 @@ pub(crate) struct State {
     /// The file size at the last `close` that returned before its appends were uploaded
     /// (`append.delay`), if they are still pending.
     acknowledged: Option<u64>,
-    scope: Scope,
+    /// The size of the version that is being published. Later appends are not part of it.
+    publish_size: u64,
     /// The error of a failed write. If set, the contents are incomplete and must not be committed.
     poison: Option<Errno>,
     /// The error of a background upload that has not been returned to the application yet.
@@ -139,7 +143,7 @@ impl State {
             stream_stopped: false,
             restart: false,
             acknowledged: None,
-            scope: Scope::All,
+            publish_size: size,
             poison: None,
             unreported: None,
             generation: 0,
@@ -243,14 +247,14 @@ impl State {
         if let Some(errno) = self.poison {
             return Err(Blocked::Failed(errno));
         }
-        if self.phase == Phase::Uploading {
-            return Err(Blocked::Uploading);
-        }
         if mode == WriteMode::Append {
             return self
                 .unreported
                 .take()
                 .map_or(Ok(()), |e| Err(Blocked::Failed(e)));
+        }
+        if self.phase == Phase::Uploading {
+            return Err(Blocked::Uploading);
         }
         if self.acknowledged.is_some() {
             return Err(Blocked::DelayedAppends);
@@ -304,9 +308,15 @@ impl State {
         }
     }
 
+    /// Returns whether the only change is the truncation of an `open` with `O_TRUNC`.
+    pub(crate) fn is_bare_truncation(&self) -> bool {
+        let is_healthy = self.phase == Phase::Dirty && self.poison.is_none();
+        is_healthy && self.mode == WriteMode::Replace && self.size == 0
+    }
+
     /// If the only change is a truncation, makes it yield to any newer version from another host.
     pub(crate) fn make_truncation_tentative(&mut self) {
-        if self.phase == Phase::Dirty && self.mode == WriteMode::Replace && self.size == 0 {
+        if self.is_bare_truncation() {
             self.tentative = Some(self.generation);
         }
     }
@@ -422,7 +432,8 @@ impl State {
     /// Returns `false` if the upload cannot be deferred, for example because some changes are not
     /// appends.
     pub(crate) fn acknowledge(&mut self) -> bool {
-        let is_healthy = self.phase == Phase::Dirty && self.poison.is_none() && !self.released;
+        let has_changes = matches!(self.phase, Phase::Dirty | Phase::Uploading);
+        let is_healthy = has_changes && self.poison.is_none() && !self.released;
         let can_delay = is_healthy && self.mode == WriteMode::Append && self.unreported.is_none();
         if can_delay {
             self.acknowledged = Some(self.size);
@@ -430,40 +441,43 @@ impl State {
         can_delay
     }
 
-    /// Makes the current commit of deferred appends cover the first `size` bytes of the file. Used
-    /// when an earlier attempt turns out to have stored that many bytes.
-    pub(crate) fn acknowledge_up_to(&mut self, size: u64) {
-        self.acknowledged = Some(size);
+    /// Makes the current publish cover the first `size` bytes of the file. Used when an earlier
+    /// attempt turns out to have stored that many bytes.
+    pub(crate) fn extend_publish(&mut self, size: u64) {
+        self.publish_size = size;
     }
 
     /// Starts a publish (upload and commit) of the changes that `scope` selects. Returns `false` if
     /// there are none.
     pub(crate) fn start_publish(&mut self, scope: Scope) -> Result<bool, Errno> {
-        let has_work = match (scope, self.poison) {
-            _ if self.phase == Phase::Orphaned => false,
+        let size = match (scope, self.poison) {
+            _ if self.phase == Phase::Orphaned => None,
             (Scope::All, Some(errno)) => return Err(errno),
-            (Scope::All, None) => self.phase != Phase::Clean,
-            (Scope::Acknowledged, _) => self.acknowledged.is_some(),
+            (Scope::All, None) => (self.phase != Phase::Clean).then_some(self.size),
+            (Scope::Acknowledged, _) => self.acknowledged,
+            (Scope::Creation, _) => {
+                (self.mode == WriteMode::Append && self.streamed == 0).then_some(0)
+            }
         };
-        if has_work {
-            (self.phase, self.scope) = (Phase::Uploading, scope);
+        if let Some(size) = size {
+            self.phase = Phase::Uploading;
+            self.publish_size = size;
         }
-        Ok(has_work)
+        Ok(size.is_some())
     }
 
     /// Returns the size of the version that is being uploaded and committed.
     pub(crate) fn publish_size(&self) -> u64 {
-        match self.scope {
-            Scope::All => self.size,
-            Scope::Acknowledged => self.acknowledged.unwrap_or(self.size),
-        }
+        self.publish_size
     }
 
     /// Moves the appends that are not committed yet to the end of a newer stored version with
     /// `base_size` bytes.
     pub(crate) fn rebase(&mut self, base_size: u64) {
-        let shift = |offset: u64| offset - self.base_size + base_size;
-        (self.size, self.acknowledged) = (shift(self.size), self.acknowledged.map(shift));
+        let shift = |offset: u64| offset.saturating_sub(self.base_size) + base_size;
+        self.size = shift(self.size);
+        self.publish_size = shift(self.publish_size);
+        self.acknowledged = self.acknowledged.map(shift);
         self.frontier = self.size;
         self.local_from = base_size;
         self.prefix_stored(base_size);
@@ -486,18 +500,21 @@ impl State {
         let size = self.publish_size();
         self.prefix_stored(size);
         self.frontier = self.size;
-        (self.acknowledged, self.unreported, self.released) = (None, None, false);
-        self.end_publish(if size == self.size {
-            Phase::Clean
+        self.acknowledged.take_if(|end| *end <= size);
+        (self.unreported, self.released) = (None, false);
+        if size == self.size {
+            self.end_publish(Phase::Clean);
         } else {
-            Phase::Dirty
-        });
+            (self.mode, self.mode_is_fixed) = (WriteMode::Append, false);
+            self.end_publish(Phase::Dirty);
+        }
     }
 
     /// Records that uploading or committing the file failed. `in_background` means that no
-    /// application call has received the error.
+    /// application call has received the error. The next append then does, unless it was an outage.
     pub(crate) fn publish_failed(&mut self, errno: Errno, in_background: bool) {
-        self.unreported = in_background.then_some(errno);
+        let is_rejection = !matches!(errno, Errno::IO | Errno::BUSY);
+        self.unreported = (in_background && is_rejection).then_some(errno);
         if self.released {
             self.fail_write(errno);
         }

@@ -13,6 +13,9 @@ const MAX_LOG_DELAY: Duration = Duration::from_secs(60);
 /// duration multiplied by this factor. This limits the cost, because each upload rewrites the whole
 /// object.
 const IDLE_FACTOR: u32 = 10;
+/// An upload that is slower than this many bytes per second has waited for an outage to end. That
+/// time does not delay the next upload.
+const MIN_UPLOAD_RATE: u64 = 1 << 20;
 
 /// The deadlines at which the appends to one file are uploaded without a `close` or `fsync`.
 #[derive(Debug, Default)]
@@ -34,6 +37,12 @@ impl Timer {
         self.delayed = Some(self.delayed.map_or(due, |earlier| earlier.min(due)));
     }
 
+    /// Schedules the upload of appends that were closed at `closed`, early enough for it to finish
+    /// within `delay`.
+    pub(crate) fn delay_for(&mut self, delay: Duration, closed: Instant) {
+        self.delay_until(closed.checked_add(delay / 4 * 3).unwrap_or(closed));
+    }
+
     pub(crate) fn is_delayed(&self) -> bool {
         self.delayed.is_some()
     }
@@ -53,12 +62,18 @@ impl Timer {
         log.into_iter().chain(self.delayed).min()
     }
 
-    /// Clears the deadlines after an upload that took `duration` and needs no retry.
-    pub(crate) fn reset(&mut self, duration: Duration, now: Instant) {
+    /// Clears the deadlines after an upload of `bytes` that took `duration`.
+    pub(crate) fn record_upload(&mut self, bytes: u64, duration: Duration, now: Instant) {
+        let duration = duration.min(Duration::from_secs(1 + bytes / MIN_UPLOAD_RATE));
         *self = Self {
             log_not_before: Some(now + duration.saturating_mul(IDLE_FACTOR)),
             ..Self::default()
         };
+    }
+
+    /// Cancels all deadlines.
+    pub(crate) fn cancel(&mut self) {
+        *self = Self::default();
     }
 
     /// Postpones the deadlines after an upload that failed and may succeed later.
@@ -91,11 +106,23 @@ mod tests {
         timer.record_append(at(59));
         assert_eq!(timer.deadline(1, 1_000), Some(at(60)));
 
-        timer.reset(Duration::from_secs(3), at(60));
+        timer.record_upload(1 << 30, Duration::from_secs(3), at(60));
         timer.record_append(at(61));
         assert_eq!(timer.deadline(1, 1_000), Some(at(90)));
         timer.delay_until(at(62));
         timer.delay_until(at(63));
         assert_eq!(timer.deadline(1, 1_000), Some(at(62)));
+    }
+
+    #[test]
+    fn an_outage_does_not_delay_the_next_upload() {
+        let now = Instant::now();
+        let mut timer = Timer::default();
+        timer.record_upload(1_000, Duration::from_secs(60), now);
+        timer.record_append(now);
+        assert_eq!(
+            timer.deadline(1, 1_000),
+            Some(now + Duration::from_secs(10))
+        );
     }
 }

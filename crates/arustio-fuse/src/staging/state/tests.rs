@@ -75,19 +75,46 @@ fn m3_a_file_with_a_failed_write_is_never_published() {
 }
 
 #[test]
-fn m7_a_failed_background_publish_fails_the_next_write_and_is_retried() {
-    let mut state = State::created(false, false);
+fn m7_only_a_rejected_background_publish_fails_the_next_write() {
+    let denied = Err(Blocked::Failed(Errno::ACCESS));
+    for (errno, next) in [
+        (Errno::ACCESS, denied),
+        (Errno::IO, Ok(())),
+        (Errno::BUSY, Ok(())),
+    ] {
+        let mut state = State::created(false, false);
+        assert_eq!(state.start_publish(Scope::All), Ok(true));
+        state.publish_failed(errno, true);
+        assert!(state.is_unpublished() && !state.acknowledge());
+        assert_eq!(write(&mut state, 1, Append), next);
+        assert_eq!(write(&mut state, 1, Append), Ok(()));
+        publish(&mut state);
+        assert_eq!(state.start_publish(Scope::All), Ok(false));
+    }
+}
+
+#[test]
+fn appends_during_a_publish_are_left_for_the_next_one() {
+    let mut state = State::existing(10, false);
+    write(&mut state, 3, Append).unwrap();
     assert_eq!(state.start_publish(Scope::All), Ok(true));
-    assert_eq!(write(&mut state, 1, Append), Err(Blocked::Uploading));
-    state.publish_failed(Errno::IO, true);
-    assert!(state.is_unpublished() && !state.acknowledge());
-    assert_eq!(
-        write(&mut state, 1, Append),
-        Err(Blocked::Failed(Errno::IO))
-    );
-    assert_eq!(write(&mut state, 1, Append), Ok(()));
-    publish(&mut state);
-    assert_eq!(state.start_publish(Scope::All), Ok(false));
+    assert_eq!(write(&mut state, 1, InPlace), Err(Blocked::Uploading));
+    write(&mut state, 4, Append).unwrap();
+    assert!(state.acknowledge());
+    state.rebase(100);
+    assert_eq!((state.publish_size(), state.size()), (103, 107));
+    state.publish_succeeded();
+    assert_eq!(state.start_publish(Scope::Acknowledged), Ok(true));
+    assert_eq!((state.base_size(), state.publish_size()), (103, 107));
+}
+
+#[test]
+fn appends_during_the_publish_of_a_replacement_merge_afterward() {
+    let mut state = State::created(false, true);
+    assert_eq!(state.start_publish(Scope::All), Ok(true));
+    write(&mut state, 1, Append).unwrap();
+    state.publish_succeeded();
+    assert_eq!((state.phase(), state.mode()), (Phase::Dirty, Append));
 }
 
 #[test]
