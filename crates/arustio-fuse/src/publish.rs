@@ -19,7 +19,7 @@ use arustio_client::internal::entropy::Entropy;
 use arustio_client::{ErrorKind, FsError, OpenOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::{FileId, FsPath};
+use arustio_types::{FileId, FsPath, Timestamp};
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
@@ -278,6 +278,7 @@ impl Publisher {
             let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
                 return Ok(());
             };
+            let requested = self.namespace.clock.now();
             let mut slot = staging.upload.lock().await;
             let started = staging.record_between_writes().state.start_publish(scope);
             if started != Ok(true) {
@@ -289,7 +290,9 @@ impl Publisher {
             let is_new = staging.record().base.is_none();
             let _new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
             let began = Instant::now();
-            let result = self.commit(inode, &entry, &staging, slot.take()).await;
+            let result = self
+                .commit(inode, &entry, &staging, slot.take(), requested)
+                .await;
             staging.record().stream_permit = None;
             let result = match result {
                 Ok(status) => {
@@ -333,13 +336,14 @@ impl Publisher {
 
     /// Uploads and commits a locally written file, retrying until that succeeds, a conflict cannot
     /// be resolved or the deadline passes. `streamed` is the upload that was started while the file
-    /// was being written, if any.
+    /// was being written, if any. `requested` is when the publish was requested.
     async fn commit(
         &self,
         inode: &Arc<Inode>,
         entry: &Entry,
         staging: &Arc<Staging>,
         mut streamed: Option<Upload>,
+        mut requested: Timestamp,
     ) -> Result<FileStatus, FsError> {
         if let Err(error) = self.fence.check_publish(inode, staging).await {
             upload::abort(streamed).await;
@@ -354,12 +358,23 @@ impl Publisher {
             return Err(conflict::changed_elsewhere());
         }
         let mut retry = self.namespace.retry();
+        let mut is_first_conflict = true;
         loop {
+            let checked = conflict::check_no_successor(&staging.record(), requested);
+            if let Err(error) = checked {
+                upload::abort(streamed).await;
+                return Err(error);
+            }
+            let was_streamed = streamed.is_some();
             let attempt = self.attempt(inode, entry, staging, streamed.take(), &mut retry);
             let error = match attempt.await {
                 Ok(status) => return Ok(status),
                 Err(error) => error,
             };
+            if is_transient(&error) && !error.is_busy() {
+                // The job may have been replaced while this host was cut off or suspended.
+                requested = self.namespace.clock.now();
+            }
             let is_conflict = conflict::is_conflict(&error);
             let (is_released, is_in_doubt) = {
                 let record = staging.record();
@@ -387,6 +402,8 @@ impl Publisher {
                     io.remote_appends += 1;
                 }
                 Resolution::Replacing => {}
+                // A new upload follows the directory.
+                Resolution::Unchanged if was_streamed && error.kind() == ErrorKind::Moved => {}
                 Resolution::Unchanged if is_conflict || should_retry(&error) => {
                     if retry.backoff().await {
                         continue;
@@ -394,6 +411,10 @@ impl Publisher {
                     return Err(error);
                 }
                 Resolution::Unchanged => return Err(error),
+            }
+            // The first attempt may have spent the timeout waiting for the other writer.
+            if std::mem::take(&mut is_first_conflict) {
+                retry = self.namespace.retry();
             }
             if retry.is_expired() {
                 let message = "other clients keep changing the file; try again later";

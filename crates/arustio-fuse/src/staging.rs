@@ -100,6 +100,10 @@ pub(crate) struct Record {
     pub(crate) has_deferred_close: bool,
     /// This mount's last read of the file before it was truncated, until the next commit (M19).
     pub(crate) last_read: Option<LastRead>,
+    /// When the file was created or last opened with `O_TRUNC`.
+    pub(crate) truncated_at: Timestamp,
+    /// Whether the base version is one that another writer has stored since `truncated_at`.
+    pub(crate) has_successor: bool,
     /// Attributes to set with the next commit of the file.
     pub(crate) pending: AttributeChange,
     pub(crate) modified: Timestamp,
@@ -166,6 +170,8 @@ impl Record {
             is_outdated: false,
             has_deferred_close: false,
             last_read: None,
+            truncated_at: now,
+            has_successor: false,
             pending: AttributeChange::default(),
             in_doubt: Vec::new(),
             timer: Timer::default(),
@@ -232,6 +238,7 @@ impl Record {
         self.pending = AttributeChange::default();
         self.in_doubt.clear();
         self.last_read = None;
+        self.has_successor = false;
         self.logged = None;
     }
 
@@ -446,6 +453,9 @@ impl Staging {
         })?;
         let mut record = self.record();
         record.state.finish_edit(&edit);
+        if edit == Edit::Resize(0) && mode == WriteMode::Replace {
+            record.truncated_at = now;
+        }
         record.modified = now;
         record.pending.modified = None;
         record.advance_ctime(now);

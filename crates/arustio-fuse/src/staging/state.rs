@@ -36,7 +36,7 @@ pub(crate) enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteMode {
     /// The file was opened with `O_TRUNC`. If another host has changed it, the commit replaces that
-    /// version.
+    /// version, unless this writer has been idle.
     Replace,
     /// The file was opened with `O_APPEND`. If another host has changed it, the commit appends the
     /// new local bytes to that version.
