@@ -80,10 +80,18 @@ pub(crate) struct CacheDir {
     spare: Mutex<Vec<(DiskFile, Arc<File>)>>,
     /// Files whose data was never uploaded, kept for the user to recover. They count against the
     /// size limit until the user deletes them.
-    retained: Mutex<Vec<(UnpublishedFile, DiskFile)>>,
+    retained: Mutex<Vec<Retained>>,
     next_number: AtomicU64,
     /// The clients of earlier mounts whose processes have died.
     pub(crate) dead_clients: Vec<LeaseHolder>,
+}
+
+#[derive(Debug)]
+struct Retained {
+    unpublished: UnpublishedFile,
+    disk: DiskFile,
+    /// Whether this file has itself filled the directory, and its writer has received `ENOSPC`.
+    is_oversized: bool,
 }
 
 #[derive(Debug)]
@@ -199,27 +207,59 @@ impl CacheDir {
         Ok(())
     }
 
-    /// Leaves the staging file of `target` on disk for the user to recover.
-    pub(crate) fn retain(&self, mut disk: DiskFile, target: &str) {
+    /// Leaves the staging file of `target` on disk for the user to recover. `is_cut_short` is whether
+    /// a write to it has failed for lack of space.
+    pub(crate) fn retain(&self, mut disk: DiskFile, target: &str, is_cut_short: bool) {
         let unpublished = UnpublishedFile {
             path: target.to_owned(),
             file: std::mem::take(&mut disk.path),
         };
-        self.retained.lock().push((unpublished, disk));
+        let is_oversized = is_cut_short && disk.space.bytes() > self.space.limit() / 4;
+        self.retained.lock().push(Retained {
+            unpublished,
+            disk,
+            is_oversized,
+        });
+    }
+
+    /// Deletes a retained file that was too large for this directory, because it would make every
+    /// later write fail too. Returns `false` if there is none.
+    pub(crate) fn discard_oversized(&self) -> bool {
+        let oversized = self
+            .retained
+            .lock()
+            .extract_if(.., |it| it.is_oversized)
+            .next();
+        let Some(Retained {
+            unpublished,
+            mut disk,
+            ..
+        }) = oversized
+        else {
+            return false;
+        };
+        tracing::warn!(
+            "deleting the incomplete data of {} to make room for other writes; raise `-o cache_size` \
+             and write it again",
+            unpublished.path
+        );
+        // Dropping `disk` deletes the file.
+        disk.path = unpublished.file;
+        true
     }
 
     /// Returns the retained files that the user has not deleted, oldest first.
     pub(crate) fn retained(&self) -> Vec<UnpublishedFile> {
         self.reclaim_retained();
         let retained = self.retained.lock();
-        retained.iter().map(|(file, _)| file.clone()).collect()
+        retained.iter().map(|it| it.unpublished.clone()).collect()
     }
 
     /// Releases the quota of files that were kept for recovery and that the user has since deleted.
     pub(crate) fn reclaim_retained(&self) {
         self.retained
             .lock()
-            .retain(|(retained, _)| retained.file.exists());
+            .retain(|it| it.unpublished.file.exists());
     }
 
     fn next_path(&self, dir: &Path) -> PathBuf {

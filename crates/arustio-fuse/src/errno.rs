@@ -69,6 +69,7 @@ pub(crate) fn disk_error(error: std::io::Error) -> FsError {
 
 /// Returns the error for a cache directory that has no space left.
 pub(crate) fn disk_full() -> FsError {
-    let message = "the cache directory is full; free up disk space, or raise `-o cache_size`";
+    let message = "the cache directory is full; free up disk space, delete the files that it \
+                   retains, or raise `-o cache_size`";
     FsError::new(ErrorKind::NoSpace, message)
 }

@@ -47,7 +47,7 @@ impl Entry {
     /// directory that another host has moved can have two inodes, and an entry has the same key
     /// under both.
     pub(crate) fn key(&self) -> NameKey {
-        (self.parent.first_id.get(), Arc::clone(&self.name))
+        self.parent.child_key(Arc::clone(&self.name))
     }
 
     /// Returns the identity of the kernel's entry: the inode number of the directory, and the name.
@@ -283,6 +283,16 @@ impl Inode {
         std::iter::successors(Some(Arc::clone(self)), parent)
     }
 
+    /// Returns whether this inode is `directory` or is below it, as the kernel knows them.
+    pub(crate) fn is_within(self: &Arc<Self>, directory: &Self) -> bool {
+        self.ancestors().any(|it| it.first_id == directory.first_id)
+    }
+
+    /// Returns the [key](Entry::key) of the entry `name` in this directory.
+    pub(crate) fn child_key(&self, name: Arc<str>) -> NameKey {
+        (self.first_id.get(), name)
+    }
+
     /// Returns whether another host has moved this directory or one above it so recently that the
     /// kernel's cached entries may still lead here from the old path.
     pub(crate) fn may_be_cached_under_old_path(self: &Arc<Self>) -> bool {
@@ -380,6 +390,14 @@ impl Inode {
             return Err(Errno::STALE);
         }
         Ok(())
+    }
+
+    /// Returns whether this is the placeholder of a new file whose publish has failed.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.kind == Kind::File
+            && self.version().is_none()
+            && self.staging().is_none()
+            && !self.is_detached()
     }
 
     pub(crate) fn is_open(&self) -> bool {

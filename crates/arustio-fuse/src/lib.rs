@@ -362,6 +362,7 @@ fn compose(
         gate: UploadGate::new(),
         kernel: Arc::clone(&kernel),
         failures: Arc::default(),
+        unsaved: publish::UnsavedFiles::new(Arc::clone(&namespace)),
         dir: Arc::clone(&dir),
         entropy: Entropy::from_os(),
         fence: publish::fence::Fence::new(&namespace, &inodes),

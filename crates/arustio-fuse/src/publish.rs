@@ -8,6 +8,7 @@
 
 mod conflict;
 pub(crate) mod fence;
+mod unsaved;
 mod upload;
 
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use crate::staging::state::{Phase, Scope, WriteMode};
 use crate::staging::{Staging, Upload};
 use crate::tasks::Tasks;
 use conflict::{Resolution, Rights};
+pub(crate) use unsaved::UnsavedFiles;
 pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 
 /// The smallest file id that a FUSE mount chooses at random. These ids are in `[2^62, 2^63)`, and
@@ -66,6 +68,7 @@ pub(crate) struct Publisher {
     pub(crate) gate: Arc<UploadGate<Staging>>,
     pub(crate) kernel: Arc<Kernel>,
     pub(crate) failures: Arc<Failures>,
+    pub(crate) unsaved: UnsavedFiles,
     pub(crate) dir: Arc<CacheDir>,
     pub(crate) entropy: Entropy,
     pub(crate) fence: Arc<fence::Fence>,
@@ -202,6 +205,17 @@ impl Publisher {
         self.update_health();
     }
 
+    /// Waits for the publishes that the release of files below `directory` has started. No `close`
+    /// waits for those.
+    pub(crate) async fn wait_for_released(&self, directory: &Inode) {
+        for inode in self.inodes.written() {
+            let is_released = inode.io().writers == 0;
+            if is_released && inode.is_within(directory) {
+                drop(inode.open_lock.lock().await);
+            }
+        }
+    }
+
     /// Fails with `ENOTCONN` if the process is about to exit, and so could not finish a new write or
     /// rename.
     pub(crate) fn check_running(&self) -> Result<()> {
@@ -306,6 +320,13 @@ impl Publisher {
                         .published(status, began, delay);
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
+                    // A partial publish leaves out the data that has failed.
+                    let has_failed = self.unsaved.get(&entry).is_some();
+                    if has_failed && scope != Scope::All && staging.is_unpublished() {
+                        self.unsaved.insert(inode);
+                    } else {
+                        self.unsaved.remove(&entry);
+                    }
                     if !is_new {
                         self.expire_directory(&entry.parent);
                     }
@@ -324,7 +345,13 @@ impl Publisher {
                         record.has_deferred_close = false;
                         record.timer.cancel()
                     }
+                    let is_complete = record.state.poison().is_none();
                     drop(record);
+                    let is_retried =
+                        trigger == Trigger::Timer && is_transient(&error) && is_complete;
+                    if !is_retried {
+                        self.unsaved.insert(inode);
+                    }
                     self.report(&entry, &staging, &error);
                     Err(errno)
                 }
@@ -433,6 +460,7 @@ impl Publisher {
         error: &FsError,
     ) -> Result<Resolution, FsError> {
         let newest = self.namespace.stat(entry, is_gone(error)).await?;
+        staging.record().conflicting = newest.as_ref().and_then(FileStatus::content_id);
         let last_read = staging.record().last_read;
         if let Some((read, newest)) = last_read.zip(newest.as_ref())
             && self.namespace.is_stale(read, newest)

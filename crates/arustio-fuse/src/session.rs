@@ -791,7 +791,11 @@ impl Filesystem for Session {
             if directory.number == ROOT {
                 published = entries.publisher.publish_delayed().await;
             }
-            published.and(entries.wait_for_moves(&directory).await)
+            entries.publisher.wait_for_released(&directory).await;
+            let saved = entries.publisher.unsaved.report_once(&directory).await;
+            published
+                .and(saved)
+                .and(entries.wait_for_moves(&directory).await)
         });
     }
 

@@ -104,6 +104,8 @@ pub(crate) struct Record {
     pub(crate) truncated_at: Timestamp,
     /// Whether the base version is one that another writer has stored since `truncated_at`.
     pub(crate) has_successor: bool,
+    /// The version that the last conflict has found at the file's name, until the next commit.
+    pub(crate) conflicting: Option<ContentId>,
     /// Attributes to set with the next commit of the file.
     pub(crate) pending: AttributeChange,
     pub(crate) modified: Timestamp,
@@ -170,6 +172,7 @@ impl Record {
             is_outdated: false,
             has_deferred_close: false,
             last_read: None,
+            conflicting: None,
             truncated_at: now,
             has_successor: false,
             pending: AttributeChange::default(),
@@ -238,6 +241,7 @@ impl Record {
         self.pending = AttributeChange::default();
         self.in_doubt.clear();
         self.last_read = None;
+        self.conflicting = None;
         self.has_successor = false;
         self.logged = None;
     }
@@ -251,12 +255,9 @@ impl Record {
     }
 
     /// Returns whether data that could not be uploaded should stay on disk for the user to recover.
-    /// A file whose write failed for lack of space is not retained: it would keep the disk full,
-    /// and the application has already received the error.
     fn is_worth_retaining(&self) -> bool {
-        let is_incomplete = self.state.poison() == Some(Errno::NOSPC) || self.state.is_released();
         let has_changes = !matches!(self.state.phase(), Phase::Clean | Phase::Orphaned);
-        has_changes && (!is_incomplete || self.state.has_acknowledged())
+        has_changes && (!self.state.is_released() || self.state.has_acknowledged())
     }
 }
 
@@ -672,8 +673,11 @@ impl Drop for Staging {
         let Some(disk) = local.disk.take() else {
             return;
         };
-        if self.record.get_mut().is_worth_retaining() {
-            self.dir.retain(disk, &self.label)
+        let record = self.record.get_mut();
+        if record.is_worth_retaining() {
+            let state = &record.state;
+            let is_cut_short = state.poison() == Some(Errno::NOSPC) && !state.has_acknowledged();
+            self.dir.retain(disk, &self.label, is_cut_short)
         } else {
             self.dir.recycle(disk, &local.file)
         }

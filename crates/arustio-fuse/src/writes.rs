@@ -10,14 +10,15 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
+use crate::attributes::Permissions;
 use crate::cache_dir::CacheDir;
 use crate::contents::{Contents, NameLock};
 use crate::errno::{self, Result, disk_error, disk_full};
 use crate::handles::Access;
 use crate::inode::{Inode, InodeTable, LinkCopy};
 use crate::publish::{MAX_UNSENT_BYTES, PART_BYTES, Publisher};
-use crate::staging::state::{Blocked, Phase, Scope, WriteMode};
-use crate::staging::{Change, Rejected, Staging};
+use crate::staging::state::{Blocked, Phase, Scope, State, WriteMode};
+use crate::staging::{Change, Record, Rejected, Staging};
 use crate::tasks::check_not_abandoned;
 
 /// After this many open-append-close cycles of one file, the log suggests `append.delay`.
@@ -92,6 +93,7 @@ impl Writes {
             let staging = self.staging(inode).map_err(|error| {
                 // Later writes must not be published without this one.
                 inode.io().failed_write = Some(errno::number(&error));
+                self.publisher.unsaved.insert(inode);
                 errno::log(error)
             })?;
             if is_too_large(change) {
@@ -173,9 +175,14 @@ impl Writes {
 
     /// Returns the staging file of an inode, and creates it on the first modification.
     fn staging(&self, inode: &Arc<Inode>) -> Result<Arc<Staging>, FsError> {
+        let placeholder = inode.entry().filter(|_| inode.is_placeholder());
+        let new_file = placeholder.map(|it| (it.display(), inode.attributes().permissions));
         let (staging, created) = inode.staging_or_create(|version, cached| {
-            let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
-            let version = version.ok_or_else(unpublished)?;
+            let Some(version) = version else {
+                let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
+                let (path, permissions) = new_file.ok_or_else(unpublished)?;
+                return self.create_staging(&path, permissions, &State::created(false, false));
+            };
             let cache = &self.contents.cache;
             self.with_room(|| Staging::of_version(&self.dir, cache, Arc::clone(&version), cached))
         })?;
@@ -186,11 +193,22 @@ impl Writes {
         Ok(staging)
     }
 
-    /// Runs `create` until it succeeds, evicting from the read cache while the disk is full.
-    pub(crate) fn with_room<T>(
+    /// Creates the staging file of a new file at `path`.
+    pub(crate) fn create_staging(
         &self,
-        mut create: impl FnMut() -> std::io::Result<T>,
-    ) -> Result<T, FsError> {
+        path: &str,
+        permissions: Permissions,
+        state: &State,
+    ) -> Result<Staging, FsError> {
+        self.with_room(|| {
+            let mut record = Record::new(state.clone(), None, self.clock.now());
+            record.pending = permissions.to_change(&self.inodes.owners);
+            Staging::new(&self.dir, path, record)
+        })
+    }
+
+    /// Runs `create` until it succeeds, evicting from the read cache while the disk is full.
+    fn with_room<T>(&self, mut create: impl FnMut() -> std::io::Result<T>) -> Result<T, FsError> {
         loop {
             match create().map_err(disk_error) {
                 Err(error) if error.kind() == ErrorKind::NoSpace && self.evict() => {}
@@ -202,7 +220,9 @@ impl Writes {
     fn evict(&self) -> bool {
         let available = self.dir.space.available();
         self.dir.reclaim_retained();
-        self.dir.space.available() > available || self.contents.cache.evict_oldest()
+        self.dir.space.available() > available
+            || self.contents.cache.evict_oldest()
+            || self.dir.discard_oversized()
     }
 
     /// Frees local disk space for a write to `requester`. Evicts from the read cache first, and
@@ -375,6 +395,7 @@ impl Writes {
         };
         staging.timer_changed.notify_one();
         if let Some(entry) = inode.entry().filter(|_| is_first) {
+            self.publisher.unsaved.insert(inode);
             self.publisher.report(&entry, staging, error);
         }
         self.detach_if_incomplete(inode);

@@ -69,7 +69,7 @@ pub(crate) async fn run(
             if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
                 flush(&dir).map_err(|error| {
                     let message = format!(
-                        "renames or delayed appends have not reached the store: {error}; see the \
+                        "written files or renames have not reached the store: {error}; see the \
                          mount's log and `arustio fs pending`, or unmount anyway with --lazy"
                     );
                     failed(error.kind(), &dir, message).during("unmount")

@@ -33,9 +33,9 @@ pub fn is_mounted(dir: &Path) -> io::Result<bool> {
 /// it has deferred with `append.delay`, and the objects of its renames.
 ///
 /// # Errors
-/// Fails if the store rejects a change, if a move stalls, or during an outage. It is not an error if
-/// the mount has exited or if this user may not access it. A running mount also finishes these
-/// changes after it is unmounted.
+/// Fails if the store rejects a change, if a move stalls, during an outage, and once after a file
+/// could not be published. It is not an error if the mount has exited or if this user may not access
+/// it. A running mount also finishes these changes after it is unmounted.
 pub fn flush(dir: &Path) -> io::Result<()> {
     match std::fs::File::open(dir) {
         Ok(root) => root.sync_all(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
-use arustio_types::{FileId, FsPath};
+use arustio_types::{FileId, FsPath, Timestamp};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::task::spawn_blocking;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::names::NameIndex;
 use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, Placement, ROOT, Settings, State};
-use crate::attributes::{Attributes, Kind};
+use crate::attributes::{Attributes, Kind, Permissions};
 use crate::budget::{Budget, Reservation};
 use crate::errno::Result;
 use crate::host::kernel::Kernel;
@@ -239,6 +239,34 @@ impl InodeTable {
         referenced(&inode)
     }
 
+    /// Returns the placeholder of a new file whose publish has failed, with one more kernel reference.
+    /// It exists because the kernel sends `UNLINK` only for a name that a lookup has found. It is
+    /// empty and dated 1970, so that `make` and `rsync` write the file again.
+    pub(crate) fn placeholder(
+        &self,
+        entry: &Entry,
+        id: FileId,
+        permissions: Permissions,
+    ) -> Arc<Inode> {
+        let settings = entry.parent.settings();
+        let mut index = self.index.lock();
+        if let Some(current) = index.by_name.get(entry)
+            && (current.is_placeholder() || current.is_unpublished())
+        {
+            return found_at(entry, current);
+        }
+        let attributes = Attributes {
+            kind: Kind::File,
+            size: 0,
+            permissions,
+            modified: Timestamp::default(),
+            changed: Timestamp::default(),
+        };
+        let inode = index.add(entry, id, attributes, settings);
+        index.link(entry, &inode);
+        referenced(&inode)
+    }
+
     /// Records that `inode` has been opened for writing.
     pub(crate) fn add_written(&self, inode: &Arc<Inode>) {
         let mut index = self.index.lock();
@@ -255,17 +283,14 @@ impl InodeTable {
         index.written.values().cloned().collect()
     }
 
-    /// Returns the sorted names of the files in `directory` that have local changes that the
-    /// namespace lacks.
+    /// Returns the names of the files in `directory` that have local changes that the namespace lacks.
     pub(crate) fn unpublished_names(&self, directory: &Inode) -> Vec<Arc<str>> {
         let unpublished = self.written().into_iter().filter_map(|inode| {
             let entry = inode.entry()?;
             let is_inside = entry.parent.first_id == directory.first_id;
             (is_inside && inode.is_unpublished() && self.is_current(&inode)).then_some(entry.name)
         });
-        let mut names: Vec<_> = unpublished.collect();
-        names.sort();
-        names
+        unpublished.collect()
     }
 
     /// Returns whether a file anywhere below `directory` has local changes that the namespace lacks.
@@ -838,7 +863,7 @@ mod tests {
         let attributes = Attributes {
             kind: Kind::Directory,
             size: 0,
-            permissions: crate::attributes::Permissions {
+            permissions: Permissions {
                 mode: 0o755,
                 uid: 0,
                 gid: 0,

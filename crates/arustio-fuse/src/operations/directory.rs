@@ -372,6 +372,9 @@ impl Listing {
         let observed = Observed::now();
         // Take these first: a file that is published in between is then in one of the two.
         let mut local = entries.inodes.unpublished_names(directory);
+        local.extend(entries.publisher.unsaved.new_names(directory));
+        local.sort();
+        local.dedup();
         local.retain(|name| after.is_none_or(|after| **name > *after));
         let (path, id) = directory.location();
         let options = ListOptions::new()

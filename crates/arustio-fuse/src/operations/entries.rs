@@ -63,6 +63,13 @@ impl Entries {
                 is_repeated = true;
                 continue;
             }
+            if let Some(file) = self.publisher.unsaved.get(entry)
+                && self.publisher.unsaved.revalidate(&file).await?
+                && status.is_none()
+            {
+                let id = self.publisher.new_id();
+                return Ok(self.inodes.placeholder(entry, id, file.permissions));
+            }
             let Some(status) = status else {
                 self.inodes.observe_missing(entry, observed);
                 return self.inodes.find_unpublished(entry).ok_or(Errno::NOENT);
@@ -173,7 +180,7 @@ impl Entries {
             return self.refresh_directory(inode).await;
         }
         let is_in_use = || inode.is_open() || inode.is_unpublished();
-        let mut is_current = false;
+        let mut is_current = inode.is_placeholder() && self.inodes.is_current(inode);
         if !inode.is_detached() && inode.version().is_some() {
             let _name = if inode.is_unpublished() {
                 None
@@ -331,7 +338,9 @@ impl Entries {
             self.contents.preserve(inode).await;
         }
         let deleted = self.delete(entry, None, this_try).await;
-        let is_local = inode.as_ref().is_some_and(|inode| inode.is_unpublished());
+        let is_local = inode
+            .as_ref()
+            .is_some_and(|inode| inode.is_unpublished() || inode.is_placeholder());
         match deleted {
             Err(Errno::NOENT) if is_local => {}
             deleted => deleted?,
@@ -382,6 +391,7 @@ impl Entries {
 
     fn record_deleted(&self, entry: &Entry, inode: Option<&Inode>) {
         self.inodes.unlinked(entry);
+        self.publisher.unsaved.remove(entry);
         self.namespace.reads.remove(&entry.key());
         if let Some(inode) = inode {
             self.contents.cache.evict(inode.version().as_deref());
@@ -408,6 +418,13 @@ impl Entries {
         }
         self.inodes.invalidate_alias(from).await;
         self.inodes.invalidate_alias(to).await;
+        if let Some(directory) = self
+            .inodes
+            .find(from)
+            .filter(|it| it.kind == Kind::Directory)
+        {
+            self.publisher.wait_for_released(&directory).await;
+        }
         keys.sort();
         let [first, second] = keys;
         let names = (
@@ -454,6 +471,7 @@ impl Entries {
         if let Some(source) = source {
             self.publisher.publish_locked(source).await?;
         }
+        self.publisher.unsaved.check_file(from, "rename").await?;
         if let Some(target) = target.as_deref().filter(|_| replace) {
             self.contents.preserve(target).await;
         }
@@ -470,6 +488,9 @@ impl Entries {
             }));
             let _source_paused = self.publisher.pause_uploads(&old).await?;
             let _target_paused = self.publisher.pause_uploads(&new).await?;
+            if let Some(directory) = directory {
+                self.publisher.unsaved.check_directory(directory).await?;
+            }
             let send = |guards, replace| {
                 let options = RenameOptions::new()
                     .replace(replace)
@@ -504,6 +525,7 @@ impl Entries {
             _ => errno::log(error),
         })?;
         self.inodes.renamed(from, to, path);
+        self.publisher.unsaved.remove(to);
         let reads = &self.namespace.reads;
         reads.record_rename(&from.key(), &to.key(), stale_read);
         if let Some(target) = target {

@@ -30,8 +30,8 @@ use crate::operations::rotation::Try;
 use crate::read_cache::FileKey;
 use crate::read_log::LastRead;
 use crate::reader::{PageCacheFiles, SMALL_FILE_BYTES};
+use crate::staging::Change;
 use crate::staging::state::{Scope, State, WriteMode};
-use crate::staging::{Change, Record, Staging};
 use crate::tasks::check_not_abandoned;
 use crate::writes::{self, Writes};
 
@@ -293,6 +293,9 @@ impl Files {
             let is_readable = request.is_write_only() || self.contents.preserve(inode).await;
             return is_readable.then_some(()).ok_or(Errno::STALE);
         }
+        if inode.is_placeholder() {
+            return self.open_placeholder(inode, request).await;
+        }
         let has_backing = inode.io().backing.is_some();
         if has_backing && self.contents.extend_backing(inode).await.is_err() {
             return Err(self.retry_with_new_inode(inode));
@@ -304,6 +307,26 @@ impl Files {
                 fetched.map_err(|error| self.read_failed(inode, error))
             }
             None => Ok(()),
+        }
+    }
+
+    /// Prepares an `open` of a new file whose publish has failed. It can be written again, but a
+    /// reader must not take it for empty.
+    async fn open_placeholder(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
+        let unsaved = &self.writes.publisher.unsaved;
+        match inode.entry().and_then(|entry| unsaved.get(&entry)) {
+            None => Err(self.retry_with_new_inode(inode)),
+            // No data is missing, as in a lock file, so the publish can be repeated.
+            Some(file) if file.is_empty => {
+                let append = Change::Write(0, &[]);
+                self.writes
+                    .apply(inode, append, WriteMode::Append.into())
+                    .await?;
+                self.inodes.add_written(inode);
+                Ok(())
+            }
+            Some(file) if request.write_mode().is_none() => Err(errno::log(file.error("open"))),
+            Some(_) => Ok(()),
         }
     }
 
@@ -402,16 +425,17 @@ impl Files {
             .get(&entry.key())
             .filter(|_| request.has(OFlags::TRUNC));
         reads.remove(&entry.key());
-        let staging = self.writes.with_room(|| {
-            let state = State::created(exclusive, request.has(OFlags::TRUNC));
-            let mut record = Record::new(state, None, now);
+        let state = State::created(exclusive, request.has(OFlags::TRUNC));
+        let staging = self
+            .writes
+            .create_staging(path.as_str(), permissions, &state);
+        let staging = Arc::new(staging.map_err(|error| errno::log(error.at(&path)))?);
+        {
+            let mut record = staging.record();
             record.new_id = Some(id);
             record.is_exclusive = exclusive;
             record.last_read = last_read;
-            record.pending = permissions.to_change(&self.inodes.owners);
-            Staging::new(&self.writes.dir, path.as_str(), record)
-        });
-        let staging = Arc::new(staging.map_err(|error| errno::log(error.at(&path)))?);
+        }
         let _name = self.contents.locks.exclusive(entry.key()).await;
         let reserved = match self.inodes.find(entry) {
             // A writer of a file that another host deleted has just taken the name back.
@@ -572,7 +596,17 @@ impl Files {
     pub(crate) async fn fsync(&self, inode: &Arc<Inode>) -> Result<()> {
         self.writes.publisher.publish(inode, Scope::All).await?;
         inode.check_link_copy()?;
-        inode.io().failed_write.map_or(Ok(()), Err)
+        inode.io().failed_write.map_or(Ok(()), Err)?;
+        match inode.entry() {
+            Some(entry) => {
+                self.writes
+                    .publisher
+                    .unsaved
+                    .check_file(&entry, "fsync")
+                    .await
+            }
+            None => Ok(()),
+        }
     }
 
     /// Closes a handle after its last descriptor and mapping are gone.

@@ -45,6 +45,7 @@ impl Entries {
         }
         check_source(&source.attributes())?;
         self.publisher.publish(source, Scope::All).await?;
+        self.publisher.unsaved.check_file(&from, "link").await?;
         let version = Arc::new(self.stat_for_copy(&from).await?);
         this_try.check_path(&from).map_err(errno::log)?;
         if version.id != source.id() || Kind::of(&version) != source.kind {

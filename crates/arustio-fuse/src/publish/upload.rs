@@ -159,6 +159,7 @@ impl Publisher {
             state.is_released()
         };
         if let Some(entry) = inode.entry().filter(|_| is_lost) {
+            self.unsaved.insert(inode);
             self.report(&entry, staging, &released_error(&error));
         }
         abort(slot.take()).await;

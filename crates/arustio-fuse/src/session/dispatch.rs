@@ -234,10 +234,15 @@ fn report_timeout(files: &Files, call: Call) {
         path_of(files, call.inode),
         files.entries.namespace.timeout
     );
-    if call.kind == CallKind::Write
-        && let Ok(inode) = files.inodes.get(call.inode)
-    {
+    let Ok(inode) = files.inodes.get(call.inode) else {
+        return;
+    };
+    if call.kind == CallKind::Write {
         files.writes.fail_after_timeout(&inode);
+    }
+    if matches!(call.kind, CallKind::Ordinary | CallKind::Write) {
+        // The program goes on before a publish that it has started fails or succeeds.
+        files.writes.publisher.unsaved.insert(&inode);
     }
 }
 

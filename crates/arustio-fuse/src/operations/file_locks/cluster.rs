@@ -66,6 +66,11 @@ impl ClusterLocks {
 
     /// Publishes a file that is about to be locked, if other hosts do not know it yet.
     pub(super) async fn create_if_new(&self, inode: &Arc<Inode>) -> Result<()> {
+        if let Some(entry) = inode.entry().filter(|_| inode.is_placeholder()) {
+            // Other hosts do not know a placeholder, so its lock would not exclude them.
+            self.publisher.unsaved.check_file(&entry, "lock").await?;
+            return Err(Errno::STALE);
+        }
         let Some(staging) = inode.staging() else {
             return Ok(());
         };

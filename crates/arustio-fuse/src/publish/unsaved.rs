@@ -1,0 +1,200 @@
+//! Remembers the names whose last publish has failed (M5).
+//!
+//! Many programs ignore the result of `close`, and then rename their output into place. That rename
+//! must fail, because the name refers to an earlier version, which is often empty.
+//!
+//! Other clients' changes are not reported to the mount. A failure therefore lists the versions that
+//! lack its data, and ends when the name is found to have any other.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use arustio_client::{ErrorKind, FsError};
+use arustio_types::meta::FileStatus;
+use arustio_types::{ContentId, FileId};
+use parking_lot::Mutex;
+
+use crate::attributes::Permissions;
+use crate::errno::{self, Result};
+use crate::inode::{Entry, Inode};
+use crate::locks::NameKey;
+use crate::namespace::Namespace;
+
+/// A file whose data was not published.
+#[derive(Debug)]
+pub(crate) struct UnsavedFile {
+    entry: Entry,
+    directory: FileId,
+    /// Whether the name had a stored version.
+    existed: bool,
+    /// The versions that the name may have although no client has written it since.
+    outdated: Vec<ContentId>,
+    pub(crate) permissions: Permissions,
+    /// Whether the file was meant to be empty.
+    pub(crate) is_empty: bool,
+    /// The directories whose `fsync` has reported the failure.
+    reported_by: Mutex<HashSet<FileId>>,
+}
+
+/// The unsaved files of a mount, by directory entry.
+#[derive(Debug)]
+pub(crate) struct UnsavedFiles {
+    namespace: Arc<Namespace>,
+    files: Mutex<BTreeMap<NameKey, Arc<UnsavedFile>>>,
+}
+
+impl UnsavedFile {
+    /// Describes the local changes of `inode`. Returns `None` if it has none.
+    fn of(inode: &Inode) -> Option<Self> {
+        let entry = inode.entry()?;
+        let mut file = Self {
+            directory: entry.parent.id(),
+            entry,
+            existed: false,
+            outdated: Vec::new(),
+            permissions: inode.attributes().permissions,
+            is_empty: false,
+            reported_by: Mutex::default(),
+        };
+        let Some(staging) = inode.staging() else {
+            file.outdated
+                .extend(inode.version().and_then(|it| it.content_id()));
+            file.existed = !file.outdated.is_empty();
+            return inode.io().failed_write.map(|_| file);
+        };
+        let record = staging.record();
+        let state = &record.state;
+        file.outdated
+            .extend(record.base.as_ref().and_then(|it| it.content_id()));
+        file.outdated.extend(record.conflicting);
+        file.existed = !file.outdated.is_empty();
+        // Recovery may still publish an attempt in doubt.
+        for attempt in &record.in_doubt {
+            let is_latest =
+                attempt.generation == state.generation() && attempt.size == state.size();
+            if !is_latest || state.poison().is_some() {
+                file.outdated.push(attempt.content);
+            }
+        }
+        file.is_empty = state.size() == 0 && state.poison().is_none();
+        state.is_unpublished().then_some(file)
+    }
+
+    /// Returns whether the name, which now has `current`, was published or deleted since the failure.
+    fn is_superseded_by(&self, current: Option<&FileStatus>) -> bool {
+        current.map_or(self.existed, |current| {
+            current
+                .content_id()
+                .is_none_or(|id| !self.outdated.contains(&id))
+        })
+    }
+
+    /// Returns the error of an `operation` that needs this file's data.
+    pub(crate) fn error(&self, operation: &str) -> FsError {
+        let message = format!(
+            "{operation} failed because the last data written to {} was not published; write that \
+             file again, or delete it",
+            self.entry.display()
+        );
+        FsError::new(ErrorKind::Internal, message)
+    }
+}
+
+impl UnsavedFiles {
+    pub(crate) fn new(namespace: Arc<Namespace>) -> Self {
+        Self {
+            namespace,
+            files: Mutex::default(),
+        }
+    }
+
+    /// Records that the local changes of `inode`, if it has any, could not be published.
+    pub(crate) fn insert(&self, inode: &Inode) {
+        if let Some(file) = UnsavedFile::of(inode) {
+            self.files.lock().insert(file.entry.key(), Arc::new(file));
+        }
+    }
+
+    /// Records that this mount has published, replaced or deleted the file at `entry`.
+    pub(crate) fn remove(&self, entry: &Entry) {
+        self.files.lock().remove(&entry.key());
+    }
+
+    /// Returns the failure at `entry`, without checking whether another client has superseded it.
+    pub(crate) fn get(&self, entry: &Entry) -> Option<Arc<UnsavedFile>> {
+        self.files.lock().get(&entry.key()).cloned()
+    }
+
+    /// Returns the names of the unsaved files in `directory` that have no stored version.
+    pub(crate) fn new_names(&self, directory: &Inode) -> Vec<Arc<str>> {
+        let first = directory.child_key("".into());
+        let files = self.files.lock();
+        let inside = files
+            .range(&first..)
+            .take_while(|(key, _)| key.0 == first.0);
+        let new = inside.filter(|(_, file)| !file.existed);
+        new.map(|((_, name), _)| Arc::clone(name)).collect()
+    }
+
+    /// Fails `operation` with `EIO` if the file at `entry` is unsaved.
+    pub(crate) async fn check_file(&self, entry: &Entry, operation: &str) -> Result<()> {
+        match self.get(entry) {
+            Some(file) if self.revalidate(&file).await? => Err(errno::log(file.error(operation))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a file below `directory` is unsaved, so that the directory must not be renamed.
+    pub(crate) async fn check_directory(&self, directory: &Inode) -> Result<(), FsError> {
+        for file in self.below(directory) {
+            if self.query(&file).await? {
+                return Err(file.error("the rename of a directory"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails with `EIO` if a file below `directory` has become unsaved since the last call for it.
+    pub(crate) async fn report_once(&self, directory: &Inode) -> Result<()> {
+        let id = directory.id();
+        let mut result = Ok(());
+        for file in self.below(directory) {
+            let is_new = file.reported_by.lock().insert(id);
+            if is_new && result.is_ok() && self.revalidate(&file).await != Ok(false) {
+                result = Err(errno::log(file.error("the sync of a directory")));
+            }
+        }
+        result
+    }
+
+    /// Returns whether `file` is still unsaved, and drops its record otherwise.
+    pub(crate) async fn revalidate(&self, file: &Arc<UnsavedFile>) -> Result<bool> {
+        self.query(file).await.map_err(errno::log)
+    }
+
+    async fn query(&self, file: &Arc<UnsavedFile>) -> Result<bool, FsError> {
+        let is_unsaved = match self.namespace.stat_directory(&file.entry.parent).await {
+            Ok(directory) if directory.id == file.directory => {
+                let current = self.namespace.stat(&file.entry, false).await?;
+                !file.is_superseded_by(current.as_ref())
+            }
+            Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Moved) => {
+                return Err(error);
+            }
+            // The directory was deleted.
+            _ => false,
+        };
+        let key = file.entry.key();
+        let mut files = self.files.lock();
+        if !is_unsaved && files.get(&key).is_some_and(|it| Arc::ptr_eq(it, file)) {
+            files.remove(&key);
+        }
+        Ok(files.contains_key(&key))
+    }
+
+    fn below(&self, directory: &Inode) -> Vec<Arc<UnsavedFile>> {
+        let mut files: Vec<_> = self.files.lock().values().cloned().collect();
+        files.retain(|file| file.entry.parent.is_within(directory));
+        files
+    }
+}
