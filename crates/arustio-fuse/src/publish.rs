@@ -165,7 +165,10 @@ impl Publisher {
             let record = staging.record();
             let is_delayed = record.state.has_acknowledged() && record.timer.is_delayed();
             let is_abandoned = !has_writers && record.state.phase() == Phase::Failed;
-            if record.has_deferred_close && record.state.poison().is_none() && !is_abandoned {
+            let is_released_truncation =
+                !has_writers && record.state.size() == 0 && record.state.is_unpublished();
+            let is_closed = record.has_deferred_close || is_released_truncation;
+            if is_closed && record.state.poison().is_none() && !is_abandoned {
                 Some(Scope::All)
             } else {
                 is_delayed.then_some(Scope::Acknowledged)

@@ -589,7 +589,28 @@ impl Files {
             }
             return Ok(());
         }
+        // A shell closes a duplicate before its command starts. If this is the last `close` after
+        // all, `RELEASE` publishes the truncation.
+        let is_hidden = thread == 0 || self.kernel.device().is_none();
+        if is_hidden && self.would_empty_stored_file(inode).await {
+            self.writes
+                .has_deferred_closes
+                .store(true, Ordering::SeqCst);
+            return Ok(());
+        }
         self.writes.close(inode, mode).await
+    }
+
+    /// Returns whether the only change to `inode` is a truncation, and the store has a file there.
+    async fn would_empty_stored_file(&self, inode: &Inode) -> bool {
+        let is_bare = inode
+            .staging()
+            .is_some_and(|it| it.record().state.is_bare_truncation());
+        let Some(entry) = inode.entry().filter(|_| is_bare) else {
+            return false;
+        };
+        inode.version().is_some()
+            || matches!(self.entries.namespace.stat(&entry, true).await, Ok(Some(_)))
     }
 
     /// Publishes (uploads and commits) the file, whichever handle has written to it.
