@@ -13,7 +13,7 @@ fn retain(dir: &CacheDir, target: &str, data: &[u8]) -> PathBuf {
     write_at(&file, 0, data).unwrap();
     disk.space.set(data.len() as u64);
     let path = disk.path.clone();
-    dir.retain(disk, target);
+    dir.retain(disk, target, false);
     path
 }
 

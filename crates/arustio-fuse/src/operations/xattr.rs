@@ -13,8 +13,7 @@ const KEY: &str = "user.arustio.key";
 /// The extended attribute that reports the version of a file's object, such as its ETag.
 const VERSION: &str = "user.arustio.version";
 /// The extended attribute that reports why a file could not be read or uploaded. The parent
-/// directory reports the error too, because a new file whose upload failed does not appear in the
-/// directory.
+/// directory reports the error too.
 const ERROR: &str = "user.arustio.error";
 const NAMES: [&str; 4] = [PATH, KEY, VERSION, ERROR];
 

@@ -341,6 +341,15 @@ impl Cluster {
         self.mount_with(name, &MountOptions::default())
     }
 
+    /// Mounts `/data` under the name `mount`, with one `-o` option.
+    pub(crate) fn mount_with_option(&self, option: &str) -> Mount {
+        let options = MountOptions {
+            options: &[option],
+            ..MountOptions::default()
+        };
+        self.mount_with("mount", &options)
+    }
+
     pub(crate) fn mount_with(&self, name: &str, options: &MountOptions<'_>) -> Mount {
         let dir = self.path(name);
         let cache = self.path(&format!("{name}.cache"));

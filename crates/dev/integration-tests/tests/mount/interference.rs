@@ -283,7 +283,7 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
 fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
     isolated(|| {
         let cluster = Cluster::start();
-        let mount = mount_with_option(&cluster, "cache_size=4MiB");
+        let mount = cluster.mount_with_option("cache_size=4MiB");
         let file = File::create(mount.path("sparse")).unwrap();
         let written = (1..2_000).try_for_each(|block| file.write_all_at(b"x", block * 8_192));
         assert_errno(written, Errno::NOSPC);
@@ -295,7 +295,7 @@ fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
 fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
-        let mount = mount_with_option(&cluster, "cache_size=12MiB");
+        let mount = cluster.mount_with_option("cache_size=12MiB");
         let content = random_bytes(0, test_size(14, 40) * MIB);
         let file = File::create(mount.path("f")).unwrap();
         (&file).write_all(&content[..10 * MIB]).unwrap();
@@ -310,14 +310,6 @@ fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
         assert!(cluster.get("f").unwrap() == content);
         assert_eq!(mode(&mount, "f"), 0o600);
     });
-}
-
-fn mount_with_option(cluster: &Cluster, option: &str) -> Mount {
-    let options = MountOptions {
-        options: &[option],
-        ..MountOptions::default()
-    };
-    cluster.mount_with("mount", &options)
 }
 
 #[test]
@@ -363,7 +355,7 @@ fn m13_delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
         let cluster = Cluster::start();
         cluster.put("f", "0");
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
-        let mount = mount_with_option(&cluster, "timeout=2s");
+        let mount = cluster.mount_with_option("timeout=2s");
         append(mount.path("f"), "1").unwrap();
         let faults = cluster.s3.faults();
         let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
@@ -382,7 +374,7 @@ fn m15_failed_write_to_an_open_log_does_not_block_other_processes() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("log", "1\n");
-        let mount = mount_with_option(&cluster, "cache_size=4MiB");
+        let mount = cluster.mount_with_option("cache_size=4MiB");
         let mut log = open_log(mount.path("log")).unwrap();
         let filler = File::create(mount.path("filler")).unwrap();
         fs::remove_file(mount.path("filler")).unwrap();
@@ -404,7 +396,7 @@ fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
-        let mount = mount_with_option(&cluster, test_size("cache_size=4MiB", "cache_size=12MiB"));
+        let mount = cluster.mount_with_option(test_size("cache_size=4MiB", "cache_size=12MiB"));
         // Larger than the cache, and than one part.
         let content = random_bytes(0, test_size(9, 30) * MIB);
         write(mount.path("f"), "old").unwrap();

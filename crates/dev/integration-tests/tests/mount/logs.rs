@@ -156,7 +156,70 @@ fn m12_repeated_append_to_a_small_file_costs_one_request() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m7_failed_background_publish_fails_the_next_write() {
+fn appends_continue_while_an_upload_hangs() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("log", "0");
+        cluster.cli(&["fs", "set-conf", "/data", "append.delay=100ms"]);
+        let mount = cluster.mount("mount");
+        let faults = cluster.s3.faults();
+        let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
+        append(mount.path("log"), "1").unwrap();
+        eventually(|| (faults.hits(rule) > 0).then_some(()).ok_or("no upload"));
+        append(mount.path("log"), "2").unwrap();
+        assert_eq!(read(mount.path("log")), "012");
+        faults.remove(rule);
+        cluster.wait_for_text("log", "012");
+    });
+}
+
+/// Appends to a log before and after an outage has left its background upload in doubt. `recovered`
+/// runs when the store is back. Returns the stored log.
+fn log_through_an_outage(cluster: &Cluster, recovered: impl FnOnce()) -> String {
+    let mount = cluster.mount_with_option("timeout=2s");
+    let mut log = eventually(|| open_log(mount.path("log")));
+    let faults = cluster.s3.faults();
+    let rule = faults.add(FaultRule::new(FaultAction::Reset).on(S3Operation::PutObject));
+    log.write_all(b"before ").unwrap();
+    eventually(|| (faults.hits(rule) > 0).then_some(()).ok_or("no upload"));
+    faults.add(FaultRule::new(FaultAction::Reset));
+    mount.assert_logged("cannot publish /data/log");
+    log.write_all(b"after").unwrap();
+    faults.clear();
+    recovered();
+    eventually(|| log.sync_all());
+    cluster.text("log")
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_new_log_outlasts_an_outage_that_is_longer_than_the_timeout() {
+    isolated(|| {
+        assert_eq!(
+            log_through_an_outage(&Cluster::start(), || ()),
+            "before after"
+        )
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_log_outlasts_an_outage_after_which_another_host_appends_first() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let other = cluster.mount("other");
+        append(other.path("log"), "first ").unwrap();
+        let log = log_through_an_outage(&cluster, || {
+            append(other.path("log"), "a longer note ").unwrap()
+        });
+        assert_eq!(log.replacen("a longer note ", "", 1), "first before after");
+        assert!(log.contains("note"));
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn m7_rejected_background_publish_fails_the_next_write() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");

@@ -1,0 +1,251 @@
+//! Programs that ignore a failed `close`, and old jobs that close after their successor.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::io::Errno;
+
+use crate::fixture::{
+    BUCKET, Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
+};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+/// Longer than a writer may be idle if it is to replace a newer version.
+const IDLE: Duration = Duration::from_millis(2_100);
+
+/// Writes `text` to a file while the store rejects uploads.
+fn fail_to_write(cluster: &Cluster, mount: &Mount, name: &str, text: &str) {
+    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+    let deny = cluster.s3.faults().add(deny);
+    assert_errno(write(mount.path(name), text), Errno::ACCESS);
+    cluster.s3.faults().remove(deny);
+}
+
+fn sync(path: impl AsRef<Path>) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn rename(mount: &Mount, from: &str, to: &str) -> io::Result<()> {
+    fs::rename(mount.path(from), mount.path(to))
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_file_whose_publish_failed_cannot_be_renamed_linked_or_synced() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("result", "old");
+        let mount = cluster.mount("mount");
+        mount.shell("mkdir -p a/b c/d sibling; touch a/b/created");
+        for (top, name) in [("a", "a/b/created"), ("c", "c/d/new")] {
+            fail_to_write(&cluster, &mount, name, "new");
+            for _ in 0..2 {
+                let file = open_log(mount.path(name)).unwrap();
+                assert_errno(file.sync_all(), Errno::IO);
+                close(file).unwrap();
+                assert_errno(rename(&mount, name, "result"), Errno::IO);
+                assert_errno(
+                    fs::hard_link(mount.path(name), mount.path("link")),
+                    Errno::IO,
+                );
+                assert_errno(rename(&mount, top, "final"), Errno::IO);
+            }
+        }
+        rename(&mount, "sibling", "final").unwrap();
+        assert_eq!(read(mount.path("result")), "old");
+        mount.assert_logged("/data/c/d/new was not published");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_directory_is_not_renamed_after_a_close_in_it_has_timed_out() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount_with_option("timeout=2s");
+        eventually(|| fs::create_dir_all(mount.path("tmp")));
+        let mut file = eventually(|| File::create(mount.path("tmp/result")));
+        file.write_all(b"new").unwrap();
+        let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::PutObject);
+        cluster.s3.faults().add(hang);
+        assert_errno(close(file), Errno::IO);
+        assert_errno(sync(mount.path("tmp")), Errno::IO);
+        rename(&mount, "tmp", "final").unwrap_err();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_directory_sync_and_unmount_each_report_a_failed_publish_once() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mut mount = cluster.mount("mount");
+        mount.shell("mkdir -p out/part sibling");
+        for name in ["out/part/1", "out/part/2"] {
+            fail_to_write(&cluster, &mount, name, "new");
+        }
+        sync(mount.path("sibling")).unwrap();
+        assert_errno(sync(mount.path("out")), Errno::IO);
+        sync(mount.path("out")).unwrap();
+        assert_errno(rename(&mount, "out", "final"), Errno::IO);
+        let first = cluster.try_cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
+        assert!(
+            first.code != 0 && first.stderr.contains("written files"),
+            "{first:?}"
+        );
+        mount.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_later_publish_or_delete_clears_a_failed_publish() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        let cases = [
+            (&here, false, "echo 1 > d/f"),
+            (&here, false, "echo 1 > g; mv g d/f"),
+            (&here, false, "rm d/f"),
+            (&here, false, "rm -r d"),
+            (&here, true, "rm d/f"),
+            (&other, false, "echo 1 > d/f"),
+            (&other, false, "rm -r d"),
+            (&other, true, "echo 1 > d/f"),
+            (&other, true, "rm d/f"),
+        ];
+        for (top, (mount, existed, script)) in cases.into_iter().enumerate() {
+            let name = format!("{top}/d/f");
+            fs::create_dir_all(here.path(&format!("{top}/d"))).unwrap();
+            if existed {
+                write(here.path(&name), "").unwrap();
+            }
+            fail_to_write(&cluster, &here, &name, "new");
+            mount.shell(&format!("cd {top}; {script}"));
+            rename(&here, &top.to_string(), &format!("{top}.done")).expect(script);
+        }
+        sync(&here.dir).unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_new_file_whose_publish_failed_is_listed_and_unreadable() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        fail_to_write(&cluster, &mount, "part", "new");
+        assert_eq!(mount.shell("ls"), "part\n");
+        assert_eq!(fs::metadata(mount.path("part")).unwrap().mtime(), 0);
+        assert_errno(File::open(mount.path("part")), Errno::IO);
+        let writer = open(mount.path("part"), OFlags::WRONLY).unwrap();
+        assert_eq!(
+            flock(&writer, FlockOperation::LockExclusive),
+            Err(Errno::IO)
+        );
+        close(writer).unwrap();
+        assert_eq!(cluster.get("part"), None);
+        append(mount.path("part"), "again").unwrap();
+        assert_eq!(cluster.text("part"), "again");
+
+        // An empty file has lost nothing, so the next user creates it.
+        fail_to_write(&cluster, &mount, "lock", "");
+        mount.shell("flock lock true");
+        assert_eq!(cluster.text("lock"), "");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn data_written_before_the_disk_filled_up_is_retained() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("log", "old");
+        let mount = cluster.mount_with_option("cache_size=4MiB");
+        let mut log = File::create(mount.path("log")).unwrap();
+        log.write_all(b"first line").unwrap();
+        // Written backward, so that no part can be uploaded early.
+        let chunk = vec![7; MIB / 4];
+        let fill = |file: &File, chunks| {
+            (0..chunks)
+                .rev()
+                .try_for_each(|it| file.write_all_at(&chunk, it * chunk.len() as u64))
+        };
+        let oversized = File::create(mount.path("oversized")).unwrap();
+        assert_errno(fill(&oversized, 20), Errno::NOSPC);
+        assert_errno(log.write_all(&chunk), Errno::NOSPC);
+        drop((log, oversized));
+        assert_errno(rename(&mount, "log", "final"), Errno::IO);
+
+        // The file that has filled the directory makes room for later ones.
+        eventually(|| {
+            let next = File::create(mount.path("next"))?;
+            fill(&next, 8).and(close(next))
+        });
+        mount.assert_logged("deleting the incomplete data of /data/oversized");
+        mount.assert_staged(b"first line");
+        assert_eq!(cluster.text("log"), "old");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn an_idle_writer_does_not_replace_its_successors_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        for name in ["existing", "unsynced", "external"] {
+            cluster.put(name, "old");
+        }
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        here.shell("ls -l");
+        cluster.put("unsynced", "predecessor");
+        let start = |name| {
+            let mut file = File::create(here.path(name)).unwrap();
+            file.write_all(name.as_bytes()).unwrap();
+            (name, file)
+        };
+        let replaced = ["streamed", "new", "existing", "external"].map(start);
+        let [(_, mut active), (_, unsynced), (_, alone)] =
+            ["active", "unsynced", "alone"].map(start);
+        for name in ["streamed", "new", "existing", "active"] {
+            write(other.path(name), "successor").unwrap();
+        }
+        // This upload starts from the successor's version, so its commit meets no conflict.
+        (&replaced[0].1).write_all(&vec![0; 9 * MIB]).unwrap();
+        eventually(|| {
+            cluster
+                .s3
+                .backdoor()
+                .uploads(BUCKET)
+                .pop()
+                .ok_or("no upload")
+        });
+        thread::sleep(IDLE);
+        cluster.put("external", "successor");
+
+        for (name, file) in replaced {
+            assert_errno(close(file), Errno::STALE);
+            assert_eq!(cluster.text(name), "successor", "{name}");
+        }
+        here.assert_staged(b"existing");
+        active.write_all(b" again").unwrap();
+        for (file, name, text) in [
+            (active, "active", "active again"),
+            (unsynced, "unsynced", "unsynced"),
+            (alone, "alone", "alone"),
+        ] {
+            close(file).unwrap();
+            assert_eq!(cluster.text(name), text);
+        }
+    });
+}
