@@ -64,6 +64,7 @@ pub(super) fn run(run: &Run) -> Checked {
             })
         })?;
         round.history.lock().check()?;
+        round.check_blocked_calls()?;
         run.cluster.wait_until_idle();
         round.read_final_state()?;
         round.history.lock().check()?;
@@ -116,6 +117,16 @@ struct Round<'a> {
     edits: AtomicU64,
     locks: Mutex<HashMap<(usize, String), FileLock>>,
     history: Mutex<History>,
+    blocked_calls: Mutex<Vec<BlockedCall>>,
+}
+
+/// A call that has failed with `EIO`, which is correct only after a failed publish on its mount (M5).
+#[derive(Debug)]
+struct BlockedCall {
+    mount: usize,
+    /// The label of its file, or `None` for the rename of a directory.
+    file: Option<String>,
+    time: u64,
 }
 
 impl<'a> Round<'a> {
@@ -141,6 +152,7 @@ impl<'a> Round<'a> {
             steps: AtomicU64::new(0),
             edits: AtomicU64::new(0),
             locks: Mutex::default(),
+            blocked_calls: Mutex::default(),
             history: Mutex::new(History {
                 names_ttl: run.config.names_ttl,
                 ..History::default()
@@ -264,6 +276,35 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
+    /// Records a call for a later check, because the failed write may not be in the history yet.
+    fn record_blocked(&self, mount: usize, target: Option<&Target>) {
+        let file = target.map(Target::label);
+        let time = self.tick();
+        self.blocked_calls
+            .lock()
+            .push(BlockedCall { mount, file, time });
+    }
+
+    fn check_blocked_calls(&self) -> Checked {
+        let history = self.history.lock();
+        for call in self.blocked_calls.lock().iter() {
+            let is_cause = |write: &Write| {
+                let is_affected = match &call.file {
+                    Some(file) => write.file == *file,
+                    None => !write.file.starts_with("dir0/"),
+                };
+                is_affected
+                    && write.actor == Actor::Mount(call.mount)
+                    && write.outcome != Outcome::Acknowledged
+                    && write.time.start < call.time
+            };
+            if !history.writes.iter().any(is_cause) {
+                return Err(format!("EIO without a failed publish: {call:?}"));
+            }
+        }
+        Ok(())
+    }
+
     fn write_whole(&self, mount: usize, target: &Target, bytes: &[u8]) -> io::Result<()> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
         let mut file = self.open(mount, target, flags)?;
@@ -375,6 +416,10 @@ impl<'a> Round<'a> {
         let name = format!("{}.{}", target.name, self.tick());
         match sys::renameat(dir, &target.name, dir, name) {
             Ok(()) | Err(Errno::NOENT | Errno::BUSY) => Ok(()),
+            Err(Errno::IO) => {
+                self.record_blocked(mount, Some(target));
+                Ok(())
+            }
             Err(errno) => Err(self.unexpected("rename", target, &errno.into())),
         }
     }
@@ -389,6 +434,7 @@ impl<'a> Round<'a> {
                 Ok(()) => break,
                 // The kernel may still cache a directory that the other mount has moved.
                 Err(Errno::NOENT | Errno::EXIST | Errno::STALE | Errno::BUSY) => {}
+                Err(Errno::IO) => self.record_blocked(mount, None),
                 Err(errno) => return Err(format!("rename of {from} to {to} failed: {errno}")),
             }
         }
@@ -409,6 +455,11 @@ impl<'a> Round<'a> {
         let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
             Ok(_) => vec![decode(&bytes)],
             Err(error) if is(&error, Errno::NOENT) => Vec::new(),
+            // A log that was rotated during a failed append has only a placeholder.
+            Err(error) if is(&error, Errno::IO) && target.name == "rotated" => {
+                self.record_blocked(mount, Some(target));
+                return Ok(());
+            }
             // The old version of a large file may be deleted before it is cached.
             Err(error) if is(&error, Errno::STALE) && target.name.ends_with("large") => {
                 return Ok(());
