@@ -328,7 +328,13 @@ fn m8_m27_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() 
         assert_eq!(read(paused.path("dirty")), "new");
         assert_errno(close(dirty), Errno::IO);
         assert_eq!(cluster.text("dirty"), "new");
-        assert_errno(close(reopened), Errno::IO);
+        if mounts_see_callers() {
+            assert_errno(close(reopened), Errno::IO);
+        } else {
+            // A mere truncation is published after `close` has returned (M26).
+            drop(reopened);
+            paused.assert_logged("cannot publish /data/reopened");
+        }
         assert_eq!(cluster.text("reopened"), "1");
         paused.assert_staged(b"stale");
         drop((taken, clean, outdated));
@@ -679,7 +685,9 @@ fn a_lock_merges_earlier_appends_and_rejects_an_earlier_edit() {
         log.write_all(b"!").unwrap();
         let edited = open_lock(&here, "edited");
         edited.write_all_at(b"x", 0).unwrap();
-        other.shell("printf new > log; printf new > edited");
+        // In a PID namespace, a child would publish the edit by closing its inherited descriptor.
+        write(other.path("log"), "new").unwrap();
+        write(other.path("edited"), "new").unwrap();
         flock(&log, LockExclusive).unwrap();
         // The timer of the log may have published the append before the rewrite.
         assert!(contents(&log).starts_with("new"));
@@ -718,7 +726,11 @@ fn a_long_wait_is_logged_with_its_path_and_holder() {
             scope.spawn(|| fcntl_lock(open_lock(&other, "lock.mdb"), LockShared).unwrap());
             other.assert_logged("waiting for the lock on /data/lock.mdb");
             other.assert_logged(&format!("held by host {:?}", host.trim()));
-            here.assert_logged(&format!("held by process {}", std::process::id()));
+            if mounts_see_callers() {
+                here.assert_logged(&format!("held by process {}", std::process::id()));
+            } else {
+                here.assert_logged("held by a process on this mount");
+            }
         });
     });
 }
@@ -734,7 +746,10 @@ fn a_lost_lock_stops_its_mount_from_replacing_files_until_it_is_closed() {
         let paused = cluster.mount("paused");
         let lock = locked(&paused, "lock");
         paused.signal(Signal::STOP);
-        other.shell("flock lock sh -c 'printf 55 > counter'");
+        // A child would block in `close` of the inherited lock file.
+        let successor = locked(&other, "lock");
+        write(other.path("counter"), "55").unwrap();
+        drop(successor);
         paused.signal(Signal::CONT);
         let counter = paused.path("counter");
         assert_errno(write(&counter, "stale"), Errno::IO);
