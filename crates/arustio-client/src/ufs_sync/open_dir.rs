@@ -232,9 +232,18 @@ impl OpenDir {
         let completes_load = self.target.status.as_ref().is_some_and(|dir| !dir.loaded)
             && slice.range.to.is_none()
             && (slice.range.from.is_empty() || slice.entries.is_empty());
+        // Even the first listing of a directory that a user created may have no external object.
+        let has_owner = self
+            .target
+            .status
+            .as_ref()
+            .is_some_and(|dir| !dir.owner.is_empty());
+        if completes_load && self.from.is_empty() {
+            self.known = has_owner.then(NamespaceCursor::default);
+        }
         let mut newest = order::newest_file(&slice.entries);
         if !is_empty_range
-            && (completes_load || self.differs(sync, &slice, &mut newest).await? || needs_stamps)
+            && (self.differs(sync, &slice, &mut newest).await? || completes_load || needs_stamps)
         {
             let is_outdated = self.may_outdate_earlier_pages(origin, newest);
             let ticket = origin.ticket.filter(|_| !is_outdated);

@@ -190,7 +190,7 @@ async fn only_listings_with_new_external_objects_expire_early_whatever_the_clien
     let builder = Builder::isolated().config(cluster.client_config());
     let skewed = builder.clock(clock).connect().await.unwrap();
     for dir in ["old", "own", "dated", "tree", "undated"] {
-        fs.create_dir(format!("/data/{dir}")).await.unwrap();
+        user.create_dir(format!("/data/{dir}")).await.unwrap();
     }
     list_too_early(&cluster, &fs, "old/out").await;
 
