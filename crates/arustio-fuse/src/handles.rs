@@ -84,6 +84,8 @@ pub(crate) struct FileHandle {
     remote_appends: AtomicU64,
     /// Whether the handle held a file lock when the mount lost its lease.
     is_fenced: AtomicBool,
+    /// Whether the handle has had a cluster lock, which has applied its `O_TRUNC`.
+    pub(crate) has_locked: AtomicBool,
     /// The thread that opened the file, and its process.
     opener: Option<(u32, u32)>,
     /// The FUSE lock owners (descriptor tables) that have written through this handle and have not
@@ -116,6 +118,7 @@ impl FileHandle {
             unflushed_owners: Mutex::default(),
             remote_appends: remote_appends.into(),
             is_fenced: false.into(),
+            has_locked: false.into(),
         };
         handle.count(1);
         handle

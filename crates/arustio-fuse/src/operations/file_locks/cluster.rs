@@ -71,23 +71,8 @@ impl ClusterLocks {
             self.publisher.unsaved.check_file(&entry, "lock").await?;
             return Err(Errno::STALE);
         }
-        let Some(staging) = inode.staging() else {
-            return Ok(());
-        };
-        // `O_TRUNC` precedes the request, and must not erase what the holder has written since.
-        staging
-            .record_between_writes()
-            .state
-            .make_truncation_tentative();
-        let is_tentative = staging.record().state.is_tentative_truncation();
-        inode.io().has_pending_truncation |= is_tentative;
+        defer_truncation(inode);
         if inode.version().is_some() {
-            // Libraries poll an empty lock file with `O_TRUNC`. Publishing each attempt would cost a
-            // `PUT`, and would restore a lock file that its holder has deleted.
-            let mut record = staging.record_between_writes();
-            if record.pending == AttributeChange::default() && record.in_doubt.is_empty() {
-                record.state.discard_empty_truncation();
-            }
             return Ok(());
         }
         let publisher = Arc::clone(&self.publisher);
@@ -175,6 +160,7 @@ impl ClusterLocks {
             self.confirm_truncation(handle).await?;
             // The file may now have the previous holder's data.
             let is_pending = handle.mode == Some(WriteMode::Replace)
+                && !handle.has_locked.swap(true, Ordering::SeqCst)
                 && std::mem::take(&mut inode.io().has_pending_truncation);
             if is_pending && inode.attributes().size > 0 {
                 self.truncate(inode).await?;
@@ -359,6 +345,10 @@ impl ClusterLocks {
         };
         let mut result = Ok(());
         for inode in inodes.iter().filter(|inode| inode.is_unpublished()) {
+            // A poller may be between its `open` and its lock request.
+            if inode.version().is_some_and(|version| version.size == 0) {
+                defer_truncation(inode);
+            }
             if let Err(errno) = self.publisher.publish(inode, Scope::All).await {
                 // A later `close` would overwrite the next holder's changes.
                 let is_complete = inode
@@ -470,6 +460,28 @@ impl ClusterLocks {
             });
         }
     }
+}
+
+/// Makes a bare truncation of `inode` wait for its lock. `O_TRUNC` precedes the lock request, and must
+/// not erase what the holder has written since.
+fn defer_truncation(inode: &Inode) {
+    let Some(staging) = inode.staging() else {
+        return;
+    };
+    let mut record = staging.record_between_writes();
+    record.state.make_truncation_tentative();
+    let is_tentative = record.state.is_tentative_truncation();
+    // Libraries poll an empty lock file with `O_TRUNC`. Publishing each attempt would cost a `PUT`,
+    // and would restore a lock file that its holder has deleted.
+    if record.base.is_some()
+        && record.pending == AttributeChange::default()
+        && record.in_doubt.is_empty()
+    {
+        record.state.discard_empty_truncation();
+        record.has_deferred_close &= record.state.is_unpublished();
+    }
+    drop(record);
+    inode.io().has_pending_truncation |= is_tentative;
 }
 
 /// Returns the last known path of a file.

@@ -506,6 +506,15 @@ fn m8_waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
         waiter.write_all(b"x").unwrap();
         close(waiter).unwrap();
         assert_eq!(cluster.text("f"), "x");
+
+        // A holder's truncation does not apply again at its next lock.
+        let holder = File::create(here.path("g")).unwrap();
+        flock(&holder, LockExclusive).unwrap();
+        holder.set_len(0).unwrap();
+        flock(&holder, Unlock).unwrap();
+        write(other.path("g"), "kept").unwrap();
+        flock(&holder, LockExclusive).unwrap();
+        assert_eq!(read(here.path("g")), "kept");
     });
 }
 
@@ -811,6 +820,11 @@ fn pollers_in_containers_neither_upload_the_lock_file_nor_starve_its_holder() {
         mounts[0].shell("touch lock; echo 0 > n");
         let puts = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::PutObject);
         let puts = cluster.s3.faults().add(puts.key_prefix("lock"));
+        let holder = locked(&mounts[0], "lock");
+        let poller = File::create(mounts[0].path("lock")).unwrap();
+        flock(&holder, Unlock).unwrap();
+        assert_eq!(cluster.s3.faults().hits(puts), 0);
+        drop((holder, poller));
         let script = "for i in 1 2; do
             until (flock -n 9 || exit 1; v=$(cat n); echo $((v + 1)) > n) 9> lock; do sleep 0.1; done
         done";
