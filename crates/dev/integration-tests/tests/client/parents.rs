@@ -7,8 +7,9 @@ use futures::TryStreamExt as _;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails};
 
+/// Starts a write with a claim, which creates its parents.
 async fn create(fs: &Client, path: &str) -> Box<dyn FileWriter> {
-    let options = CreateOptions::new().parents(true);
+    let options = CreateOptions::new().parents(true).keep_claim();
     fs.create_with(&p(path), options).await.unwrap()
 }
 

@@ -128,6 +128,7 @@ async fn w3_recovery_needs_no_permission_to_list_uploads() {
     cluster.wait_for_fault(hang).await;
     victim.kill().await;
     fs.write_new("/data/f", "new").await.unwrap();
+    fs.take_over_all().await;
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
 }
 

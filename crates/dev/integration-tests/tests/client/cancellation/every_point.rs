@@ -223,7 +223,16 @@ impl Scenario {
         let unpolled = is_concurrent.then_some(call);
 
         let conflict_path = path(self.conflict);
-        let conflict = fs.overwrite(&conflict_path, "conflict");
+        let conflict = async {
+            let written = fs.overwrite(&conflict_path, "conflict").await;
+            match written.as_ref().map_err(FsError::kind) {
+                // The call has changed the file since this write opened it (W2).
+                Err(ErrorKind::Conflict | ErrorKind::AlreadyExists) if is_concurrent => {
+                    fs.overwrite(&conflict_path, "conflict").await
+                }
+                _ => written,
+            }
+        };
         let others = async {
             if is_interrupted {
                 tokio::time::sleep(DELAY).await;
