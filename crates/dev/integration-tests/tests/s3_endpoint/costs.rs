@@ -512,24 +512,27 @@ async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
     s3.put("/bucket/file/below", "data")
         .await
         .assert_error(400, "InvalidRequest");
-    // These appear after the listing that has shown their names to be free.
-    s3.put("/bucket/a", "data").await.success();
-    for key in ["replaced", "x/y/replaced", "spared"] {
-        s3.cluster.put(&format!("bucket/{key}"), "direct");
-    }
-    Requests::take(&s3);
-    for path in ["/bucket/replaced", "/bucket/x/y/replaced"] {
+    // Each key appears after a listing has shown its name to be free. Finding it expires that listing.
+    let put_after_listing = async |neighbor: &str, key: &str| {
+        s3.put(neighbor, "data").await.success();
+        s3.cluster.put(key, "direct");
+        Requests::take(&s3);
+    };
+    for (neighbor, path) in [
+        ("/bucket/a", "/bucket/replaced"),
+        ("/bucket/b", "/bucket/x/y/replaced"),
+    ] {
+        put_after_listing(neighbor, &path[1..]).await;
         s3.put(path, "new").await.success();
         assert_eq!(s3.cluster.object(&path[1..]).unwrap(), "new");
-    }
-    assert_eq!(
-        Requests::take(&s3),
-        Requests {
-            heads: 2,
-            puts: 2,
+        let expected = Requests {
+            heads: 1,
+            puts: 1,
             ..Requests::default()
-        }
-    );
+        };
+        assert_eq!(Requests::take(&s3), expected);
+    }
+    put_after_listing("/bucket/c", "bucket/spared").await;
     let exclusive = s3
         .request("PUT", "/bucket/spared")
         .header("if-none-match", "*");
