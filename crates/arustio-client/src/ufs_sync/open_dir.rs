@@ -26,6 +26,9 @@ use crate::fs::SyncSummary;
 /// skips an entry that a client changed in the namespace during the listing. The second sync
 /// detects whether an external writer has also changed that entry in the store.
 const MAX_RESYNCED_ENTRIES: usize = 16;
+/// If a file is newer than this, even a first listing is compared with the namespace, to determine
+/// whether the file is external. An older one cannot shorten the default `sync.interval`.
+const RECENT_FILE_AGE: Duration = Duration::from_secs(60);
 /// The precision of the times that stores report.
 const STORE_TIME_PRECISION: Duration = Duration::from_secs(1);
 
@@ -232,16 +235,14 @@ impl OpenDir {
         let completes_load = self.target.status.as_ref().is_some_and(|dir| !dir.loaded)
             && slice.range.to.is_none()
             && (slice.range.from.is_empty() || slice.entries.is_empty());
-        // Even the first listing of a directory that a user created may have no external object.
-        let has_owner = self
-            .target
-            .status
-            .as_ref()
-            .is_some_and(|dir| !dir.owner.is_empty());
-        if completes_load && self.from.is_empty() {
-            self.known = has_owner.then(NamespaceCursor::default);
-        }
         let mut newest = order::newest_file(&slice.entries);
+        if completes_load && self.from.is_empty() {
+            let is_recent = origin
+                .age_of(newest)
+                .0
+                .is_some_and(|age| age < RECENT_FILE_AGE);
+            self.known = is_recent.then(NamespaceCursor::default);
+        }
         if !is_empty_range
             && (self.differs(sync, &slice, &mut newest).await? || completes_load || needs_stamps)
         {

@@ -12,6 +12,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind,
 };
+use arustio_types::meta::status::Content;
 use arustio_types::path::name_fault;
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::key::{Child, classify_child};
@@ -419,9 +420,9 @@ impl KnownEntries {
         let mut difference = Difference::default();
         for entry in &slice.entries {
             match known.remove(&child_key(entry)) {
-                // Only a change through Arustio gives a file an owner.
+                // Only a change through Arustio gives a file an explicit content id.
                 Some(status) if matches_entry(&status, entry) => {
-                    if !status.owner.is_empty() {
+                    if matches!(status.content, Content::Explicit(_)) {
                         continue;
                     }
                 }

@@ -183,19 +183,16 @@ async fn only_an_invalidation_expires_a_path_that_is_never_synced() {
 #[tokio::test]
 async fn only_listings_with_new_external_objects_expire_early_whatever_the_clients_clock() {
     let (cluster, fs) = cluster_with(&[]).await;
-    let user = cluster
-        .connect_as(&cluster.add_user("ann", true, &[]).await)
-        .await;
     let clock = Arc::new(ManualClock::new(SystemClock.now().plus(HOUR)));
     let builder = Builder::isolated().config(cluster.client_config());
     let skewed = builder.clock(clock).connect().await.unwrap();
     for dir in ["old", "own", "dated", "tree", "undated"] {
-        user.create_dir(format!("/data/{dir}")).await.unwrap();
+        fs.create_dir(format!("/data/{dir}")).await.unwrap();
     }
     list_too_early(&cluster, &fs, "old/out").await;
 
     cluster.s3.faults().set_listing_date(ListingDate::Current);
-    user.write_new("/data/own/part", "rows").await.unwrap();
+    fs.write_new("/data/own/part", "rows").await.unwrap();
     fs.sync_all("/data/own").await;
     list_too_early(&cluster, &skewed, "dated/out").await;
     put_parts(&cluster, "tree/out", 0..2);
