@@ -213,7 +213,10 @@ impl Publisher {
     pub(crate) async fn wait_for_released(&self, directory: &Inode) {
         for inode in self.inodes.written() {
             let is_released = inode.io().writers == 0;
-            if is_released && inode.is_within(directory) {
+            let has_failed = inode
+                .entry()
+                .is_some_and(|it| self.unsaved.get(&it).is_some());
+            if is_released && !has_failed && inode.is_within(directory) {
                 drop(inode.open_lock.lock().await);
             }
         }
@@ -390,9 +393,16 @@ impl Publisher {
         let mut retry = self.namespace.retry();
         let mut is_first_conflict = true;
         loop {
+            let may_be_stored = !staging.record().in_doubt.is_empty();
             let checked = conflict::check_no_successor(&staging.record(), requested);
             if let Err(error) = checked {
                 upload::abort(streamed).await;
+                if may_be_stored
+                    && let Resolution::Committed(status) =
+                        self.resolve(inode, entry, staging, &error).await?
+                {
+                    return self.adopt(entry, staging, &status).await;
+                }
                 return Err(error);
             }
             let was_streamed = streamed.is_some();

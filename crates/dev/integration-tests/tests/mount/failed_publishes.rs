@@ -12,7 +12,7 @@ use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
 use crate::fixture::{
-    BUCKET, Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
+    Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
 };
 use crate::isolation::isolated;
 use crate::syscalls::close;
@@ -222,13 +222,9 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
         }
         // This upload starts from the successor's version, so its commit meets no conflict.
         (&replaced[0].1).write_all(&vec![0; 9 * MIB]).unwrap();
-        eventually(|| {
-            cluster
-                .s3
-                .backdoor()
-                .uploads(BUCKET)
-                .pop()
-                .ok_or("no upload")
+        eventually(|| match cluster.cli(&["fs", "pending"]) {
+            pending if pending.contains("streamed") => Ok(()),
+            pending => Err(pending),
         });
         thread::sleep(IDLE);
         cluster.put("external", "successor");
