@@ -524,6 +524,9 @@ impl InodeTable {
     ///
     /// Entries stay in the kernel, because dropping one breaks `getcwd` below it. The `GETATTR` for
     /// an outdated entry fails with `ESTALE`, and the kernel then looks the path up again.
+    ///
+    /// The kernel keeps the attributes of locked files. An invalidation makes it discard the reply to a
+    /// `GETATTR` in flight, and the holder's read would then end at the previous version's size.
     pub(crate) fn expire_all(&self) {
         let mut index = self.index.lock();
         index.expired_at = Some(Instant::now());
@@ -534,7 +537,13 @@ impl InodeTable {
             .filter_map(|number| self.get(number).ok())
         {
             inode.state.lock().listing_cached_at = None;
-            self.kernel.invalidate_attributes(inode.number);
+            let io = inode.io();
+            if io.lock_lease.is_none() {
+                self.kernel.invalidate_attributes(inode.number);
+            } else {
+                drop(io);
+                self.record_cached(&inode);
+            }
         }
     }
 

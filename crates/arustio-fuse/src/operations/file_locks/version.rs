@@ -39,7 +39,10 @@ pub(super) async fn show_current(
     };
     let is_same = status.id == version.id && status.size == version.size;
     if inodes.refresh(inode, status.clone(), observed) || is_same {
-        publisher.kernel.invalidate_attributes(inode.number);
+        // Another process may hold the lock by now; see `InodeTable::expire_all`.
+        if !is_same {
+            publisher.kernel.invalidate_attributes(inode.number);
+        }
         return Ok(true);
     }
     let has_switched = inodes.switch_version(inode, &entry, status, observed);
