@@ -441,6 +441,13 @@ impl TreeRunner<'_> {
                 sides.push(identity.await?);
             }
         }
+        // A walk starts listing immediately, so this comes first.
+        let mut summary = TreeSummary::default();
+        for mount in &source_mounts {
+            if let Err(error) = self.refresh(mount).await {
+                summary.record_failure(error);
+            }
+        }
         let source = from.walk_with(self.fs, scope, &options.filter);
         let source = reject_detours(source, from, to, mounts, options);
         let (target, root) = match (to.stat(self.fs).await?, to) {
@@ -458,12 +465,6 @@ impl TreeRunner<'_> {
             }
             (None, _) => (empty_walk(), None),
         };
-        let mut summary = TreeSummary::default();
-        for mount in &source_mounts {
-            if let Err(error) = self.refresh(mount).await {
-                summary.record_failure(error);
-            }
-        }
         let modes = DirectoryModes::new(to, false);
         if !options.dry_run {
             modes.visit("", &top, !options.filter.selects_directory(""))?;

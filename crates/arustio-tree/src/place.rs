@@ -65,7 +65,7 @@ impl TreePath {
     ///
     /// A local entry that cannot be read yields an error, and the walk continues. Local symbolic
     /// links are followed unless `keep_links` is set.
-    pub fn walk(
+    pub(crate) fn walk(
         &self,
         fs: &dyn FileSystem,
         keep_links: bool,
