@@ -38,7 +38,7 @@ use crate::locks::{GateTicket, NameLocks, UploadGate};
 use crate::namespace::{Namespace, changed_since_read};
 use crate::retry::{is_transient, should_retry};
 use crate::staging::state::{Phase, Scope, WriteMode};
-use crate::staging::{Staging, Upload};
+use crate::staging::{Record, Staging, Upload};
 use crate::tasks::Tasks;
 use conflict::{Resolution, Rights};
 pub(crate) use unsaved::UnsavedFiles;
@@ -307,7 +307,15 @@ impl Publisher {
                 }
                 return started.map(drop);
             }
-            let is_new = staging.record().base.is_none();
+            let (is_new, mode, is_partial) = {
+                let Record { base, state, .. } = &*staging.record();
+                let has_more = state.publish_size() < state.size() || state.poison().is_some();
+                (
+                    base.is_none(),
+                    state.mode(),
+                    scope != Scope::All && has_more,
+                )
+            };
             let _new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
             let began = Instant::now();
             let result = self
@@ -319,6 +327,7 @@ impl Publisher {
                     // Update the inode first. Lookups go to the namespace once the file is clean.
                     let status = Arc::new(status);
                     self.inodes.published(inode, &entry, Arc::clone(&status));
+                    self.unsaved.published(&entry, &status, mode, is_partial);
                     let delay = inode.settings().append_delay;
                     // An append may be in progress.
                     staging
@@ -326,13 +335,6 @@ impl Publisher {
                         .published(status, began, delay);
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
-                    // A partial publish leaves out the data that has failed.
-                    let has_failed = self.unsaved.get(&entry).is_some();
-                    if has_failed && scope != Scope::All && staging.is_unpublished() {
-                        self.unsaved.insert(inode);
-                    } else {
-                        self.unsaved.remove(&entry);
-                    }
                     if !is_new {
                         self.expire_directory(&entry.parent);
                     }

@@ -293,9 +293,7 @@ impl Files {
             let is_readable = request.is_write_only() || self.contents.preserve(inode).await;
             return is_readable.then_some(()).ok_or(Errno::STALE);
         }
-        if inode.is_placeholder() {
-            return self.open_placeholder(inode, request).await;
-        }
+        self.prepare_unsaved(inode, request).await?;
         let has_backing = inode.io().backing.is_some();
         if has_backing && self.contents.extend_backing(inode).await.is_err() {
             return Err(self.retry_with_new_inode(inode));
@@ -310,14 +308,14 @@ impl Files {
         }
     }
 
-    /// Prepares an `open` of a new file whose publish has failed. It can be written again, but a
-    /// reader must not take it for empty.
-    async fn open_placeholder(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
+    /// Prepares an `open` of a name whose publish has failed. It can be written again, but a reader
+    /// must not take it for empty: programs copy a file that they cannot rename.
+    async fn prepare_unsaved(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
         let unsaved = &self.writes.publisher.unsaved;
         match inode.entry().and_then(|entry| unsaved.get(&entry)) {
-            None => Err(self.retry_with_new_inode(inode)),
+            None if inode.is_placeholder() => Err(self.retry_with_new_inode(inode)),
             // No data is missing, as in a lock file, so the publish can be repeated.
-            Some(file) if file.is_empty => {
+            Some(file) if file.is_empty && inode.is_placeholder() => {
                 let append = Change::Write(0, &[]);
                 self.writes
                     .apply(inode, append, WriteMode::Append.into())
@@ -325,8 +323,12 @@ impl Files {
                 self.inodes.add_written(inode);
                 Ok(())
             }
-            Some(file) if request.write_mode().is_none() => Err(errno::log(file.error("open"))),
-            Some(_) => Ok(()),
+            Some(file)
+                if !file.is_empty && !request.is_write_only() && inode.attributes().size == 0 =>
+            {
+                Err(errno::log(file.error("open")))
+            }
+            _ => Ok(()),
         }
     }
 

@@ -19,9 +19,10 @@ use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode};
 use crate::locks::NameKey;
 use crate::namespace::Namespace;
+use crate::staging::state::WriteMode;
 
 /// A file whose data was not published.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct UnsavedFile {
     entry: Entry,
     directory: FileId,
@@ -32,8 +33,10 @@ pub(crate) struct UnsavedFile {
     pub(crate) permissions: Permissions,
     /// Whether the file was meant to be empty.
     pub(crate) is_empty: bool,
+    /// Whether appending to the stored version would hide that data is missing before the append.
+    needs_rewrite: bool,
     /// The directories whose `fsync` has reported the failure.
-    reported_by: Mutex<HashSet<FileId>>,
+    reported_by: Arc<Mutex<HashSet<FileId>>>,
 }
 
 /// The unsaved files of a mount, by directory entry.
@@ -54,7 +57,8 @@ impl UnsavedFile {
             outdated: Vec::new(),
             permissions: inode.attributes().permissions,
             is_empty: false,
-            reported_by: Mutex::default(),
+            needs_rewrite: false,
+            reported_by: Arc::default(),
         };
         let Some(staging) = inode.staging() else {
             file.outdated
@@ -77,6 +81,9 @@ impl UnsavedFile {
             }
         }
         file.is_empty = state.size() == 0 && state.poison().is_none();
+        file.needs_rewrite = state.mode() != WriteMode::Append
+            && record.conflicting.is_none()
+            && (file.existed || !file.is_empty);
         state.is_unpublished().then_some(file)
     }
 
@@ -110,12 +117,35 @@ impl UnsavedFiles {
 
     /// Records that the local changes of `inode`, if it has any, could not be published.
     pub(crate) fn insert(&self, inode: &Inode) {
-        if let Some(file) = UnsavedFile::of(inode) {
+        if let Some(mut file) = UnsavedFile::of(inode) {
+            file.needs_rewrite |= self.get(&file.entry).is_some_and(|it| it.needs_rewrite);
             self.files.lock().insert(file.entry.key(), Arc::new(file));
         }
     }
 
-    /// Records that this mount has published, replaced or deleted the file at `entry`.
+    /// Records that this mount has published `status` at `entry` in `mode`. `is_partial` is whether
+    /// that has left out earlier writes.
+    pub(crate) fn published(
+        &self,
+        entry: &Entry,
+        status: &FileStatus,
+        mode: WriteMode,
+        is_partial: bool,
+    ) {
+        let mut files = self.files.lock();
+        if let Some(file) = files.remove(&entry.key())
+            && (is_partial || file.needs_rewrite && mode == WriteMode::Append)
+        {
+            let file = UnsavedFile {
+                existed: true,
+                outdated: status.content_id().into_iter().collect(),
+                ..UnsavedFile::clone(&file)
+            };
+            files.insert(entry.key(), Arc::new(file));
+        }
+    }
+
+    /// Records that this mount has replaced or deleted the file at `entry`.
     pub(crate) fn remove(&self, entry: &Entry) {
         self.files.lock().remove(&entry.key());
     }
