@@ -444,8 +444,11 @@ impl Publisher {
                     io.remote_appends += 1;
                 }
                 Resolution::Replacing => {}
-                // A new upload follows the directory.
-                Resolution::Unchanged if was_streamed && error.kind() == ErrorKind::Moved => {}
+                // A new upload follows a moved directory, and the outage may have ended long ago.
+                Resolution::Unchanged
+                    if was_streamed
+                        && (error.kind() == ErrorKind::Moved
+                            || error.store_retries_timed_out()) => {}
                 Resolution::Unchanged if is_conflict || should_retry(&error) => {
                     if retry.backoff().await {
                         continue;

@@ -518,7 +518,13 @@ impl State {
         if self.released {
             self.fail_write(errno);
         }
-        self.end_publish(Phase::Failed);
+        // Under `append.delay`, a `close` does not wait for an upload that the timer retries.
+        let is_retried = in_background && !is_rejection && self.has_acknowledged();
+        self.end_publish(if is_retried {
+            Phase::Dirty
+        } else {
+            Phase::Failed
+        });
     }
 
     fn end_publish(&mut self, phase: Phase) {
