@@ -58,6 +58,8 @@ pub(crate) struct Access {
     /// If set, the number of times that other hosts had appended to the file when the handle was
     /// opened. The modification is a conflict if that count has changed.
     pub(crate) remote_appends: Option<u64>,
+    /// Whether the kernel is writing back the pages of a memory mapping.
+    pub(crate) is_writeback: bool,
 }
 
 impl From<WriteMode> for Access {
@@ -65,6 +67,7 @@ impl From<WriteMode> for Access {
         Self {
             mode,
             remote_appends: None,
+            is_writeback: false,
         }
     }
 }
@@ -140,6 +143,7 @@ impl FileHandle {
         for (counter, applies) in [
             (&mut io.handles, true),
             (&mut io.writers, writes),
+            (&mut io.appenders, self.mode == Some(WriteMode::Append)),
             (&mut io.buffered, !self.direct),
             (&mut io.direct_writers, writes && self.direct),
         ] {
@@ -157,6 +161,7 @@ impl FileHandle {
             _ => Access {
                 mode: WriteMode::Edit,
                 remote_appends: Some(self.remote_appends.load(Ordering::SeqCst)),
+                is_writeback: false,
             },
         }
     }

@@ -8,6 +8,7 @@
 
 mod conflict;
 pub(crate) mod fence;
+mod successor;
 mod unsaved;
 mod upload;
 
@@ -396,8 +397,7 @@ impl Publisher {
         let mut is_first_conflict = true;
         loop {
             let may_be_stored = !staging.record().in_doubt.is_empty();
-            let checked = conflict::check_no_successor(&staging.record(), requested);
-            if let Err(error) = checked {
+            if let Err(error) = successor::check(&self.namespace, staging, requested).await {
                 upload::abort(streamed).await;
                 if may_be_stored
                     && let Resolution::Committed(status) =

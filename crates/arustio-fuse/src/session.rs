@@ -28,7 +28,7 @@ use tokio::runtime::Handle;
 
 use crate::attributes::PermissionView;
 use crate::errno::{self, Result};
-use crate::handles::{FileHandle, HandleTable};
+use crate::handles::{Access, FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT};
 use crate::namespace::IfPruned;
 use crate::operations::directory::DirectoryHandle;
@@ -543,7 +543,10 @@ impl Filesystem for Session {
         let mode = if flags.contains(OFlags::APPEND) && !is_writeback {
             WriteMode::Append.into()
         } else {
-            handle.positional_mode()
+            Access {
+                is_writeback,
+                ..handle.positional_mode()
+            }
         };
         if let Some(owner) = owner.filter(|_| !is_writeback) {
             handle.record_write(owner.0);

@@ -102,7 +102,10 @@ pub(crate) struct Record {
     pub(crate) last_read: Option<LastRead>,
     /// When the file was created or last opened with `O_TRUNC`.
     pub(crate) truncated_at: Timestamp,
-    /// Whether the base version is one that another writer has stored since `truncated_at`.
+    /// When the application last changed the file. The writeback of a mapping does not count, because
+    /// killing its process causes one.
+    pub(crate) last_write: Timestamp,
+    /// Whether the base version is another writer's, and was found after `truncated_at`.
     pub(crate) has_successor: bool,
     /// The version that the last conflict has found at the file's name, until the next commit.
     pub(crate) conflicting: Option<ContentId>,
@@ -174,6 +177,7 @@ impl Record {
             last_read: None,
             conflicting: None,
             truncated_at: now,
+            last_write: now,
             has_successor: false,
             pending: AttributeChange::default(),
             in_doubt: Vec::new(),

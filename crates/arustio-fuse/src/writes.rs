@@ -143,6 +143,7 @@ impl Writes {
         let Access {
             mode,
             remote_appends,
+            is_writeback,
         } = access;
         if remote_appends.is_some_and(|opened| opened != inode.io().remote_appends) {
             staging.record().is_outdated = true;
@@ -153,7 +154,11 @@ impl Writes {
         inode
             .check_link_copy()
             .map_err(|errno| Rejected::Blocked(Blocked::Failed(errno)))?;
-        let offset = staging.apply(change, mode, self.clock.now())?;
+        let now = self.clock.now();
+        let offset = staging.apply(change, mode, now)?;
+        if !is_writeback {
+            staging.record().last_write = now;
+        }
         inode.io().has_pending_truncation = false;
         self.publisher.start_streaming(inode, staging);
         if let (Change::Write(expected, _), WriteMode::Append) = (change, mode) {
@@ -513,7 +518,17 @@ impl Writes {
                 return;
             }
             if is_dirty {
-                let _logged = self.publisher.publish(inode, Scope::All).await;
+                let is_truncation = staging.record().state.is_bare_truncation();
+                let published = self.publisher.publish(inode, Scope::All).await;
+                // The other host's write counts as the later one, so nothing is lost.
+                if is_truncation
+                    && published == Err(Errno::STALE)
+                    && let Some(entry) = inode.entry()
+                {
+                    staging.record().state.orphan();
+                    self.inodes.detach(inode);
+                    self.publisher.unsaved.remove(&entry);
+                }
             }
             if staging.is_unpublished() {
                 staging.record().timer.cancel();

@@ -1,9 +1,11 @@
 //! Implements [`FuseSupport`] for [`Client`].
 
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
-use arustio_types::meta::{Consistency, Query, QueryResponse};
-use arustio_types::{FsPath, MountId};
+use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
+use arustio_types::{FsPath, MountId, Timestamp};
+use arustio_ufs::UfsListOptions;
 use async_trait::async_trait;
+use futures::TryStreamExt as _;
 
 use super::Client;
 use crate::error::Result;
@@ -55,6 +57,26 @@ impl FuseSupport for Client {
     async fn test_lock(&self, key: LockKey) -> Result<LockState> {
         self.call(|it| async move { it.sessions.test_lock(key).await })
             .await
+    }
+
+    async fn store_time(&self, file: &FileStatus) -> Result<Option<Timestamp>> {
+        let Some(mount) = file.mount else {
+            return Ok(None);
+        };
+        let path = file.path.clone();
+        let list = self.call(|it| async move {
+            let mounts = &it.namespace.mounts;
+            let mounted = mounts.mounted_for_write(mount).await?;
+            let prefix = format!("{}/", mounted.file_key(&path)?);
+            let options = UfsListOptions {
+                limit: Some(1),
+                ..UfsListOptions::all(&prefix)
+            };
+            let page = mounted.ufs.list(options).try_next().await;
+            let page = page.map_err(|error| mounts.ufs_failed(&mounted, &path, error))?;
+            Ok(page.and_then(|page| page.store_time))
+        });
+        list.await
     }
 
     async fn locks(&self) -> Result<Vec<HeldLock>> {

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
-use arustio_types::{FileId, FsPath, MountId};
+use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use async_trait::async_trait;
 
 use crate::error::Result;
@@ -70,6 +71,13 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns `PermissionDenied` or `NotFound` without a write grant on the file's mount.
     async fn test_lock(&self, key: LockKey) -> Result<LockState>;
+
+    /// Returns the current time on the clock of the store that has `file`, if the store reports it.
+    /// Costs one `LIST`.
+    ///
+    /// # Errors
+    /// Fails without a write grant on the file's mount, or if the store cannot be listed.
+    async fn store_time(&self, file: &FileStatus) -> Result<Option<Timestamp>>;
 
     /// Returns the locks of all clients.
     ///

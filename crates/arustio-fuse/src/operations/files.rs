@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_client::FsError;
+use arustio_types::Timestamp;
 use arustio_types::meta::FileStatus;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -594,7 +595,16 @@ impl Files {
         // A shell closes a duplicate before its command starts. If this is the last `close` after
         // all, `RELEASE` publishes the truncation.
         let is_hidden = thread == 0 || self.kernel.device().is_none();
-        if is_hidden && self.would_empty_stored_file(inode).await {
+        // An open log would postpone that for as long as its job runs.
+        let truncates_log = mode != WriteMode::Append && inode.io().appenders > 0;
+        if is_hidden && !truncates_log && self.would_empty_stored_file(inode).await {
+            if let Some(staging) = inode.staging() {
+                // Another host's write may follow this `close`, and must not be replaced.
+                let mut record = staging.record_between_writes();
+                if record.state.is_bare_truncation() {
+                    record.last_write = Timestamp::default();
+                }
+            }
             self.writes
                 .has_deferred_closes
                 .store(true, Ordering::SeqCst);

@@ -1,10 +1,8 @@
 //! Decides what a publish does when its base version is no longer the current one (M4 and M12).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_client::{ErrorKind, FsError};
-use arustio_types::Timestamp;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
 
@@ -12,10 +10,6 @@ use crate::attributes::{GROUP_AND_OTHER_BITS, Kind, overlay, permissions_of};
 use crate::contents::is_gone;
 use crate::staging::state::WriteMode;
 use crate::staging::{Record, Staging};
-
-/// The longest time between a file's last write and its `close` for which it still replaces a version
-/// that another writer has stored since it was opened.
-const MAX_IDLE_TO_REPLACE: Duration = Duration::from_secs(2);
 
 /// What to do after an attempt to upload and commit a file has failed, based on the file's current
 /// version in the namespace.
@@ -103,10 +97,7 @@ pub(super) fn resolve(
             record
                 .state
                 .base_replaced(newest.as_ref().map_or(0, |n| n.size));
-            // An external version can be older than the `open`, which may have used cached metadata.
-            record.has_successor = newest.as_ref().is_some_and(|newest| {
-                !newest.is_written_directly() || newest.modified >= record.truncated_at
-            });
+            record.has_successor = newest.is_some();
             record.base = newest;
             Ok(Resolution::Replacing)
         }
@@ -120,21 +111,6 @@ pub(super) fn is_conflict(error: &FsError) -> bool {
     is_gone(error)
         || !error.is_busy()
             && matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
-}
-
-/// Fails if a publish that was requested at `requested` would replace a version that another writer
-/// has stored since the file was opened, although this writer has been idle. It is then probably a
-/// hung job that is being killed, and that version is its successor's.
-pub(super) fn check_no_successor(record: &Record, requested: Timestamp) -> Result<(), FsError> {
-    if record.has_successor && requested.since(record.modified) > MAX_IDLE_TO_REPLACE {
-        let message = format!(
-            "another client has written the file since it was opened, and its version is kept \
-             because the last write on this mount was more than {MAX_IDLE_TO_REPLACE:?} ago; to \
-             replace that version, write the file again"
-        );
-        return Err(FsError::new(ErrorKind::Conflict, message));
-    }
-    Ok(())
 }
 
 pub(super) fn changed_elsewhere() -> FsError {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::s3::{FaultAction, FaultRule, ListingDate, S3Operation};
 use rustix::fs::{FlockOperation, OFlags, flock};
 use rustix::io::Errno;
 
@@ -46,7 +46,10 @@ fn a_file_whose_publish_failed_cannot_be_renamed_linked_or_synced() {
         mount.shell("mkdir -p a/b c/d sibling; touch a/b/created");
         for (top, name) in [("a", "a/b/created"), ("c", "c/d/new")] {
             fail_to_write(&cluster, &mount, name, "new");
-            for _ in 0..2 {
+            // Python's `shutil.move` copies a file that it cannot rename.
+            assert_errno(fs::copy(mount.path(name), mount.path("result")), Errno::IO);
+            for footer in ["", "footer"] {
+                append(mount.path(name), footer).unwrap();
                 let file = open_log(mount.path(name)).unwrap();
                 assert_errno(file.sync_all(), Errno::IO);
                 close(file).unwrap();
@@ -153,7 +156,7 @@ fn a_new_file_whose_publish_failed_is_listed_and_unreadable() {
         );
         close(writer).unwrap();
         assert_eq!(cluster.get("part"), None);
-        append(mount.path("part"), "again").unwrap();
+        write(mount.path("part"), "again").unwrap();
         assert_eq!(cluster.text("part"), "again");
 
         // An empty file has lost nothing, so the next user creates it.
@@ -202,6 +205,7 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        cluster.s3.faults().set_listing_date(ListingDate::Current);
         for name in ["existing", "unsynced", "external"] {
             cluster.put(name, "old");
         }
