@@ -5,6 +5,7 @@
 //! value trees would otherwise overflow the stack of a test thread.
 
 mod locks;
+mod merges;
 mod pending_ops;
 mod pins;
 mod queries;
@@ -25,9 +26,6 @@ use arustio_types::meta::command::{
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
-use arustio_types::meta::merge::{
-    KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind, MergeReport,
-};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
@@ -41,6 +39,7 @@ use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
 
+use merges::{merge, merge_report};
 pub use queries::{consistency, page, query, query_response, sync_lock_result, sync_request};
 
 const TEXT: &str = "[a-zA-Z0-9 äß☃.:-]{0,12}";
@@ -499,64 +498,6 @@ fn headers() -> impl Strategy<Value = Option<Arc<ObjectHeaders>>> {
         Arc::new(headers.sanitized())
     });
     of(headers).boxed()
-}
-
-fn merge() -> impl Strategy<Value = Merge> {
-    let object = (any::<u64>(), version(), timestamp());
-    let file = (object, of(write_id()), target(), any::<bool>(), headers()).prop_map(
-        |(object, write_id, target, listed, headers)| {
-            let (size, version, modified) = object;
-            MergeKind::File {
-                size,
-                version,
-                modified,
-                write_id,
-                target,
-                listed,
-                headers,
-            }
-        },
-    );
-    let directory = of(version()).prop_map(|marker| MergeKind::Directory { marker });
-    let entry =
-        (NAME, prop_oneof![file, directory]).prop_map(|(name, kind)| MergeEntry { name, kind });
-    (
-        (path(), inode(), mount_id(), index()),
-        (TEXT, of(TEXT), vec(entry, 0..4)),
-        any::<bool>(),
-    )
-        .prop_map(|(first, second, restamp)| Merge {
-            restamp,
-            ticket: restamp.then_some(u64::MAX),
-            leaves: vec![LeafDirectory {
-                name: second.0.clone(),
-                files: second.2.clone(),
-            }],
-            dir: first.0,
-            dir_inode: first.1,
-            mount: first.2,
-            seen: first.3,
-            range: KeyRange {
-                from: second.0,
-                to: second.1,
-            },
-            entries: second.2,
-        })
-}
-
-fn merge_report() -> impl Strategy<Value = MergeReport> {
-    let names = (vec(NAME, 0..3), vec(NAME, 0..3), of(NAME));
-    (any::<[u32; 3]>(), names, any::<bool>()).prop_map(|(counts, names, moved_on)| MergeReport {
-        added: counts[0].into(),
-        changed: counts[1].into(),
-        removed: counts[2].into(),
-        skipped: names.0,
-        full: names.1,
-        reached: names.2,
-        stale: !moved_on,
-        loaded_leaves: counts.to_vec(),
-        moved_on,
-    })
 }
 
 fn error_kind() -> impl Strategy<Value = ErrorKind> {
