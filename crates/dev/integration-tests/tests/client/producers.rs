@@ -13,6 +13,7 @@ use arustio_meta::MetadataStore as _;
 use arustio_testkit::s3::{ListingDate, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, SECRET, TestCluster, eventually, p};
 use arustio_tree::copy::CopyOptions;
+use arustio_tree::mirror::MirrorOptions;
 use arustio_tree::pattern::expand;
 use arustio_tree::place::TreePath;
 use arustio_tree::plan::TreeTarget;
@@ -255,6 +256,15 @@ async fn a_recursive_copy_includes_what_the_cached_listings_of_its_mounts_lack()
         .unwrap();
     assert_eq!(fs.names("/data/archive/day=1").await.len(), 5);
     assert_eq!(fs.names("/data/archive/nested").await.len(), 3);
+
+    put_parts(&cluster, "other", 3..4);
+    let source = TreePath::Namespace(p("/data/in"));
+    let options = MirrorOptions::default();
+    runner
+        .mirror(&source, &target.place, &options)
+        .await
+        .unwrap();
+    assert_eq!(fs.names("/data/archive/nested").await.len(), 4);
 }
 
 #[tokio::test]

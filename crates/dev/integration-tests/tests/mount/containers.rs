@@ -11,7 +11,9 @@ use std::time::Duration;
 use arustio_testkit::s3::{FaultAction, FaultRule, RuleId, S3Operation};
 use arustio_testkit::size::test_size;
 
-use crate::fixture::{Cluster, Mount, MountOptions, PID_NAMESPACE, eventually, read};
+use crate::fixture::{
+    Cluster, Mount, MountOptions, PID_NAMESPACE, append, eventually, open_log, read, write,
+};
 use crate::isolation::isolated_as_root;
 use crate::syscalls::close;
 
@@ -135,5 +137,32 @@ fn pollers_neither_upload_the_lock_file_nor_starve_its_holder() {
         // Each poller may try to create the file.
         let uploads = cluster.s3.faults().hits(uploads);
         assert!(uploads <= 4, "{uploads} uploads of the lock file");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_truncation_never_erases_another_hosts_later_write() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("file", "old");
+        cluster.put("log", "old");
+        let here = mount_in_container(&cluster, "here");
+        let other = cluster.mount("other");
+        // The second writer holds back the release, and with it the truncation.
+        let writer = File::options().write(true).open(here.path("file")).unwrap();
+        write(here.path("file"), "").unwrap();
+        write(other.path("file"), "new").unwrap();
+        close(writer).unwrap();
+        here.assert_logged("its version is kept");
+        eventually(|| File::open(here.path("file"))?.sync_all());
+        assert_eq!(cluster.text("file"), "new");
+
+        let mut log = open_log(here.path("log")).unwrap();
+        write(here.path("log"), "").unwrap();
+        append(other.path("log"), "other ").unwrap();
+        log.write_all(b"here").unwrap();
+        close(log).unwrap();
+        assert_eq!(cluster.text("log"), "other here");
     });
 }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::thread;
@@ -15,7 +16,7 @@ use crate::fixture::{
     Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
 };
 use crate::isolation::isolated;
-use crate::syscalls::close;
+use crate::syscalls::{close, with_mapping};
 
 /// Longer than a writer may be idle if it is to replace a newer version.
 const IDLE: Duration = Duration::from_millis(2_100);
@@ -221,7 +222,13 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
         let replaced = ["streamed", "new", "existing", "external"].map(start);
         let [(_, mut active), (_, unsynced), (_, alone)] =
             ["active", "unsynced", "alone"].map(start);
-        for name in ["streamed", "new", "existing", "active"] {
+        let mapped = open(
+            here.path("mapped"),
+            OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC,
+        )
+        .unwrap();
+        mapped.set_len(1).unwrap();
+        for name in ["streamed", "new", "existing", "active", "mapped"] {
             write(other.path(name), "successor").unwrap();
         }
         // This upload starts from the successor's version, so its commit meets no conflict.
@@ -237,6 +244,10 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
             assert_errno(close(file), Errno::STALE);
             assert_eq!(cluster.text(name), "successor", "{name}");
         }
+        assert_errno(
+            with_mapping(mapped.as_fd(), true, |bytes| bytes.fill(1)),
+            Errno::STALE,
+        );
         here.assert_staged(b"existing");
         active.write_all(b" again").unwrap();
         for (file, name, text) in [
@@ -247,5 +258,24 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
             close(file).unwrap();
             assert_eq!(cluster.text(name), text);
         }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_close_after_an_outage_uploads_the_failed_parts_again() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount_with_option("timeout=3s");
+        let mut file = eventually(|| File::create(mount.path("large")));
+        let faults = cluster.s3.faults();
+        let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::UploadPart));
+        file.write_all(&vec![1; 16 * MIB]).unwrap();
+        eventually(|| (faults.hits(rule) > 0).then_some(()).ok_or("no upload"));
+        // The part's retries end in the background, which nothing reports.
+        thread::sleep(Duration::from_secs(5));
+        faults.clear();
+        close(file).unwrap();
+        assert_eq!(cluster.get("large").unwrap().len(), 16 * MIB);
     });
 }

@@ -433,3 +433,25 @@ fn m13_every_close_that_succeeds_before_sigterm_ends_the_mount_is_published() {
         assert!(cluster.text("log").len() >= closed);
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lock_on_one_file_does_not_invalidate_the_size_of_another_locked_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("printf 1 | tee first second unlocked");
+        let [first, second, unlocked] =
+            ["first", "second", "unlocked"].map(|it| File::open(here.path(it)).unwrap());
+        flock(&first, FlockOperation::LockExclusive).unwrap();
+        let sizes = || [&first, &unlocked].map(|file| file.metadata().unwrap().len());
+        assert_eq!(sizes(), [1, 1]);
+        // These appends reveal whose size the kernel requests again. An invalidation during the
+        // holder's own request would cut its read short.
+        other.shell("printf 2 | tee -a first unlocked");
+        flock(&second, FlockOperation::LockExclusive).unwrap();
+        assert_eq!(sizes(), [1, 2]);
+    });
+}
