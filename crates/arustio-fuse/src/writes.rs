@@ -444,6 +444,9 @@ impl Writes {
             }
         }
         let published = self.publisher.publish(inode, Scope::All).await;
+        if mode == WriteMode::Append && matches!(published, Err(Errno::IO | Errno::BUSY)) {
+            self.retry_appends(inode);
+        }
         // `RELEASE` is asynchronous. An `open` right after this `close` must not find the failed data.
         // Delayed appends that are still being retried stay visible, and later appends must follow them.
         let is_retried = |staging: Arc<Staging>| {
@@ -456,6 +459,20 @@ impl Writes {
             self.inodes.detach(inode);
         }
         published
+    }
+
+    /// Leaves appends whose `close` has failed in an outage to the timer. Otherwise the next append
+    /// would succeed, and leave a gap in the file.
+    fn retry_appends(self: &Arc<Self>, inode: &Arc<Inode>) {
+        // Only a transient error leaves the timer scheduled.
+        let is_retried = |it: &Arc<Staging>| {
+            let record = it.record();
+            record.deadline().is_some() && record.state.mode() == WriteMode::Append
+        };
+        if let Some(staging) = inode.staging().filter(is_retried) {
+            staging.record().state.touch();
+            self.delay(inode, Duration::ZERO);
+        }
     }
 
     fn delay(self: &Arc<Self>, inode: &Arc<Inode>, delay: Duration) -> bool {
@@ -505,19 +522,15 @@ impl Writes {
             has_writers
         };
         if let Some(staging) = inode.staging().filter(|_| !has_writers) {
-            let (is_delayed, is_dirty) = {
+            let is_delayed = || {
                 let record = staging.record();
-                let is_dirty = matches!(record.state.phase(), Phase::Dirty | Phase::Uploading);
-                (
-                    record.timer.is_delayed() && record.deadline().is_some(),
-                    is_dirty,
-                )
+                record.timer.is_delayed() && record.deadline().is_some()
             };
-            if is_delayed {
-                // The timer calls this function again.
-                return;
-            }
-            if is_dirty {
+            let is_dirty = matches!(
+                staging.record().state.phase(),
+                Phase::Dirty | Phase::Uploading
+            );
+            if is_dirty && !is_delayed() {
                 let is_truncation = staging.record().state.is_bare_truncation();
                 let published = self.publisher.publish(inode, Scope::All).await;
                 // The other host's write counts as the later one, so nothing is lost.
@@ -529,6 +542,10 @@ impl Writes {
                     self.inodes.detach(inode);
                     self.publisher.unsaved.remove(&entry);
                 }
+            }
+            if is_delayed() {
+                // The timer calls this function again.
+                return;
             }
             if staging.is_unpublished() {
                 staging.record().timer.cancel();

@@ -325,7 +325,9 @@ impl Files {
                 Ok(())
             }
             Some(file)
-                if !file.is_empty && !request.is_write_only() && inode.attributes().size == 0 =>
+                if !file.is_empty
+                    && request.write_mode().is_none()
+                    && inode.attributes().size == 0 =>
             {
                 Err(errno::log(file.error("open")))
             }

@@ -219,6 +219,28 @@ fn a_log_outlasts_an_outage_after_which_another_host_appends_first() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn an_append_whose_close_fails_in_an_outage_leaves_no_gap() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("log", "0");
+        let mount = cluster.mount_with_option("timeout=2s");
+        let mut log = eventually(|| open_log(mount.path("log")));
+        cluster
+            .s3
+            .faults()
+            .add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
+        log.write_all(b"1").unwrap();
+        assert_errno(close(log), Errno::IO);
+        cluster.s3.faults().clear();
+        eventually(|| open_log(mount.path("log")))
+            .write_all(b"2")
+            .unwrap();
+        cluster.wait_for_text("log", "012");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m7_rejected_background_publish_fails_the_next_write() {
     isolated(|| {
         let cluster = Cluster::start();
