@@ -485,6 +485,14 @@ impl Publisher {
         {
             return Err(changed_since_read());
         }
+        // The appends of a job that has failed and exited must not end up in its successor's file.
+        let is_other_file = newest
+            .as_ref()
+            .map_or(inode.version().is_some(), |it| it.id != inode.id());
+        let has_writers = inode.io().writers > 0;
+        if is_other_file && !has_writers && staging.record().has_failed_close {
+            return Err(conflict::changed_elsewhere());
+        }
         if let Some(newest) = &newest {
             self.rule_out_attempts(staging, newest).await?;
         }

@@ -98,6 +98,8 @@ pub(crate) struct Record {
     pub(crate) is_outdated: bool,
     /// Whether a writer has closed the file and left the publish to another open handle.
     pub(crate) has_deferred_close: bool,
+    /// Whether the timer is retrying appends whose `close` has failed.
+    pub(crate) has_failed_close: bool,
     /// This mount's last read of the file before it was truncated, until the next commit (M19).
     pub(crate) last_read: Option<LastRead>,
     /// When the file was created or last opened with `O_TRUNC`.
@@ -174,6 +176,7 @@ impl Record {
             is_exclusive: false,
             is_outdated: false,
             has_deferred_close: false,
+            has_failed_close: false,
             last_read: None,
             conflicting: None,
             truncated_at: now,
@@ -245,6 +248,7 @@ impl Record {
         self.pending = AttributeChange::default();
         self.in_doubt.clear();
         self.last_read = None;
+        self.has_failed_close = false;
         self.conflicting = None;
         self.has_successor = false;
         self.logged = None;

@@ -470,7 +470,11 @@ impl Writes {
             record.deadline().is_some() && record.state.mode() == WriteMode::Append
         };
         if let Some(staging) = inode.staging().filter(is_retried) {
-            staging.record().state.touch();
+            let is_delayed_by_setting = !inode.settings().append_delay.is_zero();
+            let mut record = staging.record();
+            record.has_failed_close = !is_delayed_by_setting;
+            record.state.touch();
+            drop(record);
             self.delay(inode, Duration::ZERO);
         }
     }

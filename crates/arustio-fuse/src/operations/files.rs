@@ -327,7 +327,7 @@ impl Files {
             Some(file)
                 if !file.is_empty
                     && request.write_mode().is_none()
-                    && inode.attributes().size == 0 =>
+                    && (file.has_gap || inode.attributes().size == 0) =>
             {
                 Err(errno::log(file.error("open")))
             }

@@ -35,6 +35,8 @@ pub(crate) struct UnsavedFile {
     pub(crate) is_empty: bool,
     /// Whether appending to the stored version would hide that data is missing before the append.
     needs_rewrite: bool,
+    /// Whether such an append has been stored.
+    pub(crate) has_gap: bool,
     /// The directories whose `fsync` has reported the failure.
     reported_by: Arc<Mutex<HashSet<FileId>>>,
 }
@@ -58,6 +60,7 @@ impl UnsavedFile {
             permissions: inode.attributes().permissions,
             is_empty: false,
             needs_rewrite: false,
+            has_gap: false,
             reported_by: Arc::default(),
         };
         let Some(staging) = inode.staging() else {
@@ -138,6 +141,7 @@ impl UnsavedFiles {
         {
             let file = UnsavedFile {
                 existed: true,
+                has_gap: file.needs_rewrite,
                 outdated: status.content_id().into_iter().collect(),
                 ..UnsavedFile::clone(&file)
             };

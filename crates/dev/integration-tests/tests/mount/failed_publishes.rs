@@ -47,10 +47,10 @@ fn a_file_whose_publish_failed_cannot_be_renamed_linked_or_synced() {
         mount.shell("mkdir -p a/b c/d sibling; touch a/b/created");
         for (top, name) in [("a", "a/b/created"), ("c", "c/d/new")] {
             fail_to_write(&cluster, &mount, name, "new");
-            // Python's `shutil.move` copies a file that it cannot rename.
-            assert_errno(fs::copy(mount.path(name), mount.path("result")), Errno::IO);
             for footer in ["", "footer"] {
                 append(mount.path(name), footer).unwrap();
+                // Python's `shutil.move` copies a file that it cannot rename.
+                assert_errno(fs::copy(mount.path(name), mount.path("result")), Errno::IO);
                 let file = open_log(mount.path(name)).unwrap();
                 assert_errno(file.sync_all(), Errno::IO);
                 close(file).unwrap();

@@ -241,6 +241,36 @@ fn an_append_whose_close_fails_in_an_outage_leaves_no_gap() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn an_append_whose_close_has_failed_does_not_join_a_successors_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("log", "0");
+        let mount = cluster.mount_with_option("timeout=2s");
+        let mut log = eventually(|| open_log(mount.path("log")));
+        cluster
+            .s3
+            .faults()
+            .add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
+        log.write_all(b"1").unwrap();
+        assert_errno(close(log), Errno::IO);
+        cluster.put("log", "successor");
+        // The asynchronous release precedes the end of a second attempt.
+        eventually(|| {
+            mount
+                .log()
+                .matches("cannot publish")
+                .nth(1)
+                .map(drop)
+                .ok_or("not retried")
+        });
+        cluster.s3.faults().clear();
+        mount.assert_logged("another client has created, changed");
+        assert_eq!(cluster.text("log"), "successor");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn m7_rejected_background_publish_fails_the_next_write() {
     isolated(|| {
         let cluster = Cluster::start();
