@@ -499,7 +499,17 @@ impl Publisher {
         let access = newest.as_ref().map_or(Rights::Owner, |newest| {
             self.rights_to(inode, staging, newest)
         });
-        conflict::resolve(staging, newest.map(Arc::new), access)
+        let is_tentative = staging.record().state.is_tentative_truncation();
+        let is_merged = match newest
+            .as_ref()
+            .filter(|_| !has_writers && !is_tentative && access != Rights::None)
+        {
+            Some(newest) => successor::keep_later_appends(&self.namespace, staging, newest).await?,
+            None => false,
+        };
+        let resolution = conflict::resolve(staging, newest.map(Arc::new), access)?;
+        staging.record().has_successor &= !is_merged;
+        Ok(resolution)
     }
 
     /// Drops the appends in doubt that `newest` proves not to have been stored. If the file has only

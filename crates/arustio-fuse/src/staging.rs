@@ -105,7 +105,7 @@ pub(crate) struct Record {
     /// When the file was created or last opened with `O_TRUNC`.
     pub(crate) truncated_at: Timestamp,
     /// When the application last changed the file. The writeback of a mapping does not count, because
-    /// killing its process causes one.
+    /// killing its process causes one. It is the epoch after `close` has deferred a truncation.
     pub(crate) last_write: Timestamp,
     /// Whether the base version is another writer's, and was found after `truncated_at`.
     pub(crate) has_successor: bool,

@@ -315,6 +315,7 @@ impl Files {
         let unsaved = &self.writes.publisher.unsaved;
         match inode.entry().and_then(|entry| unsaved.get(&entry)) {
             None if inode.is_placeholder() => Err(self.retry_with_new_inode(inode)),
+            _ if inode.is_unpublished() => Ok(()),
             // No data is missing, as in a lock file, so the publish can be repeated.
             Some(file) if file.is_empty && inode.is_placeholder() => {
                 let append = Change::Write(0, &[]);

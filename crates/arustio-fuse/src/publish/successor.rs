@@ -6,11 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{ErrorKind, FsError};
+use arustio_client::{ErrorKind, FsError, OpenOptions};
 use arustio_types::Timestamp;
+use arustio_types::meta::FileStatus;
+use futures::TryStreamExt as _;
 
+use crate::errno::disk_full;
 use crate::namespace::Namespace;
-use crate::staging::Staging;
+use crate::staging::state::WriteMode;
+use crate::staging::{Change, Staging};
 
 /// The longest time between a file's last write and its `close` for which it still replaces a version
 /// that another writer has stored since it was opened.
@@ -49,6 +53,35 @@ pub(super) async fn check(
          version, write the file again"
     );
     Err(FsError::new(ErrorKind::Conflict, message))
+}
+
+/// Orders a truncation whose `close` has returned before the appends that other hosts have made since
+/// (M26), by copying them from `newest` into `staging`. Returns `false` in any other situation. The file
+/// must have no writers.
+pub(super) async fn keep_later_appends(
+    namespace: &Namespace,
+    staging: &Staging,
+    newest: &FileStatus,
+) -> Result<bool, FsError> {
+    let start = {
+        let record = staging.record();
+        let is_deferred =
+            record.last_write == Timestamp::default() && record.state.mode() == WriteMode::Replace;
+        match &record.base {
+            Some(base) if is_deferred && !record.has_successor && base.id == newest.id => base.size,
+            _ => return Ok(false),
+        }
+    };
+    let options = OpenOptions::new().version(Arc::new(newest.clone()));
+    let reader = namespace.fs.open_with(&newest.path, options).await?;
+    let mut appends = reader.stream(start.min(newest.size)..newest.size);
+    while let Some(bytes) = appends.try_next().await? {
+        let applied = staging.apply(Change::Write(0, &bytes), WriteMode::Append, newest.modified);
+        applied.map_err(|_| disk_full())?;
+    }
+    let state = &mut staging.record().state;
+    state.extend_publish(state.size());
+    Ok(true)
 }
 
 /// Returns whether the store's time `modified` is before the local time `opened`. `store_now` and `now`

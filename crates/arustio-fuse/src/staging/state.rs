@@ -441,8 +441,7 @@ impl State {
         can_delay
     }
 
-    /// Makes the current publish cover the first `size` bytes of the file. Used when an earlier
-    /// attempt turns out to have stored that many bytes.
+    /// Makes the current publish cover the first `size` bytes of the file.
     pub(crate) fn extend_publish(&mut self, size: u64) {
         self.publish_size = size;
     }

@@ -158,6 +158,12 @@ fn a_truncation_never_erases_another_hosts_later_write() {
         eventually(|| File::open(here.path("file"))?.sync_all());
         assert_eq!(cluster.text("file"), "new");
 
+        let writer = File::options().write(true).open(here.path("file")).unwrap();
+        write(here.path("file"), "").unwrap();
+        append(other.path("file"), "appended").unwrap();
+        close(writer).unwrap();
+        cluster.wait_for_text("file", "appended");
+
         let mut log = open_log(here.path("log")).unwrap();
         write(here.path("log"), "").unwrap();
         append(other.path("log"), "other ").unwrap();
