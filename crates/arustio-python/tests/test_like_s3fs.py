@@ -227,9 +227,9 @@ def test_coroutines_run_concurrently_and_do_not_block_the_loop(default_server, r
     async def program():
         fs = fsspec.filesystem("arustio", asynchronous=True)
         session = await fs.set_session()
-        async with await fs.open_async(f"{root}/d/a", "wb") as file:
+        async with await fs.open_async(f"{root}/d/a", "xb") as file:
             await file.write(b"first")
-            # This waits until the open file is closed.
+            # The open file has reserved its name, so this waits until it is closed.
             second = asyncio.create_task(fs._pipe_file(f"{root}/d/a", b"second"))
             assert not await fs._exists(f"{root}/d/a")
         await second
