@@ -193,7 +193,8 @@ def test_get_of_uncached_files_takes_one_request_each(fs, s3, tmp_path):
     fs.find(s3.bucket)
     s3.reset()
     fs.get(f"{s3.bucket}/d", tmp_path, recursive=True)
-    assert (s3.requests(), len(os.listdir(tmp_path / "d"))) == (20, 20)
+    # Three more requests check the directory and read its current listing.
+    assert (s3.requests(), len(os.listdir(tmp_path / "d"))) == (20 + 3, 20)
 
 
 @pytest.mark.filterwarnings("ignore::arustio.UnclosedFileWarning")
