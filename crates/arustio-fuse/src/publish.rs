@@ -254,19 +254,13 @@ impl Publisher {
         trigger: Trigger,
     ) -> Result<()> {
         let has_work = |staging: Arc<Staging>| match scope {
-            Scope::All | Scope::Creation => staging.is_unpublished(),
+            Scope::All => staging.is_unpublished(),
             Scope::Acknowledged => staging.record().state.has_acknowledged(),
         };
         let mut result = Ok(());
         if inode.staging().is_some_and(has_work) {
             let _name = inode.lock_exclusive(&self.locks).await;
-            let is_new = inode.staging().is_some_and(|it| it.record().base.is_none());
-            if is_new && trigger == Trigger::Timer {
-                result = self.run(inode, Scope::Creation, trigger).await;
-            }
-            if result.is_ok() {
-                result = self.run(inode, scope, trigger).await;
-            }
+            result = self.run(inode, scope, trigger).await;
         }
         self.invalidate_stale_pages(inode).await;
         result
@@ -318,6 +312,7 @@ impl Publisher {
                 )
             };
             let _new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
+            staging.record().is_log |= trigger == Trigger::Timer;
             let began = Instant::now();
             let result = self
                 .commit(inode, &entry, &staging, slot.take(), requested)
@@ -529,7 +524,7 @@ impl Publisher {
             let is_same_file = record
                 .base
                 .as_ref()
-                .is_some_and(|base| base.id == newest.id);
+                .map_or(record.is_log, |base| base.id == newest.id);
             match record.in_doubt.iter().map(|attempt| attempt.size).min() {
                 Some(end) if is_same_file && newest.size > start => (start, end),
                 _ => return Ok(()),

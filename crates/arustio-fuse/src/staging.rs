@@ -98,6 +98,8 @@ pub(crate) struct Record {
     pub(crate) is_outdated: bool,
     /// Whether a writer has closed the file and left the publish to another open handle.
     pub(crate) has_deferred_close: bool,
+    /// Whether the timer has tried to publish the file.
+    pub(crate) is_log: bool,
     /// Whether the timer is retrying appends whose `close` has failed.
     pub(crate) has_failed_close: bool,
     /// This mount's last read of the file before it was truncated, until the next commit (M19).
@@ -177,6 +179,7 @@ impl Record {
             is_outdated: false,
             has_deferred_close: false,
             has_failed_close: false,
+            is_log: false,
             last_read: None,
             conflicting: None,
             truncated_at: now,

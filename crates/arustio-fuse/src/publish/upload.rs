@@ -316,13 +316,15 @@ impl Publisher {
         let upload = self.namespace.at_new(entry, create).await?;
         // A name has one intent at a time, so the earlier attempts are resolved. If the base version is
         // still current, none of them has committed. A free name proves less: a file that one of them
-        // created may have been renamed since.
+        // created may have been renamed since. A log accepts that risk of repeating its first lines,
+        // because it could otherwise never be published again.
         let may_duplicate = {
             let mut record = staging.record();
-            let is_new_log = record.base.is_none() && record.state.mode() == WriteMode::Append;
+            let is_unproven =
+                record.base.is_none() && record.state.mode() == WriteMode::Append && !record.is_log;
             record
                 .in_doubt
-                .retain(|attempt| is_new_log && attempt.size > 0);
+                .retain(|attempt| is_unproven && attempt.size > 0);
             !record.in_doubt.is_empty()
         };
         if may_duplicate {

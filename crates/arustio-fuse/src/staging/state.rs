@@ -77,9 +77,6 @@ pub(crate) enum Scope {
     /// Upload only the appends whose `close` has already returned, because `append.delay` deferred
     /// them.
     Acknowledged,
-    /// Create a new log as an empty file. If a later append gets no response, the file then shows
-    /// whether it was stored. A missing file would not, because it may have been renamed.
-    Creation,
 }
 
 #[derive(Debug, Clone)]
@@ -454,9 +451,6 @@ impl State {
             (Scope::All, Some(errno)) => return Err(errno),
             (Scope::All, None) => (self.phase != Phase::Clean).then_some(self.size),
             (Scope::Acknowledged, _) => self.acknowledged,
-            (Scope::Creation, _) => {
-                (self.mode == WriteMode::Append && self.streamed == 0).then_some(0)
-            }
         };
         if let Some(size) = size {
             self.phase = Phase::Uploading;
