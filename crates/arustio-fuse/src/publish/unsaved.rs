@@ -86,7 +86,8 @@ impl UnsavedFile {
         file.is_empty = state.size() == 0 && state.poison().is_none();
         file.needs_rewrite = state.mode() != WriteMode::Append
             && record.conflicting.is_none()
-            && (file.existed || !file.is_empty);
+            && state.base_size() == 0
+            && !file.is_empty;
         state.is_unpublished().then_some(file)
     }
 
