@@ -115,9 +115,13 @@ impl CacheDir {
         let base_lock = lock_base(base)?;
         for entry in fs::read_dir(base)? {
             let path = entry?.path();
-            if !path.join(LOCK).exists() || try_lock(&path)?.is_none() {
+            if !path.join(LOCK).exists() {
                 continue;
             }
+            let Some(lock) = try_lock(&path)? else {
+                continue;
+            };
+            unlock(&lock)?;
             dead_clients.extend(read_client(&path));
             let found = recover(&path, now)?;
             if found.is_empty() {
@@ -355,6 +359,8 @@ impl Drop for Journal {
         if self.lock.set_len(0).is_err() {
             // Hold the lock until the process exits.
             std::mem::forget(self.lock.try_clone());
+        } else {
+            let _closed_next = unlock(&self.lock);
         }
     }
 }
@@ -441,6 +447,12 @@ fn try_lock(dir: &Path) -> io::Result<Option<File>> {
         Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Releases a lock. Closing the file does not suffice while a child process that is being started
+/// has a copy of the descriptor.
+fn unlock(file: &File) -> io::Result<()> {
+    Ok(flock(file, FlockOperation::Unlock)?)
 }
 
 fn staging_files(dir: &Path) -> io::Result<impl Iterator<Item = (u64, PathBuf)>> {

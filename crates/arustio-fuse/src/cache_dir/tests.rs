@@ -29,6 +29,7 @@ fn m5_unpublished_files_of_an_exited_mount_are_reported_for_a_week() {
         [],
         "it is still running"
     );
+    let _inherited_by_a_child = first.journal.lock().lock.try_clone().unwrap();
     drop(first);
     let path = "/data/a".to_owned();
     assert_eq!(
