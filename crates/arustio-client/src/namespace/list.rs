@@ -261,7 +261,14 @@ impl<'a> Lister<'a> {
             self.guards.push(own);
         }
         let listed = self.traverse(status).await;
-        listed.map_err(|error| error.unguarded(&self.guards))
+        listed.map_err(|error| error.unguarded(&self.guards))?;
+        let is_complete =
+            self.start_after.is_none() && self.hint.name_prefix.is_empty() && !self.skip_mounts;
+        if is_complete && self.earlier_calls.is_zero() && self.sync_policy != SyncPolicy::StaleOk {
+            let invalidations = &self.namespace.ufs_sync.invalidations;
+            invalidations.record_listing(path, self.recursive, self.started);
+        }
+        Ok(())
     }
 
     async fn traverse(&self, top: FileStatus) -> Result<()> {
@@ -364,7 +371,7 @@ impl<'a> Lister<'a> {
         let limit = if self.sync_policy == SyncPolicy::Strict {
             self.earlier_calls.saturating_add(self.started.elapsed())
         } else {
-            self.namespace.ufs_sync.invalidations.max_age(dir)?
+            self.namespace.ufs_sync.invalidations.max_listing_age(dir)?
         };
         Some(Duration::new(
             limit.as_secs(),

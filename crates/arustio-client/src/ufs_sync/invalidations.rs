@@ -16,34 +16,85 @@ use tokio::time::Instant;
 /// replaced by their common ancestor.
 const MAX_PATHS: usize = 64;
 
-/// The invalidated paths with their times, oldest first.
+/// The maximum number of listings that are recorded for an invalidation. Later ones are far enough
+/// from it for their age to show that they follow it.
+const MAX_LISTINGS: usize = 64;
+
+/// The invalidations, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Invalidations(Mutex<VecDeque<(FsPath, Instant)>>);
+pub(crate) struct Invalidations(Mutex<VecDeque<Invalidation>>);
+
+#[derive(Debug)]
+struct Invalidation {
+    path: FsPath,
+    at: Instant,
+    /// The first listings that this client has completed since. Their ages alone cannot show that
+    /// they follow the invalidation, because an age includes the latency of its query.
+    listings: Vec<Listing>,
+}
+
+#[derive(Debug)]
+struct Listing {
+    dir: FsPath,
+    recursive: bool,
+}
+
+impl Invalidation {
+    fn applies_to(&self, path: &FsPath) -> bool {
+        path.starts_with(&self.path) || self.path.starts_with(path)
+    }
+}
+
+impl Listing {
+    fn includes(&self, path: &FsPath) -> bool {
+        path.starts_with(&self.dir) && (self.recursive || path.depth() <= self.dir.depth() + 1)
+    }
+}
 
 impl Invalidations {
     /// Invalidates `path`, everything under it, and the directories above it.
     pub(crate) fn add(&self, path: &FsPath) {
-        let mut paths = self.0.lock();
-        paths.retain(|(other, _)| !other.starts_with(path));
-        paths.push_back((path.clone(), Instant::now()));
-        if paths.len() > MAX_PATHS
-            && let Some((oldest, _)) = paths.pop_front()
-            && let Some((next, _)) = paths.front_mut()
+        let mut all = self.0.lock();
+        all.retain(|other| !other.path.starts_with(path));
+        all.push_back(Invalidation {
+            path: path.clone(),
+            at: Instant::now(),
+            listings: Vec::new(),
+        });
+        if all.len() > MAX_PATHS
+            && let Some(oldest) = all.pop_front()
+            && let Some(next) = all.front_mut()
         {
-            while !oldest.starts_with(next) {
-                *next = next.parent().unwrap_or_else(FsPath::root);
+            next.listings.clear();
+            while !oldest.path.starts_with(&next.path) {
+                next.path = next.path.parent().unwrap_or_else(FsPath::root);
             }
         }
     }
 
-    /// Returns the time since `path` was last invalidated. Call it before the query whose age it
-    /// limits, so that no earlier sync can be within it.
+    /// Records a complete listing of `dir` that has observed [`Self::max_listing_age`].
+    pub(crate) fn record_listing(&self, dir: &FsPath, recursive: bool, started: Instant) {
+        for it in self.0.lock().iter_mut() {
+            if it.at < started && it.applies_to(dir) && it.listings.len() < MAX_LISTINGS {
+                let dir = dir.clone();
+                it.listings.push(Listing { dir, recursive });
+            }
+        }
+    }
+
+    /// Returns the time since `path` was last invalidated, unless it has been listed since. Call it
+    /// before the query whose age it limits, so that no earlier sync can be within it.
     pub(crate) fn max_age(&self, path: &FsPath) -> Option<Duration> {
-        let paths = self.0.lock();
-        let (_, at) = paths
-            .iter()
-            .rfind(|(other, _)| path.starts_with(other) || other.starts_with(path))?;
-        Some(at.elapsed())
+        let all = self.0.lock();
+        let last = all.iter().rfind(|it| it.applies_to(path))?;
+        let is_listed = last.listings.iter().any(|it| it.includes(path));
+        (!is_listed).then(|| last.at.elapsed())
+    }
+
+    /// Returns the time since `dir` or anything in it was last invalidated.
+    pub(crate) fn max_listing_age(&self, dir: &FsPath) -> Option<Duration> {
+        let all = self.0.lock();
+        Some(all.iter().rfind(|it| it.applies_to(dir))?.at.elapsed())
     }
 }
 

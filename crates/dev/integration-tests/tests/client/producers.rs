@@ -3,7 +3,7 @@
 use std::fs::{create_dir_all, write};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arustio_client::{
     Builder, Client, FileSystem as _, ListOptions, MountControl as _, MountRequest, StatOptions,
@@ -24,7 +24,7 @@ use arustio_types::meta::store_access::KeyRequest;
 use arustio_types::{ManualClock, NodeId, SystemClock, WallClock as _};
 use futures::StreamExt as _;
 
-use crate::client::clients::{FileSystemExt as _, client_with_hook};
+use crate::client::clients::{DelayingClient, FileSystemExt as _, client_with_hook};
 use crate::client::freshness::{cluster_with, heads, reader, set_interval, take_lists};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -179,6 +179,30 @@ async fn only_an_invalidation_expires_a_path_that_is_never_synced() {
         assert!(fs.exists(format!("{dir}/part-3")).await.unwrap());
         assert_eq!(fs.names(&dir).await.len(), 5);
     }
+}
+
+#[tokio::test]
+async fn a_slow_query_does_not_recheck_a_file_that_was_listed_after_an_invalidation() {
+    let (cluster, _) = cluster_with(&[]).await;
+    let client = DelayingClient::connect(&cluster).await;
+    let fs = &client.fs;
+    list_too_early(&cluster, fs, "out/nested").await;
+    let started = Instant::now();
+    fs.invalidate_metadata(&p("/data/out"));
+    assert_eq!(fs.names("/data/out").await, ["nested"]);
+    assert_eq!(fs.names("/data/out/nested").await.len(), 4);
+    cluster.s3.stats().reset();
+
+    client.delay_after(0);
+    let delay = async {
+        client.delayed().await;
+        // The listing's age now exceeds the time from the invalidation to the query.
+        tokio::time::sleep(started.elapsed()).await;
+        client.deliver();
+    };
+    let (exists, ()) = tokio::join!(fs.exists("/data/out/nested/part-3"), delay);
+    assert!(exists.unwrap());
+    assert_eq!((heads(&cluster), take_lists(&cluster)), (0, 0));
 }
 
 #[tokio::test]
