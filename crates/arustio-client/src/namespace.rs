@@ -206,6 +206,7 @@ impl NamespaceOps {
                         self.ufs_sync.expect_scattered_files();
                     }
                     if refreshed || is_checked {
+                        self.ufs_sync.invalidations.record_lookup(path, started);
                         return Ok(status);
                     }
                     let is_outdated = if force {
@@ -217,6 +218,7 @@ impl NamespaceOps {
                         self.ufs_sync.revalidate(&status, check).await
                     };
                     if !is_outdated.map_err(unguarded)? {
+                        self.ufs_sync.invalidations.record_lookup(path, started);
                         return Ok(status);
                     }
                     refreshed = true;

@@ -31,6 +31,8 @@ struct Invalidation {
     /// The first listings that this client has completed since. Their ages alone cannot show that
     /// they follow the invalidation, because an age includes the latency of its query.
     listings: Vec<Listing>,
+    /// Whether this client has looked up `path` itself since.
+    is_looked_up: bool,
 }
 
 #[derive(Debug)]
@@ -60,12 +62,14 @@ impl Invalidations {
             path: path.clone(),
             at: Instant::now(),
             listings: Vec::new(),
+            is_looked_up: false,
         });
         if all.len() > MAX_PATHS
             && let Some(oldest) = all.pop_front()
             && let Some(next) = all.front_mut()
         {
             next.listings.clear();
+            next.is_looked_up = false;
             while !oldest.path.starts_with(&next.path) {
                 next.path = next.path.parent().unwrap_or_else(FsPath::root);
             }
@@ -82,13 +86,21 @@ impl Invalidations {
         }
     }
 
-    /// Returns the time since `path` was last invalidated, unless it has been listed since. Call it
+    /// Records a lookup of `path` that has observed [`Self::max_age`].
+    pub(crate) fn record_lookup(&self, path: &FsPath, started: Instant) {
+        for it in self.0.lock().iter_mut() {
+            it.is_looked_up |= it.at < started && it.path == *path;
+        }
+    }
+
+    /// Returns the time since `path` was last invalidated, unless it has been checked since. Call it
     /// before the query whose age it limits, so that no earlier sync can be within it.
     pub(crate) fn max_age(&self, path: &FsPath) -> Option<Duration> {
         let all = self.0.lock();
         let last = all.iter().rfind(|it| it.applies_to(path))?;
-        let is_listed = last.listings.iter().any(|it| it.includes(path));
-        (!is_listed).then(|| last.at.elapsed())
+        let is_checked = last.is_looked_up && last.path == *path
+            || last.listings.iter().any(|it| it.includes(path));
+        (!is_checked).then(|| last.at.elapsed())
     }
 
     /// Returns the time since `dir` or anything in it was last invalidated.
