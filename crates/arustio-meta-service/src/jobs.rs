@@ -1,6 +1,7 @@
 //! The background jobs of a metadata server.
 
 pub(crate) mod garbage_collection;
+pub(crate) mod monitor;
 pub(crate) mod pin_repair;
 pub(crate) mod pin_resolver;
 pub(crate) mod recovery;

@@ -4,6 +4,10 @@
 //! network. A handler converts a request, calls the component behind it, and converts the response.
 //! Recovery is implemented in `arustio-client`, and this crate only schedules it.
 //!
+//! A request passes through `identity` and `limits`, which follow its row in `rpc_table`, to its
+//! handler in `rpc`. The handlers and the `jobs` work on one `node`, which is assembled from `raft`,
+//! `secrets`, `block_nodes` and `usage`.
+//!
 //! A server runs the service in this order:
 //!
 //! 1. [`MetadataService::prepare`] checks the data directory and the keys.
@@ -14,29 +18,25 @@
 //!    calls [`MetadataService::close`].
 #![forbid(unsafe_code)]
 
-mod auth;
-mod bootstrap;
-mod cache_policy;
+mod block_nodes;
 pub mod config;
 mod deferred;
-mod engines;
 pub mod error;
-mod handshake;
+mod identity;
 mod jobs;
-mod key_store;
-mod liveness;
+mod limits;
 mod metrics;
 mod node;
-mod raft_transport;
+mod raft;
 mod reader_refresh;
 mod rpc;
-mod seal;
+mod rpc_table;
+mod secrets;
 mod service;
-mod store_issuers;
 mod usage;
 
-pub use engines::Engine;
 pub use node::start::MetadataNodeStarter;
+pub use raft::engines::Engine;
 pub use rpc::users::LoginCallback;
 pub use rpc::{Services, serve_grpc};
 pub use service::{HandlerDependencies, MetadataService, OwnClient, S3EndpointSettings};

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use self::clients::ClientMetrics;
 pub(crate) use self::cluster::ClusterGauges;
-use crate::liveness::{Liveness, NodeStates};
+use crate::block_nodes::liveness::{Liveness, NodeStates};
 
 /// The metrics that describe the cluster and its clients.
 #[derive(Debug)]

@@ -5,7 +5,6 @@
 
 pub(crate) mod bootstrap_runner;
 pub(crate) mod lock_queues;
-pub(crate) mod promotion;
 pub(crate) mod scheduler;
 pub(crate) mod start;
 
@@ -25,13 +24,13 @@ use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, NodeId};
 use arustio_ufs::uri::UfsUri;
 
-use crate::cache_policy::PolicyPublisher;
+use crate::block_nodes::cache_policy::PolicyPublisher;
+use crate::block_nodes::liveness::Liveness;
 use crate::deferred::Deferred;
-use crate::key_store::KeyStore;
-use crate::liveness::Liveness;
 use crate::metrics::ClusterMetrics;
-use crate::raft_transport::GrpcTransport;
-use crate::seal::Sealer;
+use crate::raft::transport::GrpcTransport;
+use crate::secrets::key_store::KeyStore;
+use crate::secrets::seal::Sealer;
 use crate::usage::ClusterUsage;
 
 /// How long a leader that is shutting down waits for another member to take over.

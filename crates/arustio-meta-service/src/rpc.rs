@@ -6,23 +6,16 @@
 
 pub(crate) mod access;
 pub(crate) mod admin;
-pub(crate) mod admission;
 mod audit_entries;
 pub(crate) mod block_token;
 pub(crate) mod cluster;
 pub(crate) mod forward;
-mod header_memory;
-mod incoming;
-mod limited_stream;
 pub(crate) mod metadata;
 pub(crate) mod node;
 mod pins;
 pub(crate) mod raft;
-pub(crate) mod receive_limits;
-mod rpc_table;
 pub(crate) mod s3_keys;
 pub(crate) mod store_access;
-mod user_limits;
 pub(crate) mod users;
 
 use std::future::Future;
@@ -36,7 +29,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{MetadataStore as _, RaftRole, StoreStatus};
 use arustio_proto::admin::v1::admin_server::AdminServer;
 use arustio_proto::cluster::v1::cluster_server::ClusterServer;
-use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
+use arustio_proto::convert::MAX_OUTCOME_BYTES;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
 use arustio_proto::meta::v1::store_access_service_server::StoreAccessServiceServer;
@@ -64,27 +57,16 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Response, Status};
 use tower::util::MapRequestLayer;
 
-use self::admission::{Admission, AdmissionLayer};
 use self::forward::{Forwarder, forward_or_execute};
-use self::receive_limits::ReceiveLimitLayer;
 use crate::config::GrpcConfig;
-use crate::rpc::incoming::{ConnectionInfo, complete_handshakes};
+use crate::identity::admission::{Admission, AdmissionLayer};
+use crate::limits::header_memory::MAX_HTTP2_FRAME_SIZE;
+use crate::limits::incoming::{ConnectionInfo, complete_handshakes};
+use crate::limits::receive::ReceiveLimitLayer;
+use crate::rpc_table::{MESSAGE_OVERHEAD, max_request_bytes};
 
-/// Largest HTTP/2 frame that a peer may send, in bytes. No limit of a user sees a partial frame, so
-/// this is the smallest value that the protocol allows.
-const MAX_HTTP2_FRAME_SIZE: u32 = 16 << 10;
 /// Maximum size of a request's headers. It allows a JWT with a thousand groups.
 const MAX_HEADER_LIST_BYTES: u32 = 64 << 10;
-/// Allowance for the bytes of a gRPC message in addition to its payload.
-const MESSAGE_OVERHEAD: usize = 64 * 1024;
-/// The size limit that tonic applies to the requests of a service that sets none, in bytes.
-const TONIC_MAX_MESSAGE_SIZE: usize = 4 << 20;
-
-/// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
-/// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
-/// message: the largest allowed `max_message` setting plus one command.
-const MAX_RAFT_MESSAGE_SIZE: usize =
-    (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
 
 /// The gRPC services of a metadata server.
 #[derive(Debug)]
@@ -127,19 +109,6 @@ impl Services {
             .into_axum_router()
             .layer(from_fn_with_state(self.forwarder, forward_or_execute))
             .into()
-    }
-}
-
-/// Returns the maximum size of a request message for a service, or for an RPC as the RPC table
-/// names it.
-fn max_request_bytes(name: &str) -> usize {
-    match name.split_once('/').map_or(name, |(service, _)| service) {
-        "meta.v1.MetadataService" => MAX_COMMAND_BYTES + MESSAGE_OVERHEAD,
-        "raft.v1.RaftService" => MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD,
-        "users.v1.S3KeyService" | "node.v1.BlockTokenService" | "cluster.v1.Cluster" => {
-            MESSAGE_OVERHEAD
-        }
-        _ => TONIC_MAX_MESSAGE_SIZE,
     }
 }
 
@@ -252,7 +221,7 @@ fn respond<T>(method: &'static str, result: Result<T, Failure>) -> Result<Respon
 }
 
 /// Converts the error in a metadata store result to a [`Failure`] for the client.
-fn map_store_result<T>(
+pub(crate) fn map_store_result<T>(
     store: &Consensus<Namespace>,
     result: Result<T, StoreError>,
 ) -> Result<T, Failure> {

@@ -29,13 +29,12 @@ use tokio::sync::watch;
 pub use self::handlers::{HandlerDependencies, S3EndpointSettings};
 use crate::config::MetadataSettings;
 use crate::deferred::Deferred;
-use crate::engines::Engine;
 use crate::error::{fatal_error, store_error};
-use crate::handshake::PeerHandshake;
-use crate::jobs::{garbage_collection, pin_repair, pin_resolver, recovery};
+use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
-use crate::rpc::admin;
+use crate::raft::engines::Engine;
+use crate::raft::handshake::PeerHandshake;
 
 /// Timeout for registering the block node in the same process.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,7 +217,7 @@ impl MetadataService {
     /// Starts the background jobs, which run until `jobs` is closed.
     pub fn start_jobs(&self, own_client: OwnClient, jobs: &Tasks) {
         let node = || Arc::clone(&self.node);
-        jobs.spawn("monitor", admin::monitor(node(), jobs.stop_token()));
+        jobs.spawn("monitor", monitor::run(node(), jobs.stop_token()));
         jobs.spawn("pins", pin_resolver::run(node(), jobs.stop_token()));
         if !self.settings.recovery.enabled {
             return;

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache_policy::{pin_capacity, protected_capacity, weights_of};
+use crate::block_nodes::cache_policy::{pin_capacity, protected_capacity, weights_of};
 use crate::deferred::Deferred;
 use crate::node::{MetadataNode, is_leader};
 use crate::rpc::node::registered_view;

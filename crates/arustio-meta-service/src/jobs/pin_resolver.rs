@@ -21,7 +21,7 @@ use arustio_types::{ContentId, LogIndex, SystemClock, Timestamp, WallClock as _}
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cache_policy::{PolicyPublisher, ResolvedPolicy};
+use crate::block_nodes::cache_policy::{PolicyPublisher, ResolvedPolicy};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 

@@ -19,9 +19,9 @@ use futures::future::join_all;
 use tokio::time::Instant;
 
 use super::MetadataNode;
-use crate::bootstrap::{BootstrapStep, HelloResponses, LocalMember, Members, decide};
 use crate::deferred::Deferred;
-use crate::handshake::PeerHandshake;
+use crate::raft::bootstrap::{BootstrapStep, HelloResponses, LocalMember, Members, decide};
+use crate::raft::handshake::PeerHandshake;
 
 /// Delay between rounds of requests to the other servers while this server bootstraps or joins a
 /// cluster.

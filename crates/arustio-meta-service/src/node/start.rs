@@ -31,20 +31,20 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{MetadataNode, describe_missing_leader};
-use crate::bootstrap::LocalMember;
+use crate::block_nodes::liveness::Liveness;
 use crate::config::MetadataSettings;
 use crate::config::{MetadataConfig, StateConfig};
 use crate::deferred::Deferred;
-use crate::engines::{Engine, EnginePair};
 use crate::error::fatal_error;
-use crate::handshake::PeerHandshake;
-use crate::key_store::KeyStore;
-use crate::liveness::Liveness;
 use crate::metrics::ClusterMetrics;
 use crate::node::bootstrap_runner::Bootstrap;
-use crate::node::promotion;
-use crate::raft_transport::GrpcTransport;
-use crate::seal::Sealer;
+use crate::raft::bootstrap::LocalMember;
+use crate::raft::engines::{Engine, EnginePair};
+use crate::raft::handshake::PeerHandshake;
+use crate::raft::promotion;
+use crate::raft::transport::GrpcTransport;
+use crate::secrets::key_store::KeyStore;
+use crate::secrets::seal::Sealer;
 
 /// How long the group may be without a leader before the first warning is logged.
 const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(3);
@@ -157,7 +157,7 @@ impl MetadataNodeStarter {
                 failure.send_replace(Some(Arc::new(error.into())));
             }
             () = watch_leader(node, &introduction) => {}
-            () = promotion::request_when_wanted(node, &introduction), if joined_with_token => {}
+            () = promotion::request_when_wanted(&node.store, &introduction), if joined_with_token => {}
             () = stop.cancelled() => {}
         }
     }

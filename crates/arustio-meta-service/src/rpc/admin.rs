@@ -8,11 +8,10 @@
 //! Backup, dump and verification of the metadata are in `state`. They read a copy of the state, so
 //! that they do not block the server.
 
-mod monitor;
 mod nodes;
 mod state;
 mod state_scan;
-mod summary;
+pub(crate) mod summary;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +27,6 @@ use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
-pub(crate) use monitor::monitor;
 pub(crate) use state_scan::StateScanner;
 
 use super::{handle_request, map_store_result, required};
@@ -269,7 +267,7 @@ impl AdminHandler {
     }
 }
 
-fn encode_group(group_status: &GroupStatus) -> wire::GetGroupResponse {
+pub(crate) fn encode_group(group_status: &GroupStatus) -> wire::GetGroupResponse {
     let status = &group_status.status;
     wire::GetGroupResponse {
         responder: status.member.get(),

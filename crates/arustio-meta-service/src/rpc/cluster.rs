@@ -41,8 +41,8 @@ use tonic::{Request, Response, Status};
 
 use super::{handle_request, map_store_result, require_leader, required, stopping_error};
 use crate::deferred::Deferred;
-use crate::handshake::PeerHandshake;
 use crate::node::MetadataNode;
+use crate::raft::handshake::PeerHandshake;
 
 /// Timeout for each Raft log entry that a request of this service proposes.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(8);

@@ -42,15 +42,15 @@ use tonic::codec::EncodeBody;
 use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::{Code, Extensions, Request, Status, Streaming};
 
+use super::kind_of;
 use super::metadata::is_local_query;
 use super::node::{check_heartbeat, check_registration};
-use super::rpc_table::{self, Destination, Inspection, Rpc};
 use super::s3_keys::limit_to_token_expiry;
-use super::user_limits::forwarding_permit;
-use super::{MESSAGE_OVERHEAD, kind_of, max_request_bytes};
-use crate::auth::assertion;
 use crate::deferred::Deferred;
+use crate::identity::assertion;
+use crate::limits::users::forwarding_permit;
 use crate::node::MetadataNode;
+use crate::rpc_table::{self, Destination, Inspection, MESSAGE_OVERHEAD, Rpc, max_request_bytes};
 
 /// The gRPC header that carries the caller's timeout.
 const GRPC_TIMEOUT: &str = "grpc-timeout";

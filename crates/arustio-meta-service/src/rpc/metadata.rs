@@ -45,9 +45,9 @@ use tonic::{Request, Response, Status};
 
 use super::audit_entries::{CommandRecord, audit_query};
 use super::node::{check_no_conflict, check_registration};
-use super::user_limits::batch_permit;
 use super::{decode_required, handle_request, map_store_result, require_leader, unless_stopped};
 use crate::deferred::Deferred;
+use crate::limits::users::batch_permit;
 use crate::node::MetadataNode;
 use crate::node::scheduler::WorkScheduler;
 

@@ -28,8 +28,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{handle_request, map_store_result, require_leader, required};
+use crate::block_nodes::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::deferred::Deferred;
-use crate::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::node::MetadataNode;
 use crate::reader_refresh::ReaderRefresher;
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::node::registered_view;
 use super::require_leader;
-use crate::cache_policy::pin_capacity;
+use crate::block_nodes::cache_policy::pin_capacity;
 use crate::node::MetadataNode;
 
 /// How often a pin checks whether a new leader has received every node's heartbeat.

@@ -35,9 +35,9 @@ use super::{
     unless_stopped, wrong_member_error,
 };
 use crate::deferred::Deferred;
-use crate::handshake::{PeerHandshake, check_peer, check_protocol};
 use crate::node::MetadataNode;
-use crate::raft_transport::{IncomingSnapshot, SnapshotReceiver, free_space};
+use crate::raft::handshake::{PeerHandshake, check_peer, check_protocol};
+use crate::raft::transport::{IncomingSnapshot, SnapshotReceiver, free_space};
 
 /// Timeout for the membership change that a `Bind` request proposes, which records a member's data
 /// directory and address.

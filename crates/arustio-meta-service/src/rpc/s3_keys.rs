@@ -29,10 +29,10 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use tonic::{Request, Response, Status};
 
-use super::admission::TokenExpiry;
 use super::{handle_request, map_store_result, require_done, require_leader};
-use crate::auth::oidc::Issuers;
 use crate::deferred::Deferred;
+use crate::identity::admission::TokenExpiry;
+use crate::identity::oidc::Issuers;
 use crate::node::MetadataNode;
 
 /// The number of keys in one page of a listing. It bounds how long the state is locked.

@@ -40,7 +40,7 @@ use super::{handle_request, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 use crate::reader_refresh::ReaderRefresher;
-use crate::store_issuers::{MountIssuer, StoreIssuers, UnsealedMount};
+use crate::secrets::store_issuers::{MountIssuer, StoreIssuers, UnsealedMount};
 
 /// The actions in the audit log.
 const SIGN_READ: &str = "credential.presigned";

@@ -25,10 +25,10 @@ use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
-use super::admission::TokenExpiry;
 use super::audit_entries::CommandRecord;
 use super::{handle_request, map_store_result, require_done};
 use crate::deferred::Deferred;
+use crate::identity::admission::TokenExpiry;
 use crate::node::MetadataNode;
 
 /// The default lifetime of a new user's access token, 365 days. It outlasts any job, and ends the

@@ -12,16 +12,16 @@ use arustio_ufs::registry::Environment;
 use tokio::sync::Semaphore;
 
 use super::{MetadataService, OwnClient};
-use crate::auth::authenticator::Authenticator;
-use crate::auth::oidc::Issuers;
+use crate::identity::admission::Admission;
+use crate::identity::authenticator::Authenticator;
+use crate::identity::oidc::Issuers;
 use crate::reader_refresh::ReaderRefresher;
-use crate::rpc::admission::Admission;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::users::LoginCallback;
 use crate::rpc::{
     Services, admin, block_token, cluster, metadata, node, raft, s3_keys, store_access, users,
 };
-use crate::store_issuers::StoreIssuers;
+use crate::secrets::store_issuers::StoreIssuers;
 
 /// What the gRPC handlers use of their server.
 #[derive(Debug)]

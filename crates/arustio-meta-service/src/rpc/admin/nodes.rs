@@ -18,7 +18,7 @@ use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
 use super::{AdminHandler, request_timeout};
-use crate::liveness::LastHeartbeat;
+use crate::block_nodes::liveness::LastHeartbeat;
 use crate::node::MetadataNode;
 use crate::rpc::audit_entries::CommandRecord;
 use crate::rpc::{map_store_result, node, require_done, require_leader, required};
@@ -28,7 +28,7 @@ impl AdminHandler {
         Self::list_nodes_of(self.node.get_or_unavailable()?).await
     }
 
-    pub(super) async fn list_nodes_of(
+    pub(crate) async fn list_nodes_of(
         metadata: &MetadataNode,
     ) -> Result<wire::ListNodesResponse, Failure> {
         let MetadataNode {

@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::node::MetadataNode;
-use crate::raft_transport::SNAPSHOT_CHUNK_SIZE;
+use crate::raft::transport::SNAPSHOT_CHUNK_SIZE;
 use crate::rpc::{map_store_result, stopping_error};
 
 /// Timeout for creating the copy of the metadata state that a backup, dump or verification reads.

@@ -66,7 +66,7 @@ fn is_move(effect: &Effect) -> bool {
 }
 
 /// Returns the summary. Fails unless `metadata` is the leader, to which clients report.
-pub(super) async fn summary_of(
+pub(crate) async fn summary_of(
     metadata: &MetadataNode,
 ) -> Result<wire::GetSummaryResponse, Failure> {
     let live_nodes = live_nodes(metadata).await?;
@@ -136,7 +136,7 @@ pub(super) async fn summary_of(
 }
 
 /// Returns the mounts in this server's state, which may be outdated.
-pub(super) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, Failure> {
+pub(crate) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, Failure> {
     let result = metadata
         .store
         .query(Query::Mounts, Consistency::Stale.into());
@@ -147,7 +147,7 @@ pub(super) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, F
     Ok(mounts)
 }
 
-pub(super) async fn with_ledger<T>(
+pub(crate) async fn with_ledger<T>(
     metadata: &MetadataNode,
     work: impl FnOnce(&mut Ledger) -> T,
 ) -> Result<T, Failure> {
@@ -155,7 +155,7 @@ pub(super) async fn with_ledger<T>(
     map_store_result(&metadata.store, result)
 }
 
-pub(super) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
+pub(crate) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
     let term = require_leader(&metadata.store)?.term;
     let registered = node::registered_view(&metadata.store).await?;
     let view = metadata.liveness.live_view(term, registered);

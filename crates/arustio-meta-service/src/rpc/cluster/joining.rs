@@ -18,8 +18,8 @@ use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
 
 use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
 use crate::node::MetadataNode;
-use crate::node::promotion;
 use crate::node::reserve_node_id;
+use crate::raft::promotion;
 use crate::rpc::node::node_entries;
 use crate::rpc::{map_store_result, require_leader};
 

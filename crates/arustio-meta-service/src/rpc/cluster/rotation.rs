@@ -38,7 +38,7 @@ use tokio::time::timeout;
 use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
 use crate::node::MetadataNode;
 use crate::rpc::{map_store_result, required, s3_keys, wrong_member_error};
-use crate::seal::SealError;
+use crate::secrets::seal::SealError;
 
 /// Timeout for one step on one member.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Inner;
 use super::queue::Queue;
-use crate::handshake::encode_peer;
+use crate::raft::handshake::encode_peer;
 
 /// A stream that stays open this long is considered healthy, which resets the backoff.
 const HEALTHY_STREAM_AGE: Duration = Duration::from_secs(1);

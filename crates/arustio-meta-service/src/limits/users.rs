@@ -158,7 +158,7 @@ impl UnsentResponses {
 }
 
 /// Waits until the commands of `request` may be decoded, which can take many times their size.
-pub(super) async fn batch_permit(
+pub(crate) async fn batch_permit(
     request: &Request<wire::ProposeRequest>,
 ) -> Result<Option<SharePermit>, Failure> {
     let first = request.get_ref();
@@ -174,7 +174,7 @@ pub(super) async fn batch_permit(
 }
 
 /// Waits until `request` may use the connection to another member.
-pub(super) async fn forwarding_permit<T>(
+pub(crate) async fn forwarding_permit<T>(
     request: &Request<T>,
 ) -> Result<Option<SharePermit>, Failure> {
     let Some(user) = request.extensions().get::<Arc<UserLimits>>() else {

@@ -23,7 +23,7 @@ use arustio_types::{ClusterId, ErrorKind, Incarnation, NodeId};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::bootstrap::{HelloError, LocalMember, Members, PeerHello};
+use crate::raft::bootstrap::{HelloError, LocalMember, Members, PeerHello};
 
 /// The version of the server-to-server protocol. Development versions used 1 to 3.
 pub(crate) const PROTOCOL_VERSION: u32 = 4;

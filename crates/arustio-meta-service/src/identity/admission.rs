@@ -25,8 +25,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::rpc_table::{self, Callers, Rpc};
-use crate::auth::authenticator::{Authenticated, Authenticator};
+use crate::identity::authenticator::{Authenticated, Authenticator};
+use crate::rpc_table::{self, Callers, Rpc};
 
 /// How long a caller's authentication is trusted before it is checked again. Nearly all request
 /// bodies arrive within this time, so they are checked only once.
@@ -38,7 +38,7 @@ const BLOCK_NODE_MESSAGE: &str = "this is a block node or an S3 server, and the 
 
 /// The request extension that holds the expiry time of the caller's token.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TokenExpiry(pub(super) Timestamp);
+pub(crate) struct TokenExpiry(pub(crate) Timestamp);
 
 /// Decides which requests reach their handlers, and records the denials.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Admission {
 
 /// The layer that applies [`Admission`]. It is `None` on a server without gRPC services.
 #[derive(Debug, Clone)]
-pub(super) struct AdmissionLayer(pub(super) Option<Arc<Admission>>);
+pub(crate) struct AdmissionLayer(pub(crate) Option<Arc<Admission>>);
 
 impl<S> Layer<S> for AdmissionLayer {
     type Service = AdmissionService<S>;
@@ -146,7 +146,7 @@ impl<S> Layer<S> for AdmissionLayer {
 
 /// A service that passes on only the requests that [`Admission`] admits.
 #[derive(Debug, Clone)]
-pub(super) struct AdmissionService<S> {
+pub(crate) struct AdmissionService<S> {
     inner: S,
     admission: Option<Arc<Admission>>,
 }

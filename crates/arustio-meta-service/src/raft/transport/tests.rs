@@ -5,7 +5,7 @@ use arustio_transport::credentials::Credentials;
 use arustio_types::{ClusterId, Incarnation};
 
 use super::*;
-use crate::bootstrap::LocalMember;
+use crate::raft::bootstrap::LocalMember;
 
 fn id(number: u64) -> NodeId {
     NodeId::new(number)

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use proptest::prelude::*;
 
 use super::*;
-use crate::rpc::user_limits::{MAX_REQUEST_BYTES, MAX_REQUESTS, MAX_RESPONSE_BYTES};
+use crate::limits::users::{MAX_REQUEST_BYTES, MAX_REQUESTS, MAX_RESPONSE_BYTES};
 
 fn message(length: usize) -> Vec<u8> {
     let prefix = u32::try_from(length).unwrap().to_be_bytes();

@@ -12,7 +12,7 @@ use std::path::Path;
 use arustio_service::data_dir::ignore_not_found;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::raft_transport::free_space;
+use crate::raft::transport::free_space;
 
 /// Maximum size in bytes of the reserve file, a placeholder that is deleted to let the server start
 /// on a full disk. This is how much RocksDB may write while it opens.

@@ -33,7 +33,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::handshake::PeerHandshake;
+use crate::raft::handshake::PeerHandshake;
 use arustio_service::tasks::Tasks;
 
 /// Maximum size of one chunk of a snapshot, backup or dump stream, in bytes.

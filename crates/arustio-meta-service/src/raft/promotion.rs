@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::time::Duration;
 
-use arustio_meta::MetadataStore as _;
 use arustio_meta::consensus::{Membership, MembershipChange};
+use arustio_meta::namespace::Namespace;
+use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_client::ClusterClient;
 use arustio_proto::failure::Failure;
@@ -17,8 +18,7 @@ use arustio_service::tasks::{Tick, Ticker};
 use arustio_types::{Backoff, NodeId};
 use tokio::time::timeout;
 
-use super::MetadataNode;
-use crate::handshake::PeerHandshake;
+use crate::raft::handshake::PeerHandshake;
 
 /// The number of voters up to which learners are promoted. Three tolerate one failure, and more
 /// slow down every write, so that is the operator's decision.
@@ -55,12 +55,12 @@ pub(crate) fn plan(
 
 /// Requests this member's promotion whenever it is a learner that the group needs as a voter. Never
 /// completes.
-pub(crate) async fn request_when_wanted(node: &MetadataNode, handshake: &PeerHandshake) {
+pub(crate) async fn request_when_wanted(store: &Consensus<Namespace>, handshake: &PeerHandshake) {
     let own_id = handshake.me.member;
-    let mut members = node.store.watch_membership();
+    let mut members = store.watch_membership();
     let mut ticker = Ticker::every(BACKOFF.initial).with_backoff(BACKOFF);
     while members.wait_for(|now| is_wanted(now, own_id)).await.is_ok() {
-        if let Ok(Err(failure)) = timeout(REQUEST_TIMEOUT, request(node, handshake)).await {
+        if let Ok(Err(failure)) = timeout(REQUEST_TIMEOUT, request(store, handshake)).await {
             tracing::debug!("this learner was not promoted yet: {failure}");
         }
         match ticker.tick_or(members.changed()).await {
@@ -81,9 +81,9 @@ fn is_wanted(members: &Membership, learner: NodeId) -> bool {
     can_grow && !members.is_joint() && members.learners.contains(&learner)
 }
 
-async fn request(node: &MetadataNode, handshake: &PeerHandshake) -> Result<(), Failure> {
-    let members = node.store.membership();
-    let leader = node.store.status().leader;
+async fn request(store: &Consensus<Namespace>, handshake: &PeerHandshake) -> Result<(), Failure> {
+    let members = store.membership();
+    let leader = store.status().leader;
     let Some(address) = leader.and_then(|leader| members.address(leader)) else {
         return Ok(());
     };

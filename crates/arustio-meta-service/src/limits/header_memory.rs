@@ -9,6 +9,9 @@
 use std::collections::VecDeque;
 use std::io;
 
+/// Largest HTTP/2 frame that a peer may send, in bytes. No limit of a user sees a partial frame, so
+/// this is the smallest value that the protocol allows.
+pub(crate) const MAX_HTTP2_FRAME_SIZE: u32 = 16 << 10;
 /// The length of the client's connection preface.
 const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
@@ -24,7 +27,7 @@ const FIRST_DYNAMIC_INDEX: u64 = 62;
 /// Maximum number of entries in the table, which has 4,096 bytes and counts 32 for each entry.
 const MAX_TABLE_ENTRIES: u64 = 128;
 /// The size of a receive buffer that holds a frame of the maximum size.
-const RECEIVE_BUFFER_BYTES: u64 = super::MAX_HTTP2_FRAME_SIZE as u64;
+const RECEIVE_BUFFER_BYTES: u64 = MAX_HTTP2_FRAME_SIZE as u64;
 /// The Huffman code of a colon, which has 7 bits.
 const HUFFMAN_COLON: u8 = 0b101_1100;
 /// A byte of Huffman padding. No name that a client sends starts with it.
@@ -325,17 +328,17 @@ pub(super) mod tests {
     use super::*;
 
     /// `:authority: a`, added to the table, with its name from the static table.
-    pub(in crate::rpc) const AUTHORITY: &[u8] = b"\x41\x01a";
+    pub(in crate::limits) const AUTHORITY: &[u8] = b"\x41\x01a";
     /// `b: c`, added to the table.
     const ORDINARY: &[u8] = b"\x40\x01b\x01c";
 
-    pub(in crate::rpc) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    pub(in crate::limits) fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
         let [_, length @ ..] = (payload.len() as u32).to_be_bytes();
         [&length[..], &[kind, 0, 0, 0, 0, 1], payload].concat()
     }
 
     /// Returns the start of a connection that has one `HEADERS` frame for each of `blocks`.
-    pub(in crate::rpc) fn connection_with(blocks: &[&[u8]]) -> Vec<u8> {
+    pub(in crate::limits) fn connection_with(blocks: &[&[u8]]) -> Vec<u8> {
         let frames = blocks.iter().flat_map(|block| frame(HEADERS_FRAME, block));
         [0; PREFACE_LEN].into_iter().chain(frames).collect()
     }

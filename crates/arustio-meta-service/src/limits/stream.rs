@@ -23,8 +23,8 @@ use tokio::time::{Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::rpc::header_memory::HeaderMemory;
-use crate::rpc::user_limits::UserLimits;
+use crate::limits::header_memory::HeaderMemory;
+use crate::limits::users::UserLimits;
 
 /// The number of bytes after which an anonymous connection is no longer read. It exceeds the
 /// maximum size of a request's headers.
@@ -233,8 +233,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::rpc::header_memory::tests::{AUTHORITY, connection_with};
-    use crate::rpc::user_limits::PortLimits;
+    use crate::limits::header_memory::tests::{AUTHORITY, connection_with};
+    use crate::limits::users::PortLimits;
     use arustio_service::net::connection_limit::ConnectionLimiter;
 
     const SENT_BYTES: u64 = 4 * MAX_ANONYMOUS_BYTES as u64;

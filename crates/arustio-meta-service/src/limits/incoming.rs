@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use crate::rpc::limited_stream::LimitedStream;
-use crate::rpc::user_limits::{UnsentResponses, UserLimits};
+use crate::limits::stream::LimitedStream;
+use crate::limits::users::{UnsentResponses, UserLimits};
 
 /// Maximum number of partially received requests from anonymous callers on one connection. A joining
 /// server sends one.

@@ -13,11 +13,11 @@ use arustio_service::tasks::Ticker;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::summary::{live_nodes, mounts, summary_of, with_ledger};
-use super::{AdminHandler, encode_group};
 use crate::deferred::Deferred;
 use crate::metrics::ClusterGauges;
 use crate::node::{MetadataNode, is_leader};
+use crate::rpc::admin::summary::{live_nodes, mounts, summary_of, with_ledger};
+use crate::rpc::admin::{AdminHandler, encode_group};
 use crate::rpc::map_store_result;
 
 /// The interval between updates of the metrics. It is well below common scrape intervals.
@@ -26,7 +26,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the job on a metadata server until `stop` is canceled.
-pub(crate) async fn monitor(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
+pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
     let rounds = async {
         let metadata = deferred.wait().await;
         let mut saved_at = Instant::now();

@@ -32,23 +32,15 @@ use arustio_types::{ErrorKind, Timestamp, WallClock};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
-use crate::auth::assertion;
-use crate::auth::oidc::Issuers;
 use crate::deferred::Deferred;
+use crate::identity::assertion;
+use crate::identity::oidc::Issuers;
 use crate::node::MetadataNode;
+use crate::rpc_table::StateAge;
 
 /// Timeout for getting a read index. It is shorter than a client's timeout for one attempt, so the
 /// client learns that its request was not executed.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// How up to date the local metadata must be when a user's token is checked against it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StateAge {
-    /// The state must include every acknowledged change.
-    Current,
-    /// If there is no leader, the local state may admit the user.
-    LocalWithoutLeader,
-}
 
 /// A caller, with the credential that has to stay valid while its request runs.
 #[derive(Debug, Clone)]

@@ -5,15 +5,26 @@
 
 use arustio_proto::admin::v1 as admin;
 use arustio_proto::codec::RpcMessage as _;
+use arustio_proto::convert::MAX_COMMAND_BYTES;
 use bytes::Bytes;
 use tonic::Status;
 
 use self::Destination::{Leader, LeaderWithoutRetry, Local, Member};
-use crate::auth::authenticator::StateAge;
+
+/// Allowance for the bytes of a gRPC message in addition to its payload.
+pub(crate) const MESSAGE_OVERHEAD: usize = 64 * 1024;
+/// The size limit that tonic applies to the requests of a service that sets none, in bytes.
+const TONIC_MAX_MESSAGE_SIZE: usize = 4 << 20;
+
+/// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
+/// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
+/// message: the largest allowed `max_message` setting plus one command.
+const MAX_RAFT_MESSAGE_SIZE: usize =
+    (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
 
 /// The callers that an RPC admits. Servers and the holder of the local token are administrators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Callers {
+pub(crate) enum Callers {
     /// Any peer, without a credential. The handler must authenticate the request itself.
     Anyone,
     /// Metadata servers, on their own behalf.
@@ -35,7 +46,7 @@ pub(super) enum Callers {
 
 /// The server that executes an RPC.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Destination {
+pub(crate) enum Destination {
     /// The server that receives the request.
     Local,
     /// The leader. If another server becomes the leader first, the forwarded request fails
@@ -50,7 +61,7 @@ pub(super) enum Destination {
 
 /// The reason why a follower decodes a request before it forwards it.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Inspection {
+pub(crate) enum Inspection {
     /// The follower serves stale reads itself.
     StaleRead,
     /// A block node may only register the data directory that its certificate names.
@@ -61,19 +72,28 @@ pub(super) enum Inspection {
     KeyExpiry,
 }
 
+/// How up to date the local metadata must be when a user's token is checked against it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StateAge {
+    /// The state must include every acknowledged change.
+    Current,
+    /// If there is no leader, the local state may admit the user.
+    LocalWithoutLeader,
+}
+
 /// One row of the table.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Rpc {
+pub(crate) struct Rpc {
     /// The request path, without the leading `/arustio.`.
-    pub(super) name: &'static str,
-    pub(super) callers: Callers,
-    pub(super) destination: Destination,
-    pub(super) inspection: Option<Inspection>,
-    pub(super) state_age: StateAge,
+    pub(crate) name: &'static str,
+    pub(crate) callers: Callers,
+    pub(crate) destination: Destination,
+    pub(crate) inspection: Option<Inspection>,
+    pub(crate) state_age: StateAge,
     /// Whether the response is a stream, which ends when the caller loses its access.
-    pub(super) streams: bool,
+    pub(crate) streams: bool,
     /// Whether standalone S3 servers are admitted in addition to `callers`.
-    pub(super) admits_s3_servers: bool,
+    pub(crate) admits_s3_servers: bool,
 }
 
 const fn rpc(name: &'static str, callers: Callers, destination: Destination) -> Rpc {
@@ -189,9 +209,22 @@ const RPCS: &[Rpc] = &[
 ];
 
 /// Returns the row for a request path, such as `/arustio.admin.v1.Admin/GetGroup`.
-pub(super) fn find(path: &str) -> Option<&'static Rpc> {
+pub(crate) fn find(path: &str) -> Option<&'static Rpc> {
     let name = path.strip_prefix("/arustio.")?;
     RPCS.iter().find(|rpc| rpc.name == name)
+}
+
+/// Returns the maximum size of a request message for a service, or for an RPC as the RPC table
+/// names it.
+pub(crate) fn max_request_bytes(name: &str) -> usize {
+    match name.split_once('/').map_or(name, |(service, _)| service) {
+        "meta.v1.MetadataService" => MAX_COMMAND_BYTES + MESSAGE_OVERHEAD,
+        "raft.v1.RaftService" => MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD,
+        "users.v1.S3KeyService" | "node.v1.BlockTokenService" | "cluster.v1.Cluster" => {
+            MESSAGE_OVERHEAD
+        }
+        _ => TONIC_MAX_MESSAGE_SIZE,
+    }
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ use tonic::Streaming;
 
 use super::snapshot_receiver::checksum;
 use super::{Inner, SNAPSHOT_CHUNK_SIZE};
-use crate::handshake::encode_peer;
+use crate::raft::handshake::encode_peer;
 
 /// Number of snapshot chunks buffered ahead of the network.
 const MAX_QUEUED_CHUNKS: usize = 2;

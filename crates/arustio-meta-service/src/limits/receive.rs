@@ -30,11 +30,10 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use super::admission::Admission;
-use super::incoming::ConnectionInfo;
-use super::max_request_bytes;
-use super::rpc_table::{self, Rpc};
-use super::user_limits::{PortLimits, UnsentResponses, UserLimits, over_limit};
+use crate::identity::admission::Admission;
+use crate::limits::incoming::ConnectionInfo;
+use crate::limits::users::{PortLimits, UnsentResponses, UserLimits, over_limit};
+use crate::rpc_table::{self, Rpc, max_request_bytes};
 
 /// Maximum total size of partially received messages from callers with system authority, in bytes.
 const MAX_BUFFERED_BYTES: u64 = 256 << 20;
