@@ -35,7 +35,7 @@ pub use runner::WaitNotifier;
 pub(crate) use runner::{
     EffectRunner, LARGE_REQUEST_DEADLINE, RunnerServices, WaitPolicy, has_attempt_in_doubt,
 };
-pub(crate) use schedule::{DeleteCheck, ObjectDeletion, StartedDelete};
+pub(crate) use schedule::{ObjectDeletion, StartedDelete};
 
 pub(crate) use crate::metadata::session::SentRequest;
 pub(crate) use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};

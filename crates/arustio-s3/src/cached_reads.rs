@@ -54,11 +54,6 @@ impl CachedReads {
         self.reads.lock().pop(&self.key(user, path));
     }
 
-    /// Returns whether a read of `path` by `user` is recorded.
-    pub(crate) fn contains(&self, user: &str, path: &FsPath) -> bool {
-        self.reads.lock().contains(&self.key(user, path))
-    }
-
     /// Returns whether `user` has last read another version, when `current` may already have existed.
     pub(crate) fn has_missed(&self, user: &str, current: &FileStatus) -> bool {
         let key = self.key(user, &current.path);

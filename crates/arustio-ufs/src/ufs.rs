@@ -432,21 +432,8 @@ pub enum VersionCheck {
     Listing,
     /// With a `HEAD`, which is cheaper for a few or scattered keys.
     Head,
-    /// With a `HEAD` only in a retry. The caller has just sent one, and the store enforces the
-    /// precondition, which misses only a rewrite of the same bytes.
-    HeadOnRetry,
     /// Not at all, in order to probe whether the store enforces the precondition (guarantee U7).
     StoreOnly,
-}
-
-impl DeleteRequest {
-    /// Returns the request to send after this one has failed.
-    pub(crate) fn for_retry(mut self) -> Self {
-        if self.check == VersionCheck::HeadOnRetry {
-            self.check = VersionCheck::Head;
-        }
-        self
-    }
 }
 
 /// The outcome for one object of a [`delete_many`] call.
@@ -498,7 +485,7 @@ pub fn delete_many<'a>(
 
 async fn delete_batch_with_fallback<'a>(
     ufs: &'a dyn UnderFileSystem,
-    mut batch: Vec<DeleteRequest>,
+    batch: Vec<DeleteRequest>,
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
     let to_result = |(request, result)| DeleteResult { request, result };
@@ -512,9 +499,7 @@ async fn delete_batch_with_fallback<'a>(
                 .map(move |request| (request, Err(error.clone())));
             return stream::iter(results.map(to_result)).boxed();
         }
-        // Only a batch of one is known to be rejected without a delay.
-        Err(_) if batch.len() == 1 => {}
-        Err(_) => batch = batch.into_iter().map(DeleteRequest::for_retry).collect(),
+        Err(_) => {}
     }
     delete_singly(ufs, stream::iter(batch).boxed(), deadline)
 }
@@ -527,11 +512,9 @@ pub fn delete_singly<'a>(
 ) -> BoxStream<'a, DeleteResult> {
     let delete = move |request: DeleteRequest| async move {
         let mut options = UfsDeleteOptions::new(request.required.clone(), deadline);
-        options.condition_check = match request.check {
-            VersionCheck::Listing | VersionCheck::Head => ConditionCheck::WithFallback,
-            VersionCheck::HeadOnRetry => ConditionCheck::FallbackOnRetry,
-            VersionCheck::StoreOnly => ConditionCheck::StoreOnly,
-        };
+        if request.check == VersionCheck::StoreOnly {
+            options.condition_check = ConditionCheck::StoreOnly;
+        }
         let result = ufs.delete(&request.key, options).await;
         DeleteResult { request, result }
     };

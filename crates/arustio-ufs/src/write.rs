@@ -97,9 +97,6 @@ pub enum ConditionCheck {
     /// `HEAD` immediately before the request.
     #[default]
     WithFallback,
-    /// Rely on the store alone in the first attempt of a delete, because the caller has just checked
-    /// the version. A retry uses [`WithFallback`](Self::WithFallback).
-    FallbackOnRetry,
     /// Rely on the store alone, with no client-side check. Used to probe the store's capabilities
     /// (guarantee U7).
     StoreOnly,

@@ -81,22 +81,7 @@ struct PendingDelete {
     object: Source,
     /// The new path, if this client has just copied the object for a rename.
     copied_to: Option<FsPath>,
-    check: DeleteCheck,
-}
-
-/// How the first request of a delete compares the object with the version to delete (P7).
-#[derive(Debug, Clone)]
-pub(crate) enum DeleteCheck {
-    /// As the store's backend chooses for the recorded version.
-    Recorded,
-    /// With a `HEAD`.
-    Head,
-    /// Only with the store's precondition, because the caller has just sent a `HEAD`. A retry or
-    /// another executor sends one again.
-    Precondition,
-    /// With a listing, which must show the same write as the caller's listing did. A retry or
-    /// another executor compares the recorded version, which may have IDs.
-    Listing(ObjectVersion),
+    check: VersionCheck,
 }
 
 /// The effect of a delete, which waits for the other commands of its batch.
@@ -105,7 +90,7 @@ pub(crate) struct StartedDelete {
     pub(crate) effect: EffectId,
     running: RunningGuard,
     object: Source,
-    check: DeleteCheck,
+    check: VersionCheck,
 }
 
 /// The result of a successful delete effect.
@@ -149,9 +134,20 @@ impl EffectRunner {
 
     /// Marks the `Delete` effect of a command as running, so that no other task of this client takes
     /// it over while it waits for its batch. Returns `None` if one has already done so.
-    pub(crate) fn start_delete(&self, effect: Effect, check: DeleteCheck) -> Option<StartedDelete> {
+    ///
+    /// If the caller has checked the object with a listing, which showed the version `listed`, another
+    /// listing has to show the same write. Otherwise a `HEAD` compares the recorded version (P7).
+    pub(crate) fn start_delete(
+        &self,
+        effect: Effect,
+        listed: Option<ObjectVersion>,
+    ) -> Option<StartedDelete> {
         let EffectKind::Delete { key, version } = effect.kind else {
             return None;
+        };
+        let (version, check) = match listed {
+            Some(listed) => (listed, VersionCheck::Listing),
+            None => (version, VersionCheck::Head),
         };
         Some(StartedDelete {
             effect: effect.id,
@@ -170,8 +166,6 @@ impl EffectRunner {
         session: SessionId,
     ) -> Vec<(EffectId, Result<ObjectDeletion>)> {
         let assignment = self.assignment(session, EffectOrigin::Caller);
-        // A caller that has given up may have written the same bytes again since its `HEAD` (P7).
-        let is_canceled = cancellation::check_not_canceled().is_err();
         let to_pending = |delete: StartedDelete| PendingDelete {
             executor: EffectExecutor::new(
                 Arc::clone(self),
@@ -182,10 +176,7 @@ impl EffectRunner {
             ),
             object: delete.object,
             copied_to: None,
-            check: match delete.check {
-                DeleteCheck::Precondition if is_canceled => DeleteCheck::Head,
-                check => check,
-            },
+            check: delete.check,
         };
         let deletes = Vec::from_iter(started.into_iter().map(to_pending));
         cancellation::set_decided();
@@ -390,7 +381,7 @@ impl EffectRunner {
             executor,
             object,
             copied_to,
-            check: DeleteCheck::Recorded,
+            check: VersionCheck::Listing,
         }))
     }
 
@@ -505,15 +496,8 @@ impl EffectRunner {
         };
         let requests = deletes.iter().map(|delete| DeleteRequest {
             key: delete.object.key.clone(),
-            required: Some(match &delete.check {
-                DeleteCheck::Listing(listed) => listed.clone(),
-                _ => delete.object.version.clone(),
-            }),
-            check: match delete.check {
-                DeleteCheck::Recorded | DeleteCheck::Listing(_) => VersionCheck::Listing,
-                DeleteCheck::Precondition => VersionCheck::HeadOnRetry,
-                DeleteCheck::Head => VersionCheck::Head,
-            },
+            required: Some(delete.object.version.clone()),
+            check: delete.check,
         });
         let requests = futures::stream::iter(requests.collect::<Vec<_>>()).boxed();
         let mut deletes: HashMap<UfsKey, PendingDelete> = deletes

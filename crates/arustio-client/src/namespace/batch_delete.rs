@@ -1,9 +1,8 @@
 //! Deletes many files and markers with few store requests (ADR 0119).
 //!
 //! Each key takes the steps of a single delete: a check of the store, a `Delete` command, and an
-//! effect that compares the version again (P3, P7). Neighboring keys share the listings of the first
-//! and the last step. Another file that the namespace has skips the first step, and is deleted again
-//! if its entry turns out to have been outdated.
+//! effect that compares the version again (P3, P7). Neighboring keys share one listing for each of
+//! the two checks, and any other key takes two `HEAD`s.
 //!
 //! A key whose entry does not match the store after the check, or that has a pending operation, gets
 //! no result here. The caller deletes it individually, so it delays no other key.
@@ -13,17 +12,15 @@ use std::sync::Arc;
 
 use arustio_types::meta::status::Persistence;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
-use arustio_types::{
-    ErrorKind, FsPath, LogIndex, MountId, SessionId, SystemClock, Timestamp, UfsKey, WallClock as _,
-};
+use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, ObjectVersion, SessionId, UfsKey};
 use arustio_ufs::key::common_prefix;
-use arustio_ufs::{EntryKind, ObjectEntry, Support, UfsError};
+use arustio_ufs::{EntryKind, ObjectEntry, UfsError, VersionCheck};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
 use super::markers::guard_of;
 use super::{DirectoryChecks, NamespaceOps};
-use crate::effects::{DeleteCheck, ObjectDeletion, StartedDelete};
+use crate::effects::{ObjectDeletion, StartedDelete};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOutcome, DeleteTarget};
 use crate::metadata::unexpected;
@@ -34,14 +31,12 @@ use crate::ufs_sync::order::matches_entry;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// The number of keys in one page of a listing from which two `LIST`s and a `DeleteObjects`, at the
-/// price of 12.5 `HEAD`s each, cost about as much as one or two `HEAD`s per key.
+/// price of 12.5 `HEAD`s each, cost about as much as two `HEAD`s per key.
 const MIN_KEYS_PER_PAGE: usize = 20;
 
 /// What a batch delete has done.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct BatchReport {
-    /// When the call started, on this host's clock.
-    started: Timestamp,
     /// The result of each target, by its index. The others have to be deleted individually.
     pub(crate) results: HashMap<usize, Result<DeleteOutcome>>,
     /// The directories that may have become empty.
@@ -60,33 +55,9 @@ struct Item {
     status: Option<FileStatus>,
     /// What the store had at the key, once that has been checked.
     object: Option<ObjectEntry>,
-    /// How the effect compares the version that it deletes.
-    check: DeleteCheck,
-    /// Whether the namespace's entry is deleted without checking the store first.
-    is_unchecked: bool,
 }
 
 impl Item {
-    /// Returns whether the delete can start from the namespace's entry, however old that is.
-    fn is_known_file(&self) -> bool {
-        let has_object = |file: &FileStatus| !file.is_dir() && file.source.is_some();
-        !self.target.is_marker
-            && self.target.condition.is_none()
-            && self.status.as_ref().is_some_and(has_object)
-    }
-
-    /// Returns whether `current`, which a listing shows after the effect has spared it, was already
-    /// there when the call started at `started`.
-    fn predates_call(&self, current: &ObjectEntry, started: Timestamp) -> bool {
-        match &self.object {
-            // A listing has no IDs, so it cannot show that the recorded version had been rewritten.
-            Some(listed) => {
-                current.version == listed.version && current.version.stamp == listed.version.stamp
-            }
-            None => current.modified <= started,
-        }
-    }
-
     /// Returns whether the namespace has what the store had at the key.
     fn is_synced(&self) -> bool {
         match (&self.status, &self.object) {
@@ -125,8 +96,6 @@ struct MountBatch<'a> {
     namespace: &'a NamespaceOps,
     mounted: Arc<OpenedMount>,
     report: &'a mut BatchReport,
-    /// The items whose effects have spared an object that may be older than the call.
-    spared: Vec<Item>,
 }
 
 impl NamespaceOps {
@@ -138,12 +107,7 @@ impl NamespaceOps {
         top: Option<&'a FsPath>,
     ) -> BoxFuture<'a, Result<BatchReport>> {
         Box::pin(async move {
-            let mut report = BatchReport {
-                started: SystemClock.now(),
-                results: HashMap::new(),
-                dirs: BTreeSet::new(),
-                pages: Vec::new(),
-            };
+            let mut report = BatchReport::default();
             let paths = targets.iter().map(|target| target.path.clone());
             let responses = self.query_all(paths.collect()).await;
             let mut by_mount = BTreeMap::<MountId, Vec<(usize, Option<FileStatus>)>>::new();
@@ -212,8 +176,6 @@ impl NamespaceOps {
                     key,
                     status,
                     object: None,
-                    check: DeleteCheck::Head,
-                    is_unchecked: false,
                 });
             }
         }
@@ -232,19 +194,23 @@ impl NamespaceOps {
             namespace: self,
             mounted: Arc::clone(&mounted),
             report,
-            spared: Vec::new(),
         };
         batch.run(items, top).await
     }
 
     /// Proposes `command`, which deletes one file or marker, without waiting for pending operations.
-    async fn propose_delete(&self, command: Command, check: DeleteCheck) -> Result<ProposedDelete> {
+    /// `listed` is the object's version, if a listing has checked it.
+    async fn propose_delete(
+        &self,
+        command: Command,
+        listed: Option<ObjectVersion>,
+    ) -> Result<ProposedDelete> {
         let build = |_| command.clone();
         let commands = &self.commands;
         let executed = commands.execute_with_wait_policy(|_| true, SyncDepth::Entries, build);
         match executed.await.map(|it| (it.outcome, it.session)) {
             Ok((Outcome::Deleted { mut effects, .. }, session)) => {
-                let start = |effect| self.effects.start_delete(effect, check).map(Box::new);
+                let start = |effect| self.effects.start_delete(effect, listed).map(Box::new);
                 Ok(ProposedDelete::Accepted(
                     effects.pop().and_then(start),
                     session,
@@ -271,144 +237,62 @@ impl MountBatch<'_> {
     async fn run(&mut self, mut items: Vec<Item>, top: Option<&FsPath>) -> Result<()> {
         let namespace = self.namespace;
         let leaving = HashSet::from_iter(items.iter().map(|item| item.target.path_key()));
-        let mut remaining = Vec::new();
         let mut lists = self.mounted.ufs.capabilities().lists_trees;
         while lists {
-            let Some(page) = self.list(&mut items, top, &leaving).await? else {
-                break;
-            };
-            let rest = items.split_off(items.partition_point(|item| page.covers(&item.key)));
-            let mut covered = std::mem::replace(&mut items, rest);
-            let is_dense = covered.len() >= MIN_KEYS_PER_PAGE;
-            lists = is_dense && items.len() >= MIN_KEYS_PER_PAGE;
-            self.report.pages.push(page);
-            if is_dense {
-                for item in &mut covered {
-                    if let Some(object) = &item.object {
-                        item.check = DeleteCheck::Listing(object.version.clone());
-                    }
-                }
-                self.delete(covered).await?;
-            } else {
-                remaining = covered;
-            }
+            let listed = self.check_page(&mut items, top, &leaving).await?;
+            lists = !listed.is_empty() && items.len() >= MIN_KEYS_PER_PAGE;
+            self.delete(listed, VersionCheck::Listing).await?;
         }
-        let (known, unknown): (Vec<_>, Vec<_>) = items.into_iter().partition(Item::is_known_file);
-        remaining.extend(known.into_iter().map(|item| Item {
-            is_unchecked: true,
-            ..item
-        }));
-        if !unknown.is_empty() {
-            let seen = namespace.metadata.applied_index().await?;
-            let mut found = self.head_all(unknown).await;
-            self.merge(seen, &mut found, Vec::new()).await?;
-            for item in found.iter_mut().filter(|item| self.store_compares(item)) {
-                item.check = DeleteCheck::Precondition;
-            }
-            remaining.extend(found);
-        }
-        self.delete(remaining).await?;
-        self.delete_spared().await
-    }
-
-    /// Returns whether the store itself compares the version when it deletes the object of `item`.
-    fn store_compares(&self, item: &Item) -> bool {
-        !item.target.is_marker && self.mounted.ufs.capabilities().delete_if == Support::Atomic
-    }
-
-    /// Deletes the objects that effects have spared only because their entries were outdated.
-    async fn delete_spared(&mut self) -> Result<()> {
-        if self.spared.is_empty() {
+        if items.is_empty() {
             return Ok(());
         }
-        let seen = self.namespace.metadata.applied_index().await?;
-        let mounted = &self.mounted;
-        // A listing has a more precise time than a `HEAD`.
-        let pages = std::mem::take(&mut self.spared)
-            .into_iter()
-            .map(|item| async move {
-                let page = KeyPage::fetch(mounted, item.key.as_str(), &item.key, Some(1)).await;
-                (item, page)
-            });
-        let pages: Vec<_> = stream::iter(pages)
-            .buffered(BATCH_CONCURRENCY)
-            .collect()
-            .await;
-        let mut outdated = Vec::new();
-        for (item, page) in pages {
-            let result = match page.map(|mut page| page.objects.remove(&item.key)) {
-                Ok(Some(current)) if item.predates_call(&current, self.report.started) => {
-                    outdated.push(Item {
-                        status: None,
-                        object: Some(current),
-                        check: DeleteCheck::Head,
-                        is_unchecked: false,
-                        ..item
-                    });
-                    continue;
-                }
-                // It is probably a later write, but the store's clock may be ahead instead.
-                Ok(Some(_)) if item.is_unchecked => Err(FsError::new(
-                    ErrorKind::Conflict,
-                    "another program replaced the object at about the time of the delete, so it \
-                     was kept; retry to delete it",
-                )),
-                Ok(_) => Ok(DeleteOutcome::Deleted),
-                Err(error) => Err(self.namespace.mounts.store_failed(mounted, error)),
-            };
-            self.report.results.insert(item.index, result);
-        }
-        self.merge(seen, &mut outdated, Vec::new()).await?;
-        self.delete(outdated).await?;
-        for replaced_again in std::mem::take(&mut self.spared) {
-            let results = &mut self.report.results;
-            results.insert(replaced_again.index, Ok(DeleteOutcome::Deleted));
-        }
-        Ok(())
+        let seen = namespace.metadata.applied_index().await?;
+        let mut found = self.head_all(items).await;
+        self.merge(seen, &mut found, Vec::new()).await?;
+        self.delete(found, VersionCheck::Head).await
     }
 
-    /// Lists one page from the first of `items`, and syncs those that it covers. Returns `None` if
-    /// one `HEAD` for each costs less, or if the credentials may not list their prefix.
+    /// Lists one page from the first of `items`. If it covers at least [`MIN_KEYS_PER_PAGE`] of them,
+    /// syncs, removes and returns those. Returns none if the credentials may not list their prefix.
     ///
     /// The page also covers the directories that the deletes can leave empty. Where one has another
     /// object, that is synced too, so that neither this call nor the next lists the directory again.
-    async fn list(
+    async fn check_page(
         &mut self,
-        items: &mut [Item],
+        items: &mut Vec<Item>,
         top: Option<&FsPath>,
         leaving: &HashSet<String>,
-    ) -> Result<Option<KeyPage>> {
+    ) -> Result<Vec<Item>> {
         let namespace = self.namespace;
         let mounted = &self.mounted;
         let (Some(first), Some(last)) = (items.first(), items.last()) else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         let mut prefix = common_prefix(first.key.as_str(), last.key.as_str());
         let mut from = first.key.clone();
         let mut dirs = Vec::new();
+        let takes_heads = items.len() < MIN_KEYS_PER_PAGE;
         if let Some(top) = top {
             let parents = items.iter().filter_map(Item::dir).collect();
             for (dir, status) in namespace.empty_dirs(parents, top, leaving).await? {
                 let key = mounted.directory_key(&dir)?;
                 prefix = common_prefix(prefix, key.as_str());
-                // A directory that is not loaded may have a page of other keys before the first one.
-                // That costs a `HEAD` per key, which is worth the risk only for a few.
-                let is_worth_risk = items.len() < MIN_KEYS_PER_PAGE && Some(dir) == first.dir();
+                // A directory that is not loaded may have a page of other keys before the first one,
+                // which matters only if the page has to check the items.
                 let is_loaded = status.is_some_and(|it| it.loaded);
-                if (is_loaded || is_worth_risk) && self.report.pages.is_empty() {
+                let starts_page = is_loaded || (takes_heads && Some(dir) == first.dir());
+                if starts_page && self.report.pages.is_empty() {
                     from = from.min(key.clone());
                 }
                 dirs.push(key);
             }
         }
-        let takes_one_head = |item: &Item| item.is_known_file() || self.store_compares(item);
-        if dirs.is_empty() && items.len() < MIN_KEYS_PER_PAGE && items.iter().all(takes_one_head) {
-            return Ok(None);
+        if takes_heads && dirs.is_empty() {
+            return Ok(Vec::new());
         }
-        let limit = (items.len() == 1 && dirs.is_empty()).then_some(1);
         let seen = namespace.metadata.applied_index().await?;
-        let page = match KeyPage::fetch(mounted, prefix, &from, limit).await {
-            Err(UfsError::PermissionDenied { .. }) => return Ok(None),
+        let page = match KeyPage::fetch(mounted, prefix, &from, None).await {
+            Err(UfsError::PermissionDenied { .. }) => return Ok(Vec::new()),
             page => page.map_err(|error| namespace.mounts.store_failed(mounted, error))?,
         };
         let root = &mounted.entry.spec.path;
@@ -427,12 +311,16 @@ impl MountBatch<'_> {
             .filter_map(|dir| page.under(dir).rev().find_map(staying));
         let others = others.collect();
         let covered = items.partition_point(|item| page.covers(&item.key));
-        let covered = &mut items[..covered];
-        for item in &mut *covered {
-            item.object = page.objects.get(&item.key).cloned();
+        let mut listed = Vec::new();
+        if covered >= MIN_KEYS_PER_PAGE {
+            listed.extend(items.drain(..covered).map(|item| Item {
+                object: page.objects.get(&item.key).cloned(),
+                ..item
+            }));
         }
-        self.merge(seen, covered, others).await?;
-        Ok(Some(page))
+        self.merge(seen, &mut listed, others).await?;
+        self.report.pages.push(page);
+        Ok(listed)
     }
 
     /// Checks each of `items` with a `HEAD`, and returns those for which that has succeeded.
@@ -496,16 +384,13 @@ impl MountBatch<'_> {
         Ok(())
     }
 
-    /// Deletes those of `items` that are synced or need no check, in one batch.
-    async fn delete(&mut self, items: Vec<Item>) -> Result<()> {
+    /// Deletes those of `items` that are synced, in one batch. `check` is how they were checked, and
+    /// the effects use the same kind of request, because only a `HEAD` shows the IDs of a write.
+    async fn delete(&mut self, items: Vec<Item>, check: VersionCheck) -> Result<()> {
         let namespace = self.namespace;
         let mut commands = Vec::new();
-        for item in items
-            .into_iter()
-            .filter(|it| it.is_unchecked || it.is_synced())
-        {
-            let has_object = item.is_unchecked || item.object.is_some();
-            let outcome = match item.status.as_ref().filter(|_| has_object) {
+        for item in items.into_iter().filter(Item::is_synced) {
+            let outcome = match item.status.as_ref().filter(|_| item.object.is_some()) {
                 Some(status) if item.target.accepts(status) => {
                     commands.push((delete_command(status, &item.target), item));
                     continue;
@@ -521,8 +406,9 @@ impl MountBatch<'_> {
         // The commands count as one proposal, so that a canceled call executes all of their effects.
         Proposal::begin()?.accepted();
         let proposals = commands.into_iter().map(|(command, item)| async move {
-            let check = item.check.clone();
-            (namespace.propose_delete(command, check).await, item)
+            let version = item.object.as_ref().map(|object| object.version.clone());
+            let listed = version.filter(|_| check == VersionCheck::Listing);
+            (namespace.propose_delete(command, listed).await, item)
         });
         let proposals = stream::iter(proposals).buffered(BATCH_CONCURRENCY);
         let proposals: Vec<_> = proposals.collect().await;
@@ -533,10 +419,6 @@ impl MountBatch<'_> {
                 Ok(ProposedDelete::Accepted(Some(started), session)) => {
                     pending.insert(started.effect, item);
                     by_session.entry(session).or_default().push(*started);
-                }
-                // Another task executes the effect, and may find that the entry was outdated.
-                Ok(ProposedDelete::Accepted(None, _)) if item.is_unchecked => {
-                    self.finish(item, Ok(ObjectDeletion::Spared)).await;
                 }
                 Ok(ProposedDelete::Accepted(None, _)) => {
                     self.finish(item, Ok(ObjectDeletion::Deleted)).await;
@@ -582,14 +464,8 @@ impl MountBatch<'_> {
             }
             Err(_) => {}
         }
-        let is_listed = |object: &ObjectEntry| object.version.stamp.is_listed();
-        let may_be_outdated = item.object.as_ref().is_none_or(is_listed);
-        if may_be_outdated && matches!(result, Ok(ObjectDeletion::Spared)) {
-            self.spared.push(item);
-        } else {
-            let result = result.map(|_| DeleteOutcome::Deleted);
-            self.report.results.insert(item.index, result);
-        }
+        let result = result.map(|_| DeleteOutcome::Deleted);
+        self.report.results.insert(item.index, result);
     }
 }
 

@@ -118,13 +118,11 @@ fn target_of(context: &Context, bucket: &str, object: &ObjectIdentifier) -> S3Re
         DeleteTarget::file(path)
     };
     let etag = object.e_tag.clone();
-    let resources = Arc::clone(&context.exchange.resources);
-    let user = context.account.user.clone();
-    // A condition can cost another store request.
-    if etag.is_none() && (target.is_marker || !resources.cached_reads.contains(&user, &target.path))
-    {
+    if target.is_marker && etag.is_none() {
         return Ok(target);
     }
+    let resources = Arc::clone(&context.exchange.resources);
+    let user = context.account.user.clone();
     Ok(target.condition(move |status| {
         let was_read_stale =
             resources.cached_reads.has_missed(&user, status) && status.is_written_directly();

@@ -13,7 +13,6 @@
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey, WriteId, WriteStamp};
@@ -30,8 +29,8 @@ use crate::error::{Result, UfsError};
 use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::secrets::Secrets;
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody,
-    Skipped, UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
 };
 use crate::upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
@@ -509,17 +508,11 @@ impl UnderFileSystem for ManagedUfs {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        let is_retry = AtomicBool::new(false);
         let delete = |deadline| {
-            let mut options = UfsDeleteOptions {
+            let options = UfsDeleteOptions {
                 deadline,
                 ..options.clone()
             };
-            if is_retry.swap(true, Ordering::Relaxed)
-                && options.condition_check == ConditionCheck::FallbackOnRetry
-            {
-                options.condition_check = ConditionCheck::WithFallback;
-            }
             let deleted = self.inner.delete(key, options);
             self.metrics.count(Operation::Delete, deleted)
         };
@@ -534,17 +527,8 @@ impl UnderFileSystem for ManagedUfs {
         requests: &[DeleteRequest],
         deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>> {
-        let is_retry = AtomicBool::new(false);
         let delete = |deadline| {
-            let is_retry = is_retry.swap(true, Ordering::Relaxed);
-            let deleted = async move {
-                if !is_retry {
-                    return self.inner.delete_batch(requests, deadline).await;
-                }
-                let retried =
-                    Vec::from_iter(requests.iter().cloned().map(DeleteRequest::for_retry));
-                self.inner.delete_batch(&retried, deadline).await
-            };
+            let deleted = self.inner.delete_batch(requests, deadline);
             self.metrics.count(Operation::Delete, deleted)
         };
         let mut retry_state = self.retry.begin(deadline);

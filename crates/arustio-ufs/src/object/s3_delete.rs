@@ -61,13 +61,7 @@ pub(super) async fn delete_batch(
         at: shared.location(key),
     };
     let should_delete = |request: &DeleteRequest| match current_versions.get(&request.key) {
-        _ if matches!(
-            request.check,
-            VersionCheck::HeadOnRetry | VersionCheck::StoreOnly
-        ) =>
-        {
-            Ok(true)
-        }
+        _ if request.check == VersionCheck::StoreOnly => Ok(true),
         // An object that does not exist counts as deleted.
         None => Ok(false),
         Some(found) if found.kind == EntryKind::Marker => Ok(true),
@@ -243,7 +237,7 @@ async fn head_unlisted_stamps(
         let needs_head = match request.check {
             VersionCheck::Listing => request.required.as_ref().is_some_and(has_unlisted_stamp),
             VersionCheck::Head => true,
-            VersionCheck::HeadOnRetry | VersionCheck::StoreOnly => false,
+            VersionCheck::StoreOnly => false,
         };
         if needs_head {
             keys.push(key.clone());

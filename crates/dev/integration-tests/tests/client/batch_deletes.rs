@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::types::meta::Command;
-use arustio_client::{Client, DeleteOutcome, DeleteTarget, ErrorKind, FileSystem as _, FsError};
+use arustio_client::{Client, DeleteOutcome, DeleteTarget, FileSystem as _};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -55,7 +55,7 @@ fn requests(cluster: &TestCluster) -> [u64; 3] {
 }
 
 #[tokio::test]
-async fn p9_p12_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
+async fn p9_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
     let many = test_size(24, 200);
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
@@ -70,8 +70,8 @@ async fn p9_p12_neighboring_keys_take_a_few_requests_whatever_the_namespace_know
             // The last listing checks for keys before the first one.
             ("unknown", many, 1, [3, 0, 1]),
             ("unknown", many, many / 2, [3, 0, 1]),
-            ("listed", 5, 2, [1, 5, 1]),
-            ("written", 5, 2, [1, 5, 1]),
+            ("listed", 5, 2, [1, 10, 1]),
+            ("written", 5, 2, [1, 10, 1]),
         ] {
             let keys = keys("t", count, dirs);
             for key in &keys {
@@ -106,12 +106,11 @@ async fn mounted(profile: Profile) -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn p9_scattered_keys_take_one_listing_and_a_head_each() {
-    for (profile, is_listed, heads) in [
-        (Profile::Aws, false, 30),
-        (Profile::Minio, true, 30),
-        // The page covers 10 keys. The store ignores `If-Match`, so the others are checked twice.
-        (Profile::Minio, false, 10 + 2 * 20),
+async fn p9_scattered_keys_take_one_listing_and_two_heads_each() {
+    for (profile, is_listed) in [
+        (Profile::Aws, false),
+        (Profile::Minio, true),
+        (Profile::Minio, false),
     ] {
         let (cluster, fs) = mounted(profile).await;
         let all = keys("t", 3000, 1);
@@ -123,7 +122,7 @@ async fn p9_scattered_keys_take_one_listing_and_a_head_each() {
         }
         requests(&cluster);
         delete_all(&fs, &scattered).await;
-        assert_eq!(requests(&cluster), [1, heads, 1], "{profile:?}");
+        assert_eq!(requests(&cluster), [1, 2 * 30, 1], "{profile:?}");
         assert_eq!(cluster.keys().len(), 2971);
     }
 }
@@ -140,7 +139,7 @@ async fn p9_a_run_of_single_deletes_lists_only_for_the_last_key_of_a_directory()
         for key in keys.chunks(1) {
             delete_all(&fs, key).await;
         }
-        assert_eq!(requests(&cluster), [2, 20, 20], "{profile:?}");
+        assert_eq!(requests(&cluster), [2, 40, 20], "{profile:?}");
         assert_eq!(fs.names("/data").await, ["opens-the-store"]);
     }
 }
@@ -189,11 +188,9 @@ async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_t
                 }
             };
             let deleter = client_with_hook(&cluster, hook).await;
-            let outcomes = deleter.delete_files(targets(&keys), None).await;
-            // Without a check before it, the delete cannot prove that the write came later.
-            let errors = outcomes.iter().filter_map(|it| it.as_ref().err());
-            let expected = Vec::from_iter(is_known.then_some(ErrorKind::Conflict));
-            assert_eq!(Vec::from_iter(errors.map(FsError::kind)), expected);
+            for outcome in deleter.delete_files(targets(&keys), None).await {
+                assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
+            }
             assert_eq!(cluster.keys(), keys[..1], "{profile:?}, {top}");
             assert!(cluster.bucket().delete(BUCKET, &keys[0]));
         }
@@ -276,8 +273,7 @@ async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_d
         }
     };
     let fs = client_with_hook(&cluster, hook).await;
-    // A condition makes the call check the store first.
-    let target = DeleteTarget::file(p("/data/key")).condition(|_| true);
+    let target = DeleteTarget::file(p("/data/key"));
     let delete = fs.delete_files(vec![target], None);
     Abortable::new(delete, registration).await.unwrap_err();
     dropped.set(()).unwrap();
@@ -287,7 +283,7 @@ async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_d
 }
 
 #[tokio::test]
-async fn p7_a_retried_delete_does_not_rely_on_the_first_check() {
+async fn p7_a_retried_delete_checks_the_version_again() {
     let (cluster, fs) = mounted(Profile::Aws).await;
     fs.write_new("/data/opens-the-store", "").await.unwrap();
     for (count, operation) in [
@@ -301,6 +297,6 @@ async fn p7_a_retried_delete_does_not_rely_on_the_first_check() {
         for outcome in fs.delete_files(targets(&keys), None).await {
             assert_eq!(outcome.unwrap(), DeleteOutcome::Deleted);
         }
-        assert_eq!(requests(&cluster), [0, 2 * count as u64, 2]);
+        assert_eq!(requests(&cluster), [0, 3 * count as u64, 2]);
     }
 }

@@ -241,7 +241,7 @@ async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
 }
 
 #[tokio::test]
-async fn p9_a_delete_adds_one_head_and_one_list_and_does_not_sync_the_directory() {
+async fn p9_a_delete_adds_two_heads_and_one_list_and_does_not_sync_the_directory() {
     let fixture = Fixture::start().await;
     set_sync_interval(&fixture, SyncInterval::Never).await;
     let keys = Vec::from_iter((0..303).map(|number| format!("dir/f{number:03}")));
@@ -253,20 +253,20 @@ async fn p9_a_delete_adds_one_head_and_one_list_and_does_not_sync_the_directory(
     let assert_single = async |path: &str| {
         stats.reset();
         delete(&fixture, path).await.success();
-        assert_eq!(requests(&fixture.cluster), [1, 1, 1], "{path}");
+        assert_eq!(requests(&fixture.cluster), [1, 2, 1], "{path}");
     };
     assert_single("/big/dir/f302").await;
     assert!(!fixture.fs.metadata("/big/dir").await.unwrap().loaded);
     assert_eq!(list(&fixture, "big", "").await.len(), 303);
     stats.reset();
     delete(&fixture, "/big/dir/f301").await.success();
-    assert_eq!(requests(&fixture.cluster), [0, 1, 1]);
+    assert_eq!(requests(&fixture.cluster), [0, 2, 1]);
     fixture.put("/big/a/b/c/only", "").await.success();
     assert_single("/big/a/b/c/only").await;
     fixture.put("/big/a/marker/", "").await.success();
     stats.reset();
     delete(&fixture, "/big/a/marker/").await.success();
-    assert_eq!(requests(&fixture.cluster), [1, 0, 1]);
+    assert_eq!(requests(&fixture.cluster), [1, 1, 1]);
 
     // The keys are more than the 256 of one request to the store.
     let response = delete_all(&fixture, "big", &keys).await;
