@@ -57,9 +57,12 @@ use crate::fs::{
 };
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
-use crate::namespace::{NamespaceOps, SyncPolicy};
+use crate::mounts::MountTable;
+use crate::namespace::NamespaceServices;
+use crate::namespace::lookup::{PathLookup, SyncPolicy};
 use crate::read::{ReadPath, load};
 use crate::runtime::cancellation::Reach;
+use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::UsageCounters;
@@ -98,11 +101,14 @@ pub struct Client {
 /// The services that a [`Client`] delegates to.
 #[derive(Debug)]
 pub(crate) struct Services {
-    pub(crate) namespace: Arc<NamespaceOps>,
+    pub(crate) lookup: Arc<PathLookup>,
+    pub(crate) namespace: NamespaceServices,
     pub(crate) read: Arc<ReadPath>,
     pub(crate) write: Arc<WritePath>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
+    pub(crate) mounts: Arc<MountTable>,
+    pub(crate) entropy: Arc<Entropy>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) ufs_sync: Arc<UfsSync>,
     pub(crate) effects: Arc<EffectRunner>,
@@ -154,9 +160,8 @@ impl Client {
     /// Makes this client's later lookups and listings reflect all changes that the store has now at
     /// or under `path`, or fail. It sends no request: each entry is checked when it is next used.
     pub fn invalidate_metadata(&self, path: &FsPath) {
-        let namespace = &self.services.namespace;
-        namespace.ufs_sync.invalidations.add(path);
-        namespace.statuses.invalidate_tree(path);
+        self.services.ufs_sync.invalidations.add(path);
+        self.services.lookup.statuses.invalidate_tree(path);
     }
 
     /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
@@ -296,9 +301,9 @@ impl FileSystem for Client {
         let status = self.query(path, |it, path| async move {
             let found = if options.follow_links {
                 let options = options.resolve_link(true);
-                it.namespace.stat_following(&path, &options).await
+                it.lookup.stat_following(&path, &options).await
             } else {
-                it.namespace.stat_with(&path, &options).await
+                it.lookup.stat_with(&path, &options).await
             };
             Ok(found?.status)
         });
@@ -309,23 +314,24 @@ impl FileSystem for Client {
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
         // The directory can be anywhere.
         let root = FsPath::root();
-        let status = self.query(&root, |it, _| async move {
-            it.namespace.locate(directory).await
-        });
+        let status = self.query(
+            &root,
+            |it, _| async move { it.lookup.locate(directory).await },
+        );
         status
             .await
             .map_err(|error| error.during("locate a directory"))
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
-        self.services.namespace.list(path.clone(), options)
+        self.services.namespace.lister.list(path.clone(), options)
     }
 
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         let tasks = self.tasks();
         tasks.wait_for_canceled(from_ref(path), Reach::Tree).await;
         let usage = self.query(path, |it, path| async move {
-            it.namespace.usage(&path, options).await
+            it.namespace.scanner.usage(&path, options).await
         });
         usage
             .await
@@ -334,7 +340,7 @@ impl FileSystem for Client {
 
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         let created = self.change(path, |it, path| async move {
-            let mkdir = || it.namespace.mkdir(&path, options.clone());
+            let mkdir = || it.namespace.creator.mkdir(&path, options.clone());
             it.effects.store_retry().run(mkdir).await
         });
         let created = created.instrument(timing::operation("mkdir", path)).await;
@@ -351,7 +357,12 @@ impl FileSystem for Client {
         let paths = [from.clone(), to.clone()];
         let [old, new] = paths.clone();
         let rename = async move {
-            let rename = || services.namespace.rename(&old, &new, options.clone());
+            let rename = || {
+                services
+                    .namespace
+                    .renamer
+                    .rename(&old, &new, options.clone())
+            };
             services.effects.store_retry().run(rename).await
         };
         let moved = self.tasks().change(&paths, Box::pin(rename));
@@ -369,7 +380,7 @@ impl FileSystem for Client {
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         let removed = self.change(path, |it, path| async move {
-            let delete = || it.namespace.delete(&path, options.clone());
+            let delete = || it.namespace.deleter.delete(&path, options.clone());
             it.effects.store_retry().run(delete).await
         });
         let removed = removed.instrument(timing::operation("delete", path)).await;
@@ -393,6 +404,7 @@ impl FileSystem for Client {
     ) -> Result<FileStatus> {
         let changed = self.change(path, |it, path| async move {
             it.namespace
+                .entry_attributes
                 .set_attributes(&path, change, expected, guards)
                 .await
         });
@@ -408,10 +420,9 @@ impl MountControl for Client {
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         let uri = redact_store_uri(&request.uri);
         let path = request.path.clone();
-        let mounted = self.change(
-            &path,
-            |it, _| async move { it.namespace.mount(request).await },
-        );
+        let mounted = self.change(&path, |it, _| async move {
+            it.namespace.mount_manager.mount(request).await
+        });
         mounted
             .await
             .map_err(|error| error.at_text(&format!("{uri} at {path}")).during("mount"))
@@ -420,7 +431,7 @@ impl MountControl for Client {
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome> {
         let path = request.path.clone();
         let updated = self.change(&path, |it, _| async move {
-            it.namespace.update_mount(request).await
+            it.namespace.mount_manager.update_mount(request).await
         });
         updated
             .await
@@ -429,7 +440,8 @@ impl MountControl for Client {
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         let uri = redact_store_uri(&request.uri);
-        let checked = self.call(|it| async move { it.namespace.check_mount(request).await });
+        let checked =
+            self.call(|it| async move { it.namespace.mount_manager.check_mount(request).await });
         checked
             .await
             .map_err(|error| error.at_text(&uri).during("check"))
@@ -437,7 +449,7 @@ impl MountControl for Client {
 
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
         let unmounted = self.change(path, |it, path| async move {
-            it.namespace.unmount(&path, force).await
+            it.namespace.mount_manager.unmount(&path, force).await
         });
         unmounted
             .await
@@ -446,7 +458,10 @@ impl MountControl for Client {
 
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
         let root = FsPath::root();
-        let mounts = self.query(&root, |it, _| async move { it.namespace.mounts().await });
+        let mounts = self.query(
+            &root,
+            |it, _| async move { it.metadata.query_mounts().await },
+        );
         mounts.await.map_err(|error| error.during("list mounts"))
     }
 
@@ -460,7 +475,7 @@ impl MountControl for Client {
 
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()> {
         let changed = self.change(path, |it, path| async move {
-            it.namespace.set_conf(&path, set, unset).await
+            it.namespace.mount_manager.set_conf(&path, set, unset).await
         });
         changed
             .await
@@ -469,8 +484,8 @@ impl MountControl for Client {
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let synced = self.query(path, |it, path| async move {
-            let synced = it.namespace.sync(&path, options).await;
-            it.namespace.statuses.invalidate_tree(&path);
+            let synced = it.namespace.scanner.sync(&path, options).await;
+            it.lookup.statuses.invalidate_tree(&path);
             synced
         });
         synced.await.map_err(|error| error.at(path).during("sync"))
@@ -507,16 +522,15 @@ impl CacheControl for Client {
 
     async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {
         let pinned = self.change(path, |it, path| async move {
-            it.namespace.pin(&path, options).await
+            it.namespace.pin_manager.pin(&path, options).await
         });
         pinned.await.map_err(|error| error.at(path).during("pin"))
     }
 
     async fn unpin(&self, path: &FsPath) -> Result<()> {
-        let unpinned = self.change(
-            path,
-            |it, path| async move { it.namespace.unpin(&path).await },
-        );
+        let unpinned = self.change(path, |it, path| async move {
+            it.namespace.pin_manager.unpin(&path).await
+        });
         unpinned
             .await
             .map_err(|error| error.at(path).during("unpin"))
@@ -524,7 +538,9 @@ impl CacheControl for Client {
 
     async fn pins(&self) -> Result<Vec<PinStatus>> {
         let root = FsPath::root();
-        let pins = self.query(&root, |it, _| async move { it.namespace.pins().await });
+        let pins = self.query(&root, |it, _| async move {
+            it.namespace.pin_manager.pins().await
+        });
         pins.await.map_err(|error| error.during("list pins"))
     }
 
@@ -541,7 +557,7 @@ impl CacheControl for Client {
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
         let location = self.query(path, |it, path| async move {
-            let status = it.namespace.stat(&path, SyncPolicy::IfExpired).await?;
+            let status = it.lookup.stat(&path, SyncPolicy::IfExpired).await?;
             it.cache.location(status).await
         });
         location
@@ -645,7 +661,7 @@ impl Client {
 
 impl Services {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
-        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
+        let status = self.lookup.stat(path, SyncPolicy::IfExpired).await?;
         let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()
@@ -654,6 +670,7 @@ impl Services {
         let mut summary = FreeSummary::default();
         let mut entries = self
             .namespace
+            .lister
             .list(path.clone(), recursive)
             .ready_chunks(MAX_FILES_PER_BATCH);
         while let Some(batch) = entries.next().await {

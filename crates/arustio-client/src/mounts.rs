@@ -20,7 +20,7 @@ use std::time::Duration;
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::store_access::StoreAccessMode;
-use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::{Classify, ErrorKind, FsPath, MountId, Source, UfsKey};
 use arustio_ufs::key::{directory_key, file_key};
 use arustio_ufs::layer::StoreRetryConfig;
@@ -506,6 +506,15 @@ impl MountTable {
             return Err(FsError::new(ErrorKind::PermissionDenied, message));
         }
         Ok(mounted)
+    }
+
+    /// Returns whether `dir` is in a store with real directories, which has no separate markers.
+    pub(crate) async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
+        let Some(mount) = dir.mount else {
+            return Ok(false);
+        };
+        let mounted = self.mounted(mount).await?;
+        Ok(mounted.entry.spec.has_real_directories())
     }
 
     /// Checks with the metadata service that `mount` exists and that this client may write to it, and

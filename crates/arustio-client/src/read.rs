@@ -39,9 +39,11 @@ use std::sync::atomic::AtomicU64;
 
 use crate::cache::BlockCache;
 use crate::config::ReadConfig;
+use crate::effects::EffectRunner;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
-use crate::namespace::NamespaceOps;
+use crate::namespace::list::DirLister;
+use crate::namespace::lookup::PathLookup;
 use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
@@ -58,7 +60,9 @@ pub(crate) enum LinkPolicy {
 /// Opens files and reads their data from block nodes or from the store.
 #[derive(Debug)]
 pub(crate) struct ReadPath {
-    namespace: Arc<NamespaceOps>,
+    lookup: Arc<PathLookup>,
+    lister: Arc<DirLister>,
+    effects: Arc<EffectRunner>,
     metadata: Arc<dyn MetadataClient>,
     ufs_sync: Arc<UfsSync>,
     mounts: Arc<MountTable>,
@@ -71,24 +75,30 @@ pub(crate) struct ReadPath {
     reader_fills: Budget,
 }
 
+/// The services that a [`ReadPath`] uses.
+pub(crate) struct ReadDependencies {
+    pub(crate) lookup: Arc<PathLookup>,
+    pub(crate) lister: Arc<DirLister>,
+    pub(crate) effects: Arc<EffectRunner>,
+    pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) mounts: Arc<MountTable>,
+    pub(crate) cache: Arc<BlockCache>,
+    pub(crate) tasks: ClientTasks,
+}
+
 impl ReadPath {
     /// Creates the read path of a client.
-    pub(crate) fn new(
-        namespace: Arc<NamespaceOps>,
-        metadata: Arc<dyn MetadataClient>,
-        ufs_sync: Arc<UfsSync>,
-        mounts: Arc<MountTable>,
-        cache: Arc<BlockCache>,
-        tasks: ClientTasks,
-        config: ReadConfig,
-    ) -> Self {
+    pub(crate) fn new(services: ReadDependencies, config: ReadConfig) -> Self {
         Self {
-            namespace,
-            metadata,
-            ufs_sync,
-            mounts,
-            cache,
-            tasks,
+            lookup: services.lookup,
+            lister: services.lister,
+            effects: services.effects,
+            metadata: services.metadata,
+            ufs_sync: services.ufs_sync,
+            mounts: services.mounts,
+            cache: services.cache,
+            tasks: services.tasks,
             config,
             consecutive_misses: AtomicU64::new(0),
             reader_fills: Budget::new(for_reader::MAX_FILL_BYTES),

@@ -45,7 +45,9 @@ use crate::fs::{CreateOptions, FileWriter, Precondition};
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::mounts::{MountTable, OpenedMount};
-use crate::namespace::NamespaceOps;
+use crate::namespace::commands::CommandRunner;
+use crate::namespace::entry_attributes::EntryAttributes;
+use crate::namespace::lookup::PathLookup;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
@@ -154,7 +156,9 @@ fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
 #[derive(derive_more::Debug)]
 #[debug("WritePath {{ metadata: {metadata:?}, .. }}")]
 pub(crate) struct WritePath {
-    namespace: Arc<NamespaceOps>,
+    lookup: Arc<PathLookup>,
+    commands: Arc<CommandRunner>,
+    entry_attributes: Arc<EntryAttributes>,
     metadata: Arc<dyn MetadataClient>,
     sessions: Sessions,
     mounts: Arc<MountTable>,
@@ -172,7 +176,9 @@ pub(crate) struct WritePath {
 
 /// The services that a [`WritePath`] uses.
 pub(crate) struct WriteDependencies {
-    pub(crate) namespace: Arc<NamespaceOps>,
+    pub(crate) lookup: Arc<PathLookup>,
+    pub(crate) commands: Arc<CommandRunner>,
+    pub(crate) entry_attributes: Arc<EntryAttributes>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
@@ -188,7 +194,9 @@ impl WritePath {
     /// Creates the write path of a client.
     pub(crate) fn new(services: WriteDependencies, config: &ClientConfig) -> Self {
         Self {
-            namespace: services.namespace,
+            lookup: services.lookup,
+            commands: services.commands,
+            entry_attributes: services.entry_attributes,
             metadata: services.metadata,
             sessions: services.sessions,
             mounts: services.mounts,

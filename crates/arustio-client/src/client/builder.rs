@@ -32,9 +32,10 @@ use crate::metadata::session::{SessionConfig, Sessions};
 use crate::metadata::status_cache::StatusCache;
 use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
-use crate::namespace::NamespaceOps;
 use crate::namespace::commands::CommandRunner;
-use crate::read::ReadPath;
+use crate::namespace::lookup::PathLookup;
+use crate::namespace::{NamespaceDependencies, NamespaceServices};
+use crate::read::{ReadDependencies, ReadPath};
 use crate::runtime::cancellation;
 use crate::runtime::cancellation::CanceledChanges;
 use crate::runtime::entropy::Entropy;
@@ -431,51 +432,68 @@ impl Builder {
             Arc::clone(&entropy),
             WaitPolicy::new(&config, self.notice),
         );
-        let commands = CommandRunner::new(
+        let lookup = Arc::new(PathLookup {
+            metadata: Arc::clone(&metadata),
+            mounts: Arc::clone(&mounts),
+            ufs_sync: Arc::clone(&ufs_sync),
+            statuses: Arc::clone(&statuses),
+        });
+        let commands = Arc::new(CommandRunner::new(
             sessions.clone(),
+            Arc::clone(&lookup),
             Arc::clone(&ufs_sync),
             Arc::clone(&effects),
             Arc::clone(&mounts),
             config.sync.max_rounds,
-        );
-        let namespace = Arc::new(NamespaceOps {
+        ));
+        let namespace = NamespaceServices::new(&NamespaceDependencies {
+            lookup: Arc::clone(&lookup),
+            commands: Arc::clone(&commands),
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
             ufs_sync: Arc::clone(&ufs_sync),
             effects: Arc::clone(&effects),
-            commands,
             statuses,
             entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
         });
         let read = ReadPath::new(
-            Arc::clone(&namespace),
-            Arc::clone(&metadata),
-            Arc::clone(&ufs_sync),
-            Arc::clone(&mounts),
-            Arc::clone(&cache),
-            tasks.clone(),
+            ReadDependencies {
+                lookup: Arc::clone(&lookup),
+                lister: Arc::clone(&namespace.lister),
+                effects: Arc::clone(&effects),
+                metadata: Arc::clone(&metadata),
+                ufs_sync: Arc::clone(&ufs_sync),
+                mounts: Arc::clone(&mounts),
+                cache: Arc::clone(&cache),
+                tasks: tasks.clone(),
+            },
             config.read.clone(),
         );
         let dependencies = WriteDependencies {
-            namespace: Arc::clone(&namespace),
+            lookup: Arc::clone(&lookup),
+            commands,
+            entry_attributes: Arc::clone(&namespace.entry_attributes),
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
-            mounts,
+            mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
             ufs_sync: Arc::clone(&ufs_sync),
             effects: Arc::clone(&effects),
             clock: self.clock,
-            entropy,
+            entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
         };
         Ok(Client::new(Services {
+            lookup,
             namespace,
             read: Arc::new(read),
             write: Arc::new(WritePath::new(dependencies, &config)),
             metadata,
             sessions,
+            mounts,
+            entropy,
             cache,
             ufs_sync,
             effects,

@@ -58,7 +58,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn set_object_tags(&self, path: &FsPath, tags: ObjectTags) -> Result<()> {
         let set = self.change(path, |it, path| async move {
-            Box::pin(it.namespace.set_tags(&path, &tags)).await
+            Box::pin(it.namespace.object_attributes.set_tags(&path, &tags)).await
         });
         set.await.map_err(|error| error.at(path).during("tag"))
     }

@@ -62,10 +62,13 @@ impl Client {
         top: Option<&FsPath>,
     ) -> Vec<Result<DeleteOutcome>> {
         let paths = Vec::from_iter(targets.iter().map(|target| target.path.clone()));
-        let namespace = Arc::clone(&self.services.namespace);
+        let services = Arc::clone(&self.services);
         let batch = Arc::clone(targets);
         let batch_top = top.cloned();
-        let work = async move { namespace.delete_batch(&batch, batch_top.as_ref()).await };
+        let work = async move {
+            let deleter = &services.namespace.batch_deleter;
+            deleter.delete_batch(&batch, batch_top.as_ref()).await
+        };
         let deleted = self.tasks().change(&paths, work.boxed());
         let mut report = match deleted
             .instrument(timing::operation("delete", &paths[0]))
@@ -91,7 +94,7 @@ impl Client {
             let dirs = dirs.into_inner();
             let pages = report.pages;
             let pruned = self.change(top, |it, top| async move {
-                it.namespace.prune_dirs(dirs, &top, &pages).await
+                it.namespace.pruner.prune_dirs(dirs, &top, &pages).await
             });
             if let Err(error) = pruned.await {
                 // The targets have been deleted, and a sync removes such directories too (U2).

@@ -9,7 +9,7 @@ use super::Client;
 use crate::error::Result;
 use crate::fs::{CachedRange, Explanation, ReadCost};
 use crate::metadata::unexpected;
-use crate::namespace::SyncPolicy;
+use crate::namespace::lookup::SyncPolicy;
 
 impl Client {
     /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are
@@ -54,7 +54,7 @@ impl Client {
         counters.is_probed.store(true, Ordering::Relaxed);
         self.call(|it| async move {
             // A diagnosis reports the cause of an outage instead of waiting for its end.
-            let check = it.namespace.check_store(mount);
+            let check = it.namespace.mount_manager.check_store(mount);
             arustio_ufs::layer::with_retry_timeout(std::time::Duration::ZERO, check).await
         })
         .await
@@ -66,7 +66,7 @@ impl Client {
         if !self.whoami().await?.admin {
             return Ok(None);
         }
-        let mut pins = self.services.namespace.pins().await?;
+        let mut pins = self.services.namespace.pin_manager.pins().await?;
         pins.retain(|it| Some(it.pin.mount) == entry.mount && entry.path.starts_with(&it.pin.path));
         Ok(Some(pins))
     }
@@ -77,14 +77,14 @@ impl Client {
             let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
                 QueryResponse::Status(status) => (status, false),
                 QueryResponse::Absent(_) => {
-                    let status = services.namespace.stat(path, SyncPolicy::IfExpired);
+                    let status = services.lookup.stat(path, SyncPolicy::IfExpired);
                     (status.await?, true)
                 }
                 other => return Err(unexpected("querying a path", &other)),
             };
             let (pins, mounts, settings) = tokio::try_join!(
                 self.pins_covering(&status),
-                services.namespace.mounts(),
+                services.metadata.query_mounts(),
                 services.metadata.path_conf(path)
             )?;
             let mount = mounts

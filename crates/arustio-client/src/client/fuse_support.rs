@@ -35,7 +35,7 @@ impl FuseSupport for Client {
     }
 
     fn progress(&self, path: &FsPath) -> u64 {
-        self.services.namespace.mounts.progress(path)
+        self.services.mounts.progress(path)
     }
 
     async fn lock(&self, key: LockKey, path: &FsPath, mode: LockMode) -> Result<Option<LockGrant>> {
@@ -65,7 +65,7 @@ impl FuseSupport for Client {
         };
         let path = file.path.clone();
         let list = self.call(|it| async move {
-            let mounts = &it.namespace.mounts;
+            let mounts = &it.mounts;
             let mounted = mounts.mounted_for_write(mount).await?;
             let prefix = format!("{}/", mounted.file_key(&path)?);
             let options = UfsListOptions {

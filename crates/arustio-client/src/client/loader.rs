@@ -231,7 +231,7 @@ impl NodeLoader {
 
     fn add_order(&self, mount: &MountEntry, file: &FileStatus, url: String) {
         if self.metadata.add_order(mount, file, url) {
-            self.client.services.namespace.mounts.invalidate(mount.id);
+            self.client.services.mounts.invalidate(mount.id);
         }
     }
 

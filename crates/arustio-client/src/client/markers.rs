@@ -3,10 +3,13 @@
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::{ErrorKind, FsPath};
+use futures::TryStreamExt as _;
 
 use super::Client;
 use crate::error::Result;
-use crate::fs::{CreateOptions, FileSystem as _, FileWriter, RenameOptions, StatOptions};
+use crate::fs::{
+    CreateOptions, FileSystem as _, FileWriter, ListOptions, RenameOptions, StatOptions,
+};
 use crate::write::checked_headers;
 
 /// # Directory markers
@@ -28,7 +31,13 @@ impl Client {
     pub async fn has_marker(&self, status: &FileStatus) -> Result<bool> {
         let dir = status.clone();
         self.query(&status.path, |it, _| async move {
-            it.namespace.has_marker(&dir).await
+            let is_recorded = dir.is_dir() && dir.source.is_some();
+            if !is_recorded || !it.mounts.has_real_directories(&dir).await? {
+                return Ok(is_recorded);
+            }
+            // Every real directory looks as if it had a marker, but only an empty one can be deleted.
+            let mut entries = it.namespace.lister.list(dir.path, ListOptions::new());
+            Ok(entries.try_next().await?.is_none())
         })
         .await
     }
@@ -43,7 +52,7 @@ impl Client {
     /// if the namespace knows of a marker.
     pub async fn write_marker(&self, path: &FsPath, mode: CreateMode) -> Result<FileStatus> {
         let written = self.change(path, |it, path| async move {
-            let write = || it.namespace.write_marker(&path, mode, &[]);
+            let write = || it.namespace.creator.write_marker(&path, mode, &[]);
             it.effects.store_retry().run(write).await
         });
         written
@@ -68,7 +77,12 @@ impl Client {
             if let Some(headers) = &options.headers {
                 checked_headers(&path, headers)?;
             }
-            Box::pin(it.namespace.write_marker_with(&path, mode, &options)).await
+            Box::pin(
+                it.namespace
+                    .object_attributes
+                    .write_marker_with(&path, mode, &options),
+            )
+            .await
         });
         written
             .await
@@ -82,7 +96,10 @@ impl Client {
     /// Fails if the store does.
     pub async fn with_marker_headers(&self, dir: FileStatus) -> Result<FileStatus> {
         self.query(&dir.path.clone(), |it, _| async move {
-            it.namespace.with_marker_headers(dir).await
+            it.namespace
+                .object_attributes
+                .with_marker_headers(dir)
+                .await
         })
         .await
     }
@@ -99,7 +116,7 @@ impl Client {
     /// operation cannot be completed within `pending_wait`.
     pub async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
         let confirmed = self.query(path, |it, path| async move {
-            it.namespace.confirm_absent(&path).await
+            it.namespace.checks.confirm_absent(&path).await
         });
         confirmed
             .await
@@ -115,7 +132,7 @@ impl Client {
     pub async fn confirm_no_hidden_file(&self, dir: &FileStatus) -> Result<()> {
         let status = dir.clone();
         self.query(&dir.path, |it, _| async move {
-            it.namespace.confirm_no_hidden_file(&status).await
+            it.namespace.checks.confirm_no_hidden_file(&status).await
         })
         .await
     }
@@ -129,7 +146,7 @@ impl Client {
     /// store, returns `Moved` if the directory is replaced concurrently.
     pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
         let deleted = self.change(path, |it, path| async move {
-            let delete = || it.namespace.delete_marker(&path);
+            let delete = || it.namespace.deleter.delete_marker(&path);
             it.effects.store_retry().run(delete).await
         });
         deleted
@@ -179,7 +196,7 @@ impl Client {
     /// Starts a write in `dir` that must be aborted. Until then, the directory and its ancestors
     /// exist even without entries or markers.
     async fn hold_directory(&self, dir: &FsPath) -> Result<Box<dyn FileWriter>> {
-        let random = self.services.namespace.entropy.write_id().get();
+        let random = self.services.entropy.write_id().get();
         let path = dir.join(&format!(".rename-{random:x}"))?;
         let options = CreateOptions::new().parents(true).keep_claim();
         self.create_with(&path, options).await
@@ -198,7 +215,10 @@ impl Client {
         let dir = path.clone();
         // It can remove any directory below `top`.
         let pruned = self.change(top, |it, top| async move {
-            it.namespace.prune_dirs([dir].into(), &top, &[]).await
+            it.namespace
+                .pruner
+                .prune_dirs([dir].into(), &top, &[])
+                .await
         });
         pruned.await.map_err(|error| error.at(path).during("prune"))
     }

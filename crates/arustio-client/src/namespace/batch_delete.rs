@@ -18,14 +18,18 @@ use arustio_ufs::{EntryKind, ObjectEntry, UfsError, VersionCheck};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
-use super::markers::guard_of;
-use super::{DirectoryChecks, NamespaceOps};
-use crate::effects::{ObjectDeletion, StartedDelete};
+use super::NamespaceDependencies;
+use super::commands::{CommandRunner, guard_of};
+use super::preflight::{DirectoryChecks, PreflightChecks};
+use super::prune::DirPruner;
+use crate::cache::BlockCache;
+use crate::effects::{EffectRunner, ObjectDeletion, StartedDelete};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOutcome, DeleteTarget};
-use crate::metadata::unexpected;
-use crate::mounts::{OpenedMount, path_of};
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::runtime::cancellation::{self, Proposal};
+use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::keys::{BATCH_CONCURRENCY, KeyPage, object_entry};
 use crate::ufs_sync::order::matches_entry;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
@@ -93,12 +97,42 @@ enum ProposedDelete {
 
 /// The deletes of one call in one mount.
 struct MountBatch<'a> {
-    namespace: &'a NamespaceOps,
+    deleter: &'a BatchDeleter,
     mounted: Arc<OpenedMount>,
     report: &'a mut BatchReport,
 }
 
-impl NamespaceOps {
+/// Deletes files and markers in batches.
+#[derive(Debug)]
+pub(crate) struct BatchDeleter {
+    commands: Arc<CommandRunner>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    checks: Arc<PreflightChecks>,
+    pruner: Arc<DirPruner>,
+}
+
+impl BatchDeleter {
+    pub(super) fn new(
+        services: &NamespaceDependencies,
+        checks: &Arc<PreflightChecks>,
+        pruner: &Arc<DirPruner>,
+    ) -> Self {
+        Self {
+            commands: Arc::clone(&services.commands),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            cache: Arc::clone(&services.cache),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            effects: Arc::clone(&services.effects),
+            checks: Arc::clone(checks),
+            pruner: Arc::clone(pruner),
+        }
+    }
+
     /// Deletes those of `targets` that need no special treatment. If the caller is going to prune
     /// the directories below `top`, the listings also cover those.
     pub(crate) fn delete_batch<'a>(
@@ -183,7 +217,8 @@ impl NamespaceOps {
         let Some(first) = items.first() else {
             return Ok(());
         };
-        self.check_delete_permission(mount, &first.target.path)
+        self.checks
+            .check_delete_permission(mount, &first.target.path)
             .await?;
         let _permit = if items.len() >= MIN_KEYS_PER_PAGE {
             mounted.delete_batches.acquire().await.ok()
@@ -191,7 +226,7 @@ impl NamespaceOps {
             None
         };
         let mut batch = MountBatch {
-            namespace: self,
+            deleter: self,
             mounted: Arc::clone(&mounted),
             report,
         };
@@ -235,7 +270,7 @@ impl MountBatch<'_> {
     /// Checks and deletes `items`, which are in key order. Those in a page with many others are
     /// deleted before the next page is listed, and the rest together at the end.
     async fn run(&mut self, mut items: Vec<Item>, top: Option<&FsPath>) -> Result<()> {
-        let namespace = self.namespace;
+        let deleter = self.deleter;
         let leaving = HashSet::from_iter(items.iter().map(|item| item.target.path_key()));
         let mut lists = self.mounted.ufs.capabilities().lists_trees;
         while lists {
@@ -246,7 +281,7 @@ impl MountBatch<'_> {
         if items.is_empty() {
             return Ok(());
         }
-        let seen = namespace.metadata.applied_index().await?;
+        let seen = deleter.metadata.applied_index().await?;
         let mut found = self.head_all(items).await;
         self.merge(seen, &mut found, Vec::new()).await?;
         self.delete(found, VersionCheck::Head).await
@@ -263,7 +298,7 @@ impl MountBatch<'_> {
         top: Option<&FsPath>,
         leaving: &HashSet<String>,
     ) -> Result<Vec<Item>> {
-        let namespace = self.namespace;
+        let deleter = self.deleter;
         let mounted = &self.mounted;
         let (Some(first), Some(last)) = (items.first(), items.last()) else {
             return Ok(Vec::new());
@@ -274,7 +309,7 @@ impl MountBatch<'_> {
         let takes_heads = items.len() < MIN_KEYS_PER_PAGE;
         if let Some(top) = top {
             let parents = items.iter().filter_map(Item::dir).collect();
-            for (dir, status) in namespace.empty_dirs(parents, top, leaving).await? {
+            for (dir, status) in deleter.pruner.empty_dirs(parents, top, leaving).await? {
                 let key = mounted.directory_key(&dir)?;
                 prefix = common_prefix(prefix, key.as_str());
                 // A directory that is not loaded may have a page of other keys before the first one,
@@ -290,10 +325,10 @@ impl MountBatch<'_> {
         if takes_heads && dirs.is_empty() {
             return Ok(Vec::new());
         }
-        let seen = namespace.metadata.applied_index().await?;
+        let seen = deleter.metadata.applied_index().await?;
         let page = match KeyPage::fetch(mounted, prefix, &from, None).await {
             Err(UfsError::PermissionDenied { .. }) => return Ok(Vec::new()),
-            page => page.map_err(|error| namespace.mounts.store_failed(mounted, error))?,
+            page => page.map_err(|error| deleter.mounts.store_failed(mounted, error))?,
         };
         let root = &mounted.entry.spec.path;
         let staying = |object: &ObjectEntry| {
@@ -337,7 +372,7 @@ impl MountBatch<'_> {
             match object {
                 Ok(object) => found.push(Item { object, ..item }),
                 Err(error) => {
-                    let error = self.namespace.mounts.store_failed(mounted, error);
+                    let error = self.deleter.mounts.store_failed(mounted, error);
                     self.report.results.insert(item.index, Err(error));
                 }
             }
@@ -353,7 +388,7 @@ impl MountBatch<'_> {
         items: &mut [Item],
         mut objects: Vec<(FsPath, Option<ObjectEntry>)>,
     ) -> Result<()> {
-        let namespace = self.namespace;
+        let deleter = self.deleter;
         // No merge removes only a marker, or adds an object with data at a marker's key.
         let can_merge = |item: &Item| {
             let kind = item.object.as_ref().map(|object| object.kind);
@@ -366,9 +401,9 @@ impl MountBatch<'_> {
         let paths = Vec::from_iter(changed.iter().map(|item| item.target.path.clone()));
         let found = changed.iter().map(|item| item.object.clone());
         objects.extend(paths.iter().cloned().zip(found));
-        let ufs_sync = &namespace.ufs_sync;
+        let ufs_sync = &deleter.ufs_sync;
         ufs_sync.merge_objects(&self.mounted, seen, objects).await?;
-        for (item, response) in changed.iter_mut().zip(namespace.query_all(paths).await) {
+        for (item, response) in changed.iter_mut().zip(deleter.query_all(paths).await) {
             let status = match response {
                 Ok(QueryResponse::Status(status)) => Some(status),
                 Err(error) if !is_not_found(&error) => return Err(error),
@@ -377,7 +412,7 @@ impl MountBatch<'_> {
             if let Some(old) = std::mem::replace(&mut item.status, status)
                 && item.status.as_ref().is_none_or(|new| new.id != old.id)
             {
-                namespace.cache.mark_obsolete(&old);
+                deleter.cache.mark_obsolete(&old);
                 self.report.dirs.extend(item.dir());
             }
         }
@@ -387,7 +422,7 @@ impl MountBatch<'_> {
     /// Deletes those of `items` that are synced, in one batch. `check` is how they were checked, and
     /// the effects use the same kind of request, because only a `HEAD` shows the IDs of a write.
     async fn delete(&mut self, items: Vec<Item>, check: VersionCheck) -> Result<()> {
-        let namespace = self.namespace;
+        let deleter = self.deleter;
         let mut commands = Vec::new();
         for item in items.into_iter().filter(Item::is_synced) {
             let outcome = match item.status.as_ref().filter(|_| item.object.is_some()) {
@@ -408,7 +443,7 @@ impl MountBatch<'_> {
         let proposals = commands.into_iter().map(|(command, item)| async move {
             let version = item.object.as_ref().map(|object| object.version.clone());
             let listed = version.filter(|_| check == VersionCheck::Listing);
-            (namespace.propose_delete(command, listed).await, item)
+            (deleter.propose_delete(command, listed).await, item)
         });
         let proposals = stream::iter(proposals).buffered(BATCH_CONCURRENCY);
         let proposals: Vec<_> = proposals.collect().await;
@@ -428,7 +463,7 @@ impl MountBatch<'_> {
             }
         }
         for (session, effects) in by_session {
-            let executed = namespace
+            let executed = deleter
                 .effects
                 .execute_deletes(&self.mounted, effects, session);
             for (effect, result) in executed.await {
@@ -446,7 +481,7 @@ impl MountBatch<'_> {
         match &result {
             Ok(deletion) => {
                 let file = item.status.iter().filter(|status| !status.is_dir());
-                file.for_each(|file| self.namespace.cache.mark_obsolete(file));
+                file.for_each(|file| self.deleter.cache.mark_obsolete(file));
                 let pages = self.report.pages.iter_mut();
                 let pages = pages.filter(|page| page.mount == self.mounted.id());
                 for page in pages.filter(|_| *deletion == ObjectDeletion::Deleted) {
@@ -455,7 +490,7 @@ impl MountBatch<'_> {
             }
             // Sync immediately, so that a marker that the store did not delete reappears.
             Err(error) if item.target.is_marker && !error.is_outage() => {
-                let _ = Box::pin(self.namespace.revalidate(
+                let _ = Box::pin(self.deleter.checks.revalidate(
                     &item.target.path,
                     &[],
                     DirectoryChecks::ALL,

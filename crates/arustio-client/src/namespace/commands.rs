@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arustio_types::meta::command::{PendingOn, Proof};
-use arustio_types::meta::{Command, Outcome};
+use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 
+use super::lookup::PathLookup;
 use crate::effects::EffectRunner;
 use crate::effects::wait::PendingWait;
 use crate::error::{FsError, Result};
@@ -35,6 +36,7 @@ type WaitFilter<'a> = dyn Fn(&PendingOn) -> bool + Sync + 'a;
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     sessions: Sessions,
+    lookup: Arc<PathLookup>,
     ufs_sync: Arc<UfsSync>,
     effects: Arc<EffectRunner>,
     mounts: Arc<MountTable>,
@@ -59,6 +61,7 @@ impl CommandRunner {
     /// Creates a runner that syncs the same path at most `max_rounds` times for one command.
     pub(crate) fn new(
         sessions: Sessions,
+        lookup: Arc<PathLookup>,
         ufs_sync: Arc<UfsSync>,
         effects: Arc<EffectRunner>,
         mounts: Arc<MountTable>,
@@ -66,6 +69,7 @@ impl CommandRunner {
     ) -> Self {
         Self {
             sessions,
+            lookup,
             ufs_sync,
             effects,
             mounts,
@@ -99,6 +103,34 @@ impl CommandRunner {
     ) -> Result<ExecutedCommand> {
         self.retry_until_final(&should_not_wait, depth, &build_command)
             .await
+    }
+
+    /// Executes a command that creates `path`, and returns its outcome and session. If an existing
+    /// entry is in the way but has since changed in the store, retries once.
+    ///
+    /// `build_command` builds the command from proofs, which are sync results that show that a path
+    /// is absent from the store. If an unfinished operation blocks the command and
+    /// `should_not_wait` returns `true` for that operation, the call fails instead of waiting.
+    pub(crate) async fn execute_create(
+        &self,
+        path: &FsPath,
+        should_not_wait: impl Fn(&PendingOn) -> bool + Send + Sync,
+        build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
+    ) -> Result<(Outcome, SessionId)> {
+        let execute =
+            || self.execute_with_wait_policy(&should_not_wait, SyncDepth::Entries, &build_command);
+        let executed = match execute().await {
+            Err(error)
+                if self
+                    .lookup
+                    .revalidate_blocker(path, &error, true, build_command(Vec::new()).guards())
+                    .await? =>
+            {
+                execute().await?
+            }
+            executed => executed?,
+        };
+        Ok((executed.outcome, executed.session))
     }
 
     /// Fails if `dir` has a key that is not a valid path, and is at or under the path in `whole_dir`.
@@ -192,6 +224,13 @@ impl CommandRunner {
             }
         })
     }
+}
+
+/// Returns the guards of a command that applies only while `entry` is at its path.
+pub(super) fn guard_of(entry: &FileStatus) -> Vec<Guard> {
+    let path = entry.path.clone();
+    let id = entry.id;
+    vec![Guard { path, id }]
 }
 
 /// Returns the path under which `command` must leave no key in the store, and the kind of error if it

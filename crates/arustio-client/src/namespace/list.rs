@@ -38,16 +38,19 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::{NamespaceOps, SyncPolicy};
+use super::NamespaceDependencies;
+use super::lookup::{PathLookup, SyncPolicy};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
-use crate::metadata::UndecodedPage;
+use crate::metadata::{MetadataClient, UndecodedPage};
+use crate::mounts::MountTable;
 use crate::runtime::cancellation::Reach;
+use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::timing;
-use crate::ufs_sync::SyncLock;
 use crate::ufs_sync::listing::{DirWalk, WalkScope};
 use crate::ufs_sync::revalidate::{is_listable_in_outage, listing_max_age};
 use crate::ufs_sync::tree::is_not_found;
+use crate::ufs_sync::{SyncLock, UfsSync};
 
 /// The number of batches buffered between the listing task and its consumer. One is enough to fetch
 /// the next page while the previous one is consumed.
@@ -61,7 +64,27 @@ const MAX_ENTRIES_PER_BATCH: usize = 256;
 /// that the consumer starts early and the service builds the other pages concurrently.
 const FIRST_PAGE_ENTRIES: usize = 512;
 
-impl NamespaceOps {
+/// Starts directory listings.
+#[derive(Debug)]
+pub(crate) struct DirLister {
+    lookup: Arc<PathLookup>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    ufs_sync: Arc<UfsSync>,
+    tasks: ClientTasks,
+}
+
+impl DirLister {
+    pub(super) fn new(services: &NamespaceDependencies) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            tasks: services.tasks.clone(),
+        }
+    }
+
     /// Streams the entries of a directory, or of its whole tree if `options.recursive` is set. For
     /// a file, returns the file's own status.
     pub(crate) fn list(
@@ -69,7 +92,7 @@ impl NamespaceOps {
         path: FsPath,
         options: ListOptions,
     ) -> BoxStream<'static, Result<FileStatus>> {
-        let namespace = Arc::clone(self);
+        let lister = Arc::clone(self);
         let listed = path.clone();
         let reach = if options.recursive {
             Reach::Tree
@@ -77,12 +100,12 @@ impl NamespaceOps {
             Reach::Children
         };
         let list = |sender| async move {
-            let mut lister = Lister {
+            let mut listing = Listing {
                 start_after: options.start_after,
                 seek_in_store: options.seek_in_store,
                 on_demand: options.on_demand,
                 guards: options.guards,
-                namespace: &namespace,
+                lister: &lister,
                 started: Instant::now(),
                 earlier_calls: options.elapsed,
                 top_limit: None,
@@ -101,7 +124,7 @@ impl NamespaceOps {
                 },
             };
             let span = timing::operation("list", &path);
-            let listed = lister.run(&path).instrument(span).await;
+            let listed = listing.run(&path).instrument(span).await;
             listed.map_err(|error| error.at(&path).during("list"))
         };
         let batches = (self.tasks).stream(&[listed], reach, CHANNEL_CAPACITY, |sender| {
@@ -118,8 +141,9 @@ type PageFuture = AbortOnDropHandle<Result<UndecodedPage>>;
 /// A batch of consecutive entries of a listing.
 type EntryBatch = Box<dyn Iterator<Item = FileStatus> + Send>;
 
-struct Lister<'a> {
-    namespace: &'a Arc<NamespaceOps>,
+/// The task of one listing.
+struct Listing<'a> {
+    lister: &'a DirLister,
     started: Instant,
     /// How long the listing had been running in earlier calls ([`ListOptions::elapsed`]).
     earlier_calls: Duration,
@@ -239,7 +263,7 @@ impl Traversal<'_> {
     }
 }
 
-impl<'a> Lister<'a> {
+impl<'a> Listing<'a> {
     async fn run(&mut self, path: &FsPath) -> Result<()> {
         if self.recursive && self.start_after.is_some() {
             let message = "start_after cannot be used in a recursive listing";
@@ -247,7 +271,8 @@ impl<'a> Lister<'a> {
         }
         self.top_limit = self.age_limit(path);
         let status = self
-            .namespace
+            .lister
+            .lookup
             .stat_guarded(path, self.sync_policy, &self.guards)
             .await?;
         if !status.is_dir() {
@@ -265,7 +290,7 @@ impl<'a> Lister<'a> {
         let is_complete =
             self.start_after.is_none() && self.hint.name_prefix.is_empty() && !self.skip_mounts;
         if is_complete && self.earlier_calls.is_zero() && self.sync_policy != SyncPolicy::StaleOk {
-            let invalidations = &self.namespace.ufs_sync.invalidations;
+            let invalidations = &self.lister.ufs_sync.invalidations;
             invalidations.record_listing(path, self.recursive, self.started);
         }
         Ok(())
@@ -303,7 +328,7 @@ impl<'a> Lister<'a> {
     /// Fails with `Moved` if the directory `root` is no longer at its path. All directories below it
     /// then appear to be deleted, and skipping them would pass off a partial listing as complete.
     async fn check_unmoved(&self, root: &FileStatus) -> Result<()> {
-        match self.namespace.metadata.query_stat(&root.path).await? {
+        match self.lister.metadata.query_stat(&root.path).await? {
             QueryResponse::Status(now) if now.id == root.id && now.mount == root.mount => Ok(()),
             _ => {
                 let message = "it was renamed, deleted or unmounted during the listing; try again";
@@ -371,7 +396,7 @@ impl<'a> Lister<'a> {
         let limit = if self.sync_policy == SyncPolicy::Strict {
             self.earlier_calls.saturating_add(self.started.elapsed())
         } else {
-            self.namespace.ufs_sync.invalidations.max_listing_age(dir)?
+            self.lister.ufs_sync.invalidations.max_listing_age(dir)?
         };
         Some(Duration::new(
             limit.as_secs(),
@@ -392,7 +417,7 @@ impl<'a> Lister<'a> {
         else {
             return Ok(None);
         };
-        let ufs_sync = &self.namespace.ufs_sync;
+        let ufs_sync = &self.lister.ufs_sync;
         // Measured before the query, so that only a sync after the start can be within it.
         let mut elapsed = self.earlier_calls;
         let mut limit = self.top_limit;
@@ -401,7 +426,7 @@ impl<'a> Lister<'a> {
             limit = self.age_limit(&dir.path);
             dir = ufs_sync.current_dir(&dir).await?;
         }
-        let mounts = &self.namespace.mounts;
+        let mounts = &self.lister.mounts;
         let interval = dir.freshness.and_then(|it| it.interval.max_age());
         if self.sync_policy != SyncPolicy::Strict {
             limit.take_if(|limit| interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit));
@@ -457,7 +482,7 @@ impl<'a> Lister<'a> {
         max_age: Duration,
         hint: &ListingHint,
     ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
-        let ufs_sync = &self.namespace.ufs_sync;
+        let ufs_sync = &self.lister.ufs_sync;
         let Some((target_dir, lock)) = ufs_sync.lock_for_listing(mount, dir, max_age, hint).await?
         else {
             return Ok(None);
@@ -571,7 +596,7 @@ impl<'a> Lister<'a> {
 
     /// Requests a page of `dir` in a separate task.
     fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
-        let namespace = Arc::clone(self.namespace);
+        let metadata = Arc::clone(&self.lister.metadata);
         let dir = dir.clone();
         let consistency = self.sync_policy.consistency();
         let guards = self.guards.clone();
@@ -579,8 +604,7 @@ impl<'a> Lister<'a> {
         let next_limit = (2 * limit).min(MAX_LIST_ENTRIES);
         self.page_entries.store(next_limit, Ordering::Relaxed);
         AbortOnDropHandle::new(tokio::spawn(async move {
-            namespace
-                .metadata
+            metadata
                 .undecoded_page(&dir, after, limit, consistency, guards)
                 .await
         }))
@@ -595,7 +619,7 @@ impl<'a> Lister<'a> {
         below: &str,
     ) -> Result<(Entries, bool)> {
         let consistency = self.sync_policy.consistency();
-        let metadata = &self.namespace.metadata;
+        let metadata = &self.lister.metadata;
         let page = metadata.page_guarded(
             dir,
             after.clone(),

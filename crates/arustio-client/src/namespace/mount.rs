@@ -10,6 +10,7 @@ use std::sync::Arc;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
+use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::UnderFileSystem;
@@ -20,23 +21,51 @@ use arustio_ufs::probe::{
 use arustio_ufs::registry::OpenRequest;
 use arustio_ufs::uri::Scheme;
 
-use super::NamespaceOps;
+use super::NamespaceDependencies;
+use super::commands::CommandRunner;
+use super::lookup::{PathLookup, SyncPolicy};
 use crate::block::BlockSelector;
-use crate::effects::SMALL_REQUEST_DEADLINE;
+use crate::cache::BlockCache;
 use crate::error::{FsError, Result};
 use crate::fs::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
-use crate::metadata::unexpected;
-use crate::namespace::SyncPolicy;
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::MountTable;
+use crate::runtime::entropy::Entropy;
+use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use crate::runtime::tasks::ClientTasks;
+use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::SyncDepth;
 
-impl NamespaceOps {
-    pub(crate) async fn mounts(&self) -> Result<Vec<MountEntry>> {
-        self.metadata.query_mounts().await
+/// Changes the mounts of the cluster and the settings of their paths.
+#[derive(Debug)]
+pub(crate) struct MountManager {
+    lookup: Arc<PathLookup>,
+    commands: Arc<CommandRunner>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    entropy: Arc<Entropy>,
+    tasks: ClientTasks,
+}
+
+impl MountManager {
+    pub(super) fn new(services: &NamespaceDependencies) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            commands: Arc::clone(&services.commands),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            cache: Arc::clone(&services.cache),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            entropy: Arc::clone(&services.entropy),
+            tasks: services.tasks.clone(),
+        }
     }
 
-    pub(crate) async fn mount(self: &Arc<Self>, request: MountRequest) -> Result<MountOutcome> {
+    pub(crate) async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         let mut open_request = self.parse_mount(&request)?;
-        let mounts = self.mounts().await?;
+        let mounts = self.metadata.query_mounts().await?;
         let existing = mounts.iter().find(|entry| entry.spec.path == request.path);
         let existing_spec = existing.map(|entry| &entry.spec);
         if existing.is_none() {
@@ -73,16 +102,13 @@ impl NamespaceOps {
         Ok(outcome)
     }
 
-    pub(crate) async fn update_mount(
-        self: &Arc<Self>,
-        request: MountRequest,
-    ) -> Result<MountOutcome> {
+    pub(crate) async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome> {
         let mut open_request = self.parse_mount(&request)?;
         self.merge_existing_secrets(&request.path, &mut open_request)
             .await?;
         self.mounts.discover_region(&mut open_request).await?;
         self.mounts.pin_location(&mut open_request, None)?;
-        let mounts = self.mounts().await?;
+        let mounts = self.metadata.query_mounts().await?;
         let mut specs = mounts.iter().map(|entry| &entry.spec);
         let existing = specs.find(|spec| spec.path == request.path);
         self.mounts.pin_commit(&mut open_request, existing).await?;
@@ -148,7 +174,7 @@ impl NamespaceOps {
         if open_request.uri.scheme() == Scheme::Azure && !open_request.options.secret.is_empty() {
             return Ok(());
         }
-        let mounts = self.mounts().await?;
+        let mounts = self.metadata.query_mounts().await?;
         let Some(existing) = mounts.iter().find(|entry| entry.spec.path == *path) else {
             return Ok(());
         };
@@ -201,11 +227,7 @@ impl NamespaceOps {
         })
     }
 
-    pub(crate) async fn unmount(
-        self: &Arc<Self>,
-        path: &FsPath,
-        force: bool,
-    ) -> Result<UnmountSummary> {
+    pub(crate) async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
         let build_command = |_| Command::Unmount {
             path: path.clone(),
             force,
@@ -224,6 +246,25 @@ impl NamespaceOps {
         // Best effort: leftover blocks can never be mistaken for other content.
         self.cache.remove(BlockSelector::Mount(mount)).await;
         Ok(UnmountSummary { abandoned })
+    }
+
+    /// Sets and unsets settings of `path`.
+    pub(crate) async fn set_conf(
+        &self,
+        path: &FsPath,
+        set: PathConf,
+        unset: Vec<String>,
+    ) -> Result<()> {
+        let build_command = |_| Command::SetConf {
+            path: path.clone(),
+            set: set.clone(),
+            unset: unset.clone(),
+        };
+        self.commands
+            .execute(SyncDepth::Entries, build_command)
+            .await?;
+        self.ufs_sync.invalidate_all();
+        Ok(())
     }
 
     fn parse_mount(&self, request: &MountRequest) -> Result<OpenRequest> {
@@ -255,7 +296,7 @@ impl NamespaceOps {
     /// request to the store that is being mounted.
     async fn check_mount_path(&self, path: &FsPath) -> Result<()> {
         // Force a sync, or the mount could hide a file that has not been synced yet (L3).
-        match self.stat(path, SyncPolicy::Always).await {
+        match self.lookup.stat(path, SyncPolicy::Always).await {
             Ok(status) if !status.is_dir() => Err(FsError::on(
                 ErrorKind::NotADirectory,
                 path,
@@ -359,7 +400,7 @@ impl NamespaceOps {
         self.tasks.run_to_completion(run_probe).await
     }
 
-    async fn record_mount(self: &Arc<Self>, command: Command) -> Result<MountOutcome> {
+    async fn record_mount(&self, command: Command) -> Result<MountOutcome> {
         match self
             .commands
             .execute(SyncDepth::Entries, |_| command.clone())

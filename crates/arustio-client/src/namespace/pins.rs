@@ -1,18 +1,20 @@
-//! Creates, removes and lists pins, and reads quotas.
+//! Creates, removes and lists pins.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::pin::{PinRequest, PinStatus};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
-use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
+use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-use super::NamespaceOps;
+use super::NamespaceDependencies;
+use super::commands::CommandRunner;
+use super::list::DirLister;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, PinOptions};
-use crate::metadata::unexpected;
+use crate::metadata::{MetadataClient, unexpected};
 use crate::runtime::cancellation;
 use crate::ufs_sync::tree::SyncDepth;
 
@@ -21,14 +23,26 @@ use crate::ufs_sync::tree::SyncDepth;
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(120);
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-impl NamespaceOps {
+/// Manages the pins of the cluster.
+#[derive(Debug)]
+pub(crate) struct PinManager {
+    commands: Arc<CommandRunner>,
+    metadata: Arc<dyn MetadataClient>,
+    lister: Arc<DirLister>,
+}
+
+impl PinManager {
+    pub(super) fn new(services: &NamespaceDependencies, lister: &Arc<DirLister>) -> Self {
+        Self {
+            commands: Arc::clone(&services.commands),
+            metadata: Arc::clone(&services.metadata),
+            lister: Arc::clone(lister),
+        }
+    }
+
     /// Reserves space for the files at and under `path`, and waits until the block nodes enforce
     /// the pin.
-    pub(crate) async fn pin(
-        self: &Arc<Self>,
-        path: &FsPath,
-        options: PinOptions,
-    ) -> Result<PinStatus> {
+    pub(crate) async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {
         let mut request = PinRequest {
             path: path.clone(),
             files: 0,
@@ -37,7 +51,9 @@ impl NamespaceOps {
             capacity: 0,
         };
         // Unlike a usage query, a listing refreshes expired metadata, as the load that follows does.
-        let mut entries = self.list(path.clone(), ListOptions::new().recursive(true));
+        let mut entries = self
+            .lister
+            .list(path.clone(), ListOptions::new().recursive(true));
         while let Some(entry) = entries.try_next().await? {
             request.files += u64::from(entry.size > 0);
             request.bytes = request.bytes.saturating_add(entry.size);
@@ -70,16 +86,6 @@ impl NamespaceOps {
             };
             return Err(FsError::on(kind, path, message));
         }
-    }
-
-    /// Returns the `cache.quota` of `mount`, or `None` if it has none or does not exist.
-    pub(crate) async fn cache_quota(&self, mount: MountId) -> Result<Option<ByteSize>> {
-        let mounts = self.mounts().await?;
-        let Some(entry) = mounts.into_iter().find(|entry| entry.id == mount) else {
-            return Ok(None);
-        };
-        let conf = self.metadata.path_conf(&entry.spec.path).await?;
-        Ok(conf.own.cache_quota)
     }
 
     pub(crate) async fn unpin(&self, path: &FsPath) -> Result<()> {

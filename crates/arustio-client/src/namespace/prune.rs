@@ -4,24 +4,54 @@
 //! confirm many of them, and the page that a batch delete has already fetched usually does.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 
+use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::meta::{Consistency, FileStatus};
-use arustio_types::{FsPath, MountId};
+use arustio_types::meta::{Command, Consistency, FileStatus, Outcome};
+use arustio_types::{ErrorKind, FsPath, MountId};
 use arustio_ufs::key::common_prefix;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::NamespaceOps;
+use super::NamespaceDependencies;
+use super::commands::{CommandRunner, ExecutedCommand, guard_of};
+use super::mkdir::DirCreator;
+use crate::effects::EffectRunner;
 use crate::error::Result;
+use crate::metadata::MetadataClient;
+use crate::mounts::MountTable;
 use crate::runtime::cancellation;
+use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::keys::{BATCH_CONCURRENCY, KeyPage};
-use crate::ufs_sync::tree::is_not_found;
+use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 
 /// Directories that have no entries in the namespace, or only such directories. The status is `None`
 /// if the namespace does not have the directory.
 pub(super) type EmptyDirs = BTreeMap<FsPath, Option<FileStatus>>;
 
-impl NamespaceOps {
+/// Finds and removes empty directories.
+#[derive(Debug)]
+pub(crate) struct DirPruner {
+    commands: Arc<CommandRunner>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    creator: Arc<DirCreator>,
+}
+
+impl DirPruner {
+    pub(super) fn new(services: &NamespaceDependencies, creator: &Arc<DirCreator>) -> Self {
+        Self {
+            commands: Arc::clone(&services.commands),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            effects: Arc::clone(&services.effects),
+            creator: Arc::clone(creator),
+        }
+    }
+
     /// Removes `dirs` and their ancestors below `top`, while they are empty and have no marker.
     /// `pages` are listings from earlier in this call, without the keys that it has deleted.
     pub(crate) async fn prune_dirs(
@@ -106,7 +136,7 @@ impl NamespaceOps {
                     status => status?,
                 };
                 let is_real = match &status {
-                    Some(status) => self.has_real_directories(status).await?,
+                    Some(status) => self.mounts.has_real_directories(status).await?,
                     None => false,
                 };
                 if let Some(parent) = dir.parent().filter(|_| !is_real) {
@@ -144,7 +174,7 @@ impl NamespaceOps {
             let status = page.dir;
             let is_marked = status.source.is_some()
                 && !leaving.contains(&format!("{dir}/"))
-                && !self.has_real_directories(&status).await?;
+                && !self.mounts.has_real_directories(&status).await?;
             let is_fixed = status.mount.is_none() || status.mount_point;
             if is_fixed || is_marked || !page.entries.statuses().all(is_leaving) {
                 return Ok(None);
@@ -199,5 +229,68 @@ impl NamespaceOps {
             empty.extend(dir);
         }
         Ok(empty)
+    }
+
+    /// Removes the real directory `path` and its ancestors below `top`, while they are empty.
+    async fn prune_real_dirs(&self, path: &FsPath, top: &FsPath) -> Result<()> {
+        let mut next = Some(path.clone());
+        while let Some(path) = next.filter(|path| path.starts_with(top)) {
+            cancellation::checkpoint()?;
+            let page = self
+                .metadata
+                .page(&path, None, 1, Consistency::Linearizable);
+            let is_removed = match page.await {
+                Ok(page) if page.dir.mount.is_none() || page.dir.mount_point => Ok(false),
+                Ok(page) if !page.entries.is_empty() => Ok(false),
+                Ok(_) if path == *top => Ok(false),
+                Ok(page) => self.prune_dir(&page.dir).await,
+                Err(error) => Err(error),
+            };
+            match is_removed {
+                Ok(false) => break,
+                Err(error) if !is_not_found(&error) => return Err(error),
+                _ => next = path.parent(),
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the real directory `dir`, which has no entries in the namespace, unless it has entries
+    /// in the store or pending operations. Returns whether it was removed.
+    async fn prune_dir(&self, dir: &FileStatus) -> Result<bool> {
+        let build_command = |proofs| Command::Delete {
+            path: dir.path.clone(),
+            recursive: false,
+            arustio_only: false,
+            proofs,
+            guards: guard_of(dir),
+            keep_parent: None,
+            version: None,
+        };
+        let commands = &self.commands;
+        let deleted =
+            commands.execute_with_wait_policy(|_| true, SyncDepth::FirstEntry, build_command);
+        match deleted.await {
+            Ok(ExecutedCommand {
+                outcome: Outcome::Deleted { effects, .. },
+                session,
+                ..
+            }) => self.effects.execute(effects, session).await.map(|()| true),
+            Err(error) if !matches!(error.kind(), ErrorKind::NotEmpty | ErrorKind::Moved) => {
+                Err(error)
+            }
+            // Another client is using the directory, or is pruning it.
+            _ => Ok(false),
+        }
+    }
+
+    /// Ensures that a sync does not remove `dir`, which has no entries in the namespace.
+    async fn keep_dir(&self, dir: &FileStatus) -> Result<()> {
+        if dir.source.is_none() {
+            self.creator
+                .write_marker(&dir.path, CreateMode::Overwrite, &guard_of(dir))
+                .await?;
+        }
+        Ok(())
     }
 }

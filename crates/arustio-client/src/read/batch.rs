@@ -27,8 +27,8 @@ use super::reader::read_to_end;
 use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
 use crate::fs::StatOptions;
-use crate::namespace::SyncPolicy;
-use crate::namespace::links::may_involve_link;
+use crate::namespace::lookup::SyncPolicy;
+use crate::namespace::lookup::links::may_involve_link;
 use crate::read::{LinkPolicy, ReadPath};
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::MountCounters;
@@ -126,7 +126,7 @@ impl ReadPath {
         let mut lookups = Vec::new();
         for (path, result) in paths.iter().zip(statuses) {
             if may_involve_link(result.as_ref()) {
-                let lookup = self.namespace.follow_links(path, &StatOptions::new());
+                let lookup = self.lookup.follow_links(path, &StatOptions::new());
                 lookups.push(async move { *result = lookup.await.map(|found| found.status) });
             } else if let Ok(status) = result {
                 self.ufs_sync.complete_from_reads(status, false);
@@ -199,7 +199,7 @@ impl ReadPath {
                 _ => lookups.push(async move {
                     (
                         position,
-                        self.namespace.stat(path, SyncPolicy::IfExpired).await,
+                        self.lookup.stat(path, SyncPolicy::IfExpired).await,
                     )
                 }),
             }

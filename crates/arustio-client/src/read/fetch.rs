@@ -357,7 +357,7 @@ impl Fetcher {
                 return Err(error);
             }
             let relocated = self.content.relocate(&self.read_path, object).await;
-            let statuses = &self.read_path.namespace.statuses;
+            let statuses = &self.read_path.lookup.statuses;
             statuses.invalidate(&self.content.status.path);
             relocated
         })

@@ -88,7 +88,7 @@ async fn run(
     };
     let listings = paths
         .into_iter()
-        .map(move |path| read_path.namespace.list(path, list_options.clone()));
+        .map(move |path| read_path.lister.list(path, list_options.clone()));
     let entries = futures::stream::iter(listings).flatten();
     let files = entries.try_filter(move |entry| {
         let is_in_shard = options
@@ -270,7 +270,7 @@ impl LoadJob {
             return Ok(());
         };
         let cell = Arc::clone(self.quotas.lock().entry(mount).or_default());
-        let query = || Box::pin(self.read_path.namespace.cache_quota(mount));
+        let query = || Box::pin(self.cache_quota(mount));
         let quota = *cell.get_or_try_init(query).await?;
         let block = ByteSize(file.size.min(file.block_size.bytes()));
         let Some(quota) = quota.filter(|quota| quota.get() < block.get()) else {
@@ -283,6 +283,16 @@ impl LoadJob {
             block.human()
         );
         Err(FsError::new(ErrorKind::NoSpace, message))
+    }
+
+    /// Returns the `cache.quota` of `mount`, or `None` if it has none or does not exist.
+    async fn cache_quota(&self, mount: MountId) -> Result<Option<ByteSize>> {
+        let mounts = self.read_path.metadata.query_mounts().await?;
+        let Some(entry) = mounts.into_iter().find(|entry| entry.id == mount) else {
+            return Ok(None);
+        };
+        let conf = self.read_path.metadata.path_conf(&entry.spec.path).await?;
+        Ok(conf.own.cache_quota)
     }
 
     async fn load_file(&self, status: FileStatus, counters: &Arc<Counters>) -> Result<()> {

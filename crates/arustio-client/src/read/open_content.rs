@@ -240,7 +240,7 @@ impl OpenContent {
                 break;
             };
             if source == missing.source {
-                let effects = &read_path.namespace.effects;
+                let effects = &read_path.effects;
                 let copy = effects.find_held_copy(&self.mounted, &file, &missing.source);
                 source = copy.await.unwrap_or(source);
             }

@@ -20,7 +20,7 @@ use super::open_content::{Counters, OpenContent};
 use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
-use crate::namespace::SyncPolicy;
+use crate::namespace::lookup::SyncPolicy;
 use crate::read::{LinkPolicy, ReadPath};
 use crate::ufs_sync::UfsSync;
 
@@ -52,9 +52,9 @@ impl ReadPath {
             Some(version) => FileStatus::clone(&version),
             None => {
                 let found = if options.follow_links {
-                    self.namespace.stat_following(path, &lookup).await?
+                    self.lookup.stat_following(path, &lookup).await?
                 } else {
-                    self.namespace.stat_with(path, &lookup).await?
+                    self.lookup.stat_with(path, &lookup).await?
                 };
                 has_requested_headers = found.has_requested_headers;
                 found.status
@@ -113,10 +113,7 @@ impl ReadPath {
             return Ok(status);
         }
         let path = &version.path;
-        let current = self
-            .namespace
-            .stat_with(path, &lookup.current(true))
-            .await?;
+        let current = self.lookup.stat_with(path, &lookup.current(true)).await?;
         if current.status.content_id() != version.content_id() {
             let message = "the file was replaced, so the headers of the requested version are \
                            unknown; open it again";
@@ -259,8 +256,8 @@ impl Handle {
         if !file.maybe_link {
             return Ok(false);
         }
-        let namespace = Arc::clone(&read_path.namespace);
-        let check = async move { namespace.turns_out_to_be_link(&file).await };
+        let lookup = Arc::clone(&read_path.lookup);
+        let check = async move { lookup.turns_out_to_be_link(&file).await };
         read_path.tasks.call(Box::pin(check)).await
     }
 
@@ -312,18 +309,18 @@ impl Handle {
 
     /// Opens the version at the path of `stale`. The failed read has refreshed that entry.
     async fn open_current(&self, stale: &FileStatus) -> Result<OpenContent> {
-        let namespace = &self.read_path.namespace;
+        let lookup = &self.read_path.lookup;
         let path = &stale.path;
         let policy = SyncPolicy::IfExpired;
         let has_headers = stale.headers.is_some();
         let mut status = if has_headers {
-            namespace.stat_with_headers(path, policy, &[]).await?
+            lookup.stat_with_headers(path, policy, &[]).await?
         } else {
-            namespace.stat(path, policy).await?
+            lookup.stat(path, policy).await?
         };
         if status.is_link() && self.pinned.lock().follows_links {
             let options = StatOptions::new().resolve_headers(has_headers);
-            status = namespace.follow_links(path, &options).await?.status;
+            status = lookup.follow_links(path, &options).await?.status;
             self.read_path.audit_open(&status).await?;
         }
         OpenContent::new(&self.read_path, status).await

@@ -95,7 +95,7 @@ impl WritePath {
         let unguarded = |error: FsError| error.unguarded(guards);
         let replaced = self.file_to_replace(path, &options).await;
         // A caller whose precondition fails must find the current version when it retries (R11).
-        let replaced = replaced.inspect_err(|_| self.namespace.statuses.invalidate(path))?;
+        let replaced = replaced.inspect_err(|_| self.lookup.statuses.invalidate(path))?;
         let edited = options.precondition.version();
         let (write_id, content) =
             upload.unwrap_or_else(|| (self.entropy.write_id(), self.entropy.content_id()));
@@ -352,8 +352,8 @@ impl WritePlan {
         let has_live_writer = |blocker: &PendingOn| {
             no_wait && blocker.on == path.as_str() && write_path.effects.is_live_write(blocker)
         };
-        let namespace = &write_path.namespace;
-        match namespace
+        match write_path
+            .commands
             .execute_create(path, has_live_writer, build_command)
             .await?
         {

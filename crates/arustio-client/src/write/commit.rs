@@ -23,7 +23,7 @@ use crate::effects::{
 };
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
-use crate::namespace::SyncPolicy;
+use crate::namespace::lookup::SyncPolicy;
 use crate::runtime::cancellation;
 
 /// If a store request got no response, the commit reports how much longer the store might execute
@@ -221,8 +221,8 @@ impl PendingWrite {
                 }
                 let replaced = self.plan.replaced.iter();
                 replaced.for_each(|file| self.write_path.cache.mark_obsolete(file));
-                let namespace = &self.write_path.namespace;
-                let mut status = namespace.ensure_attributes(status, attributes).await?;
+                let entries = &self.write_path.entry_attributes;
+                let mut status = entries.ensure_attributes(status, attributes).await?;
                 status.headers = headers;
                 Ok(status)
             }
@@ -242,11 +242,8 @@ impl PendingWrite {
         match self.write_path.ufs_sync.prove_name(&dir, name).await {
             // Clearing the intent has removed the parent directories that this write created.
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let namespace = &self.write_path.namespace;
-                namespace
-                    .stat(&self.path, SyncPolicy::Always)
-                    .await
-                    .map(drop)
+                let lookup = &self.write_path.lookup;
+                lookup.stat(&self.path, SyncPolicy::Always).await.map(drop)
             }
             result => result.map(drop),
         }

@@ -8,12 +8,12 @@
 use std::io;
 use std::sync::Arc;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::upload::{
     MAX_UPLOAD_TAG_LEN, UploadChange, UploadQuery, UploadRecord, UploadStep,
 };
+use arustio_types::meta::{Command, FileStatus, Outcome};
 use arustio_types::{ErrorKind, FileId, FsPath, ObjectChecksum, WriteId};
 use arustio_ufs::{
     AbortOptions, CompleteOptions, PartBody, PartInfo, ResumedUpload, UfsError, UfsUploadOptions,
@@ -28,9 +28,11 @@ use super::{PendingWrite, WritePath, checked_headers};
 use crate::effects::SMALL_REQUEST_DEADLINE;
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, CreateOptions, UploadOptions};
+use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
-use crate::namespace::SyncPolicy;
+use crate::namespace::lookup::SyncPolicy;
 use crate::runtime::cancellation;
+use crate::ufs_sync::tree::SyncDepth;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.
@@ -80,7 +82,7 @@ impl WritePath {
                 headers: Box::new(headers),
             },
         };
-        let created = self.namespace.change_upload(&create).await;
+        let created = self.change_upload(&create).await;
         created.map_err(not_committed)?;
         let (upload, _) = self.find_upload(path, create.id).await?;
         let started = self.start_in_store(&upload, options).await;
@@ -123,7 +125,7 @@ impl WritePath {
             expires_in: options.expires_in,
         };
         let activate = UploadChange::of(upload, activate);
-        let activated = self.namespace.change_upload(&activate).await;
+        let activated = self.change_upload(&activate).await;
         if activated.is_err()
             && let Err(error) = started.abort(AbortOptions { deadline }).await
         {
@@ -132,11 +134,26 @@ impl WritePath {
         activated
     }
 
+    /// Changes the record of a multipart upload. Waits for, or takes over, a completion of that
+    /// upload.
+    async fn change_upload(&self, change: &UploadChange) -> Result<()> {
+        let command = |_| Command::ChangeUpload(change.clone());
+        match self
+            .commands
+            .execute(SyncDepth::Entries, command)
+            .await?
+            .outcome
+        {
+            Outcome::Done => Ok(()),
+            other => Err(unexpected("changing an upload record", &other)),
+        }
+    }
+
     /// Removes a record that has no upload in the store. If that fails, the record expires.
     async fn remove_unused_record(&self, upload: &UploadRecord) {
         for step in [UploadStep::Abort, UploadStep::Remove] {
             let change = UploadChange::of(upload, step);
-            if let Err(error) = self.namespace.change_upload(&change).await {
+            if let Err(error) = self.change_upload(&change).await {
                 return tracing::debug!(%error, "failed to remove an unused upload record");
             }
         }
@@ -233,7 +250,7 @@ impl WritePath {
             return Err(no_such_upload(path));
         }
         let abort = UploadChange::of(&upload, UploadStep::Abort);
-        self.namespace.change_upload(&abort).await?;
+        self.change_upload(&abort).await?;
         drop(self.upload_fills.take(upload.id));
         if let Err(error) = self.effects.free_upload(&upload).await {
             tracing::debug!(%path, %error, "cannot free the parts of an aborted upload yet");
@@ -357,7 +374,7 @@ impl WritePath {
         let Some(object) = object.filter(|object| object.write_id == Some(upload.id)) else {
             return Ok(None);
         };
-        let status = self.namespace.stat(path, SyncPolicy::Always).await?;
+        let status = self.lookup.stat(path, SyncPolicy::Always).await?;
         if status.source.as_ref().map(|source| &source.version) == Some(&object.version) {
             return Ok(Some(status));
         }

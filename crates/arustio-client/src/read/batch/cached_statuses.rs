@@ -22,7 +22,7 @@ impl ReadPath {
         let mut positions = Vec::new();
         let mut uncached = Vec::new();
         for (position, path) in paths.iter().enumerate() {
-            if let Some(status) = self.namespace.cached_status(path, &StatOptions::new()) {
+            if let Some(status) = self.lookup.cached_status(path, &StatOptions::new()) {
                 statuses.push((position, Ok(status)));
             } else {
                 positions.push(position);
@@ -32,7 +32,7 @@ impl ReadPath {
         if uncached.is_empty() {
             return in_order(statuses);
         }
-        let start = self.namespace.statuses.start_lookup();
+        let start = self.lookup.statuses.start_lookup();
         let found = match metadata_error.get() {
             Some(error) => Err(error.clone()),
             None => self.stat_batch(&uncached).await,
@@ -42,7 +42,7 @@ impl ReadPath {
         });
         for (position, result) in positions.into_iter().zip(found) {
             if let Ok(status) = &result {
-                self.namespace.cache_status(status, start).await;
+                self.lookup.cache_status(status, start).await;
             }
             statuses.push((position, result));
         }

@@ -8,7 +8,7 @@ use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
-use super::NamespaceOps;
+use super::PathLookup;
 use super::stat::FoundStatus;
 use crate::error::{FsError, Result};
 use crate::fs::StatOptions;
@@ -25,7 +25,7 @@ pub(crate) fn may_involve_link(result: Result<&FileStatus, &FsError>) -> bool {
     }
 }
 
-impl NamespaceOps {
+impl PathLookup {
     /// Returns the status of the entry that `path` leads to. Unless `options` resolve links, a link
     /// at `path` itself that is known only from a listing is returned as a file.
     pub(crate) async fn stat_following(

@@ -12,14 +12,54 @@ use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{ObjectTags, Payload, UfsError, UfsWriteOptions, WriteMode};
 
-use super::{NamespaceOps, SyncPolicy};
-use crate::effects::MarkerAttributes;
+use super::NamespaceDependencies;
+use super::lookup::{PathLookup, SyncPolicy};
+use super::mkdir::DirCreator;
+use super::preflight::PreflightChecks;
+use super::prune::DirPruner;
+use crate::effects::{EffectRunner, MarkerAttributes};
 use crate::error::{FsError, Result, not_found};
 use crate::fs::CreateOptions;
-use crate::mounts::OpenedMount;
+use crate::metadata::MetadataClient;
+use crate::metadata::status_cache::StatusCache;
+use crate::mounts::{MountTable, OpenedMount};
+use crate::runtime::entropy::Entropy;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
-impl NamespaceOps {
+/// Reads and changes the attributes of objects in the store.
+#[derive(Debug)]
+pub(crate) struct ObjectAttributes {
+    lookup: Arc<PathLookup>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    effects: Arc<EffectRunner>,
+    statuses: Arc<StatusCache>,
+    entropy: Arc<Entropy>,
+    checks: Arc<PreflightChecks>,
+    creator: Arc<DirCreator>,
+    pruner: Arc<DirPruner>,
+}
+
+impl ObjectAttributes {
+    pub(super) fn new(
+        services: &NamespaceDependencies,
+        checks: &Arc<PreflightChecks>,
+        creator: &Arc<DirCreator>,
+        pruner: &Arc<DirPruner>,
+    ) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            effects: Arc::clone(&services.effects),
+            statuses: Arc::clone(&services.statuses),
+            entropy: Arc::clone(&services.entropy),
+            checks: Arc::clone(checks),
+            creator: Arc::clone(creator),
+            pruner: Arc::clone(pruner),
+        }
+    }
+
     /// Replaces the tags of a file or a directory marker, and records their number.
     pub(crate) async fn set_tags(&self, path: &FsPath, tags: &ObjectTags) -> Result<()> {
         let (status, mounted, key) = self.object_at_rest(path).await?;
@@ -36,7 +76,10 @@ impl NamespaceOps {
             set => set.map_err(|error| self.mounts.ufs_failed(&mounted, path, error))?,
         }
         self.statuses.invalidate(path);
-        let current = self.stat_with_headers(path, SyncPolicy::Always, &[]).await;
+        let current = self
+            .lookup
+            .stat_with_headers(path, SyncPolicy::Always, &[])
+            .await;
         confirm_unmoved(&status, current)
     }
 
@@ -58,7 +101,7 @@ impl NamespaceOps {
             && options.storage.encryption.is_none()
             && (options.storage.class.as_ref()).is_none_or(|class| class == "STANDARD");
         if is_plain || !self.holds_marker_metadata(path, options).await? {
-            let write = || self.write_marker(path, mode, &[]);
+            let write = || self.creator.write_marker(path, mode, &[]);
             let before = self.effects.store_retry().run(write).await?;
             if self.has_plain_marker(&before).await? {
                 return Ok(before);
@@ -88,7 +131,10 @@ impl NamespaceOps {
                 rewritten => return rewritten,
             }
         }
-        let write = || self.create_marker(path, mode, &[], Some(Arc::clone(attributes)));
+        let write = || {
+            self.creator
+                .create_marker(path, mode, &[], Some(Arc::clone(attributes)))
+        };
         match self.effects.store_retry().run(write).await {
             Ok(mut status) => Ok(attributes.written.get().map(|written| {
                 status.headers.clone_from(&written.headers);
@@ -97,8 +143,12 @@ impl NamespaceOps {
             Err(error) => {
                 // The command has created directories, of which the store has none.
                 if error.store_error().is_some_and(|it| !it.is_transient())
-                    && let Err(error) =
-                        Box::pin(self.prune_dirs([path.clone()].into(), &FsPath::root(), &[])).await
+                    && let Err(error) = Box::pin(self.pruner.prune_dirs(
+                        [path.clone()].into(),
+                        &FsPath::root(),
+                        &[],
+                    ))
+                    .await
                 {
                     tracing::debug!(%error, "cannot remove the directory of a rejected marker yet");
                 }
@@ -132,7 +182,7 @@ impl NamespaceOps {
         } else {
             SyncPolicy::Always
         };
-        confirm_unmoved(&status, self.stat(path, policy).await)?;
+        confirm_unmoved(&status, self.lookup.stat(path, policy).await)?;
         status.headers = written.headers;
         Ok(Some(status))
     }
@@ -183,10 +233,10 @@ impl NamespaceOps {
         &self,
         path: &FsPath,
     ) -> Result<(FileStatus, Arc<OpenedMount>, UfsKey)> {
-        if self.confirm_absent(path).await? {
+        if self.checks.confirm_absent(path).await? {
             return Err(not_found(path));
         }
-        let status = self.stat(path, SyncPolicy::IfExpired).await?;
+        let status = self.lookup.stat(path, SyncPolicy::IfExpired).await?;
         let (Some(mount), Some(source)) = (status.mount, &status.source) else {
             return Err(not_found(path));
         };

@@ -1,8 +1,7 @@
-//! Computes the number of files, directories and bytes under a path. The metadata service adds them
-//! up, one page at a time.
+//! Scans a tree on request, to sync it with the store or to count its files, directories and bytes.
 //!
-//! Directories that have never been listed are loaded from the store first. Those that are already
-//! loaded are counted without revalidation; `sync` refreshes them.
+//! The metadata service counts, one page at a time. Directories that have never been listed are
+//! loaded from the store first. Those that are already loaded are counted without revalidation.
 
 use std::sync::Arc;
 
@@ -10,10 +9,12 @@ use arustio_types::meta::query::UsagePart;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
-use super::{NamespaceOps, SyncPolicy};
+use super::NamespaceDependencies;
+use super::lookup::{PathLookup, SyncPolicy};
 use crate::error::{FsError, Result, not_found};
-use crate::fs::{Usage, UsageOptions};
-use crate::metadata::unexpected;
+use crate::fs::{SyncOptions, SyncSummary, Usage, UsageOptions};
+use crate::metadata::{MetadataClient, unexpected};
+use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::is_not_found;
 
 /// The maximum number of times that a usage query loads missing directories from the store and
@@ -21,15 +22,65 @@ use crate::ufs_sync::tree::is_not_found;
 /// create and delete directories concurrently.
 const MAX_LOAD_ROUNDS: usize = 16;
 
-impl NamespaceOps {
+/// Syncs and counts whole directories and trees.
+#[derive(Debug)]
+pub(crate) struct TreeScanner {
+    lookup: Arc<PathLookup>,
+    metadata: Arc<dyn MetadataClient>,
+    ufs_sync: Arc<UfsSync>,
+}
+
+impl TreeScanner {
+    pub(super) fn new(services: &NamespaceDependencies) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            metadata: Arc::clone(&services.metadata),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+        }
+    }
+
+    /// Syncs `path` and its entries with the store, and returns what has changed.
+    pub(crate) async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
+        let known = match self.metadata.query_stat(path).await {
+            Ok(QueryResponse::Status(known)) => Some(known),
+            Ok(_) => None,
+            // The store may have a directory there by now.
+            Err(error) if error.kind() == ErrorKind::NotADirectory => None,
+            Err(error) => return Err(error),
+        };
+        let status = match self.lookup.stat(path, SyncPolicy::Always).await {
+            Err(error) if known.is_some() && error.kind() == ErrorKind::NotFound => {
+                return Ok(SyncSummary {
+                    removed: 1,
+                    ..SyncSummary::default()
+                });
+            }
+            result => result?,
+        };
+        let synced = match status.is_dir() && status.mount.is_some() {
+            true if options.recursive => self.ufs_sync.load_tree(path).await,
+            true => self.ufs_sync.sync_dir(path).await,
+            false => Ok(SyncSummary::default()),
+        };
+        let mut summary = match synced {
+            // Another client deleted the directory during the sync.
+            Err(error) if is_not_found(&error) => return Ok(SyncSummary::default()),
+            synced => synced?,
+        };
+        match known {
+            None => summary.added += 1,
+            Some(known) => {
+                let same = (known.kind, known.content) == (status.kind, status.content);
+                summary.changed += u64::from(!same);
+            }
+        }
+        Ok(summary)
+    }
+
     /// Returns the number of files, directories and bytes at and under `path`.
-    pub(crate) async fn usage(
-        self: &Arc<Self>,
-        path: &FsPath,
-        options: UsageOptions,
-    ) -> Result<Usage> {
+    pub(crate) async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         if !options.stale_ok {
-            self.stat(path, SyncPolicy::IfExpired).await?;
+            self.lookup.stat(path, SyncPolicy::IfExpired).await?;
         }
         for _ in 0..MAX_LOAD_ROUNDS {
             match self.sum_usage(path, options.stale_ok).await? {

@@ -9,19 +9,19 @@ use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use futures::FutureExt as _;
 
-use super::{MAX_HEAD_CHECKS, NamespaceOps, SyncPolicy};
+use super::{MAX_HEAD_CHECKS, PathLookup, SyncPolicy};
 use crate::error::Result;
 use crate::fs::StatOptions;
 use crate::metadata::status_cache::LookupStart;
 
-/// The result of [`NamespaceOps::stat_with`].
+/// The result of [`PathLookup::stat_with`].
 pub(crate) struct FoundStatus {
     pub(crate) status: FileStatus,
     /// Whether the lookup had to request the headers from the store.
     pub(crate) has_requested_headers: bool,
 }
 
-impl NamespaceOps {
+impl PathLookup {
     /// Returns the status of `path` as `options` specify.
     pub(crate) async fn stat_with(
         &self,

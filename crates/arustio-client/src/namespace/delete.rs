@@ -1,0 +1,215 @@
+//! Deletes an entry from the namespace, and then the object versions that it had (P3).
+
+use std::sync::Arc;
+
+use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
+use arustio_types::{ErrorKind, FsPath};
+use futures::TryStreamExt as _;
+
+use super::NamespaceDependencies;
+use super::commands::{CommandRunner, guard_of};
+use super::lookup::{PathLookup, SyncPolicy};
+use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
+use crate::cache::BlockCache;
+use crate::effects::EffectRunner;
+use crate::error::{FsError, Result};
+use crate::fs::{DeleteOptions, DeleteSummary};
+use crate::metadata::unexpected;
+use crate::mounts::{MountTable, OpenedMount};
+use crate::runtime::cancellation;
+use crate::runtime::entropy::Entropy;
+use crate::ufs_sync::UfsSync;
+use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+
+/// The maximum number of keys that a delete lists among those it left in the store because they are
+/// not valid paths.
+const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
+
+/// Deletes one file, tree or directory marker at a time.
+#[derive(Debug)]
+pub(crate) struct Deleter {
+    lookup: Arc<PathLookup>,
+    commands: Arc<CommandRunner>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    entropy: Arc<Entropy>,
+    checks: Arc<PreflightChecks>,
+}
+
+impl Deleter {
+    pub(super) fn new(services: &NamespaceDependencies, checks: &Arc<PreflightChecks>) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            commands: Arc::clone(&services.commands),
+            mounts: Arc::clone(&services.mounts),
+            cache: Arc::clone(&services.cache),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            effects: Arc::clone(&services.effects),
+            entropy: Arc::clone(&services.entropy),
+            checks: Arc::clone(checks),
+        }
+    }
+
+    /// Deletes the entry at `path` and, unless `options` exclude them, its objects.
+    pub(crate) async fn delete(
+        &self,
+        path: &FsPath,
+        options: DeleteOptions,
+    ) -> Result<DeleteSummary> {
+        let depth = if options.recursive {
+            SyncDepth::Tree
+        } else {
+            SyncDepth::FirstEntry
+        };
+        let mut file = None;
+        let guards = &options.guards;
+        if !options.arustio_only {
+            let checks = DirectoryChecks {
+                // With `keep_parent`, the command must remove the directory even if the store no
+                // longer has it. A sync would drop it without writing the parent's marker.
+                known: !options.keep_parent,
+                hiding: options.recursive,
+            };
+            match self.checks.revalidate(path, guards, checks).await? {
+                Presence::WasDirectory => {
+                    return Ok(DeleteSummary {
+                        entries: 1,
+                        ..DeleteSummary::default()
+                    });
+                }
+                Presence::Present(status) => file = Some(status),
+                Presence::Missing => {}
+            }
+        }
+        if let Some(mount) = file.as_ref().and_then(|status| status.mount) {
+            self.checks.check_delete_permission(mount, path).await?;
+        }
+        // For the same reason, the parent is not synced for a directory that may be only a prefix.
+        let is_stored = |status: &FileStatus| status.source.is_some() || options.recursive;
+        if options.keep_parent && file.as_deref().is_some_and(is_stored) {
+            self.checks.discover_siblings(path).await;
+        }
+        let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
+        let build_command = |proofs| Command::Delete {
+            guards: guards.clone(),
+            keep_parent,
+            path: path.clone(),
+            recursive: options.recursive,
+            arustio_only: options.arustio_only,
+            proofs,
+            version: options.version.clone(),
+        };
+        let removed = match self.commands.execute(depth, &build_command).await {
+            Err(error)
+                if error.kind() == ErrorKind::NotEmpty && self.resync_dir(path, guards).await? =>
+            {
+                self.commands.execute(depth, build_command).await
+            }
+            removed => removed,
+        };
+        let removed = removed?;
+        let Outcome::Deleted { effects, names } = removed.outcome else {
+            return Err(unexpected("deleting", &removed.outcome));
+        };
+        let mut summary = DeleteSummary {
+            entries: names,
+            ..DeleteSummary::default()
+        };
+        // List these before deleting the objects. Afterward, a file that a directory was hiding
+        // looks like any other file.
+        let reported = if removed.saw_unusable_keys {
+            self.report_unusable_keys(path, &mut summary).await
+        } else {
+            Ok(())
+        };
+        let executed = self.effects.execute(effects, removed.session).await;
+        if executed.is_err() {
+            // Sync immediately, so that objects that the store did not delete reappear in the
+            // namespace.
+            let _ = self
+                .checks
+                .revalidate(path, &[], DirectoryChecks::ALL)
+                .await;
+        }
+        executed.and(reported.map_err(FsError::after_change_applied))?;
+        file.iter().for_each(|file| self.cache.mark_obsolete(file));
+        Ok(summary)
+    }
+
+    /// Deletes the marker of the directory `path`. Deletes a real directory if it is empty.
+    pub(crate) async fn delete_marker(&self, path: &FsPath) -> Result<()> {
+        // A listing of the parent does not show the marker, so the namespace may not know of it.
+        let dir = match self.lookup.stat(path, SyncPolicy::Always).await {
+            Err(error) if is_not_found(&error) && !self.checks.confirm_absent(path).await? => {
+                cancellation::checkpoint()?;
+                self.lookup.stat(path, SyncPolicy::Always).await?
+            }
+            dir => dir?,
+        };
+        if !dir.is_dir() {
+            let message = "it is a file; specify a directory";
+            return Err(FsError::on(ErrorKind::NotADirectory, path, message));
+        }
+        if !dir.mount_point && self.mounts.has_real_directories(&dir).await? {
+            let options = DeleteOptions::new().guards(guard_of(&dir));
+            return match self.delete(path, options).await {
+                Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(()),
+                deleted => deleted.map(drop),
+            };
+        }
+        if dir.source.is_none() {
+            self.checks
+                .reject_hidden_object(&dir, OpenedMount::directory_key, 1)
+                .await?;
+        }
+        let build_command = |proofs| Command::SetMarker {
+            path: path.clone(),
+            write_id: None,
+            exclusive: false,
+            proofs,
+            guards: Vec::new(),
+        };
+        let deleted = self.commands.execute(SyncDepth::Entries, build_command);
+        let deleted = deleted.await?;
+        let Outcome::Deleted { effects, .. } = deleted.outcome else {
+            return Err(unexpected("deleting a marker", &deleted.outcome));
+        };
+        let executed = self.effects.execute(effects, deleted.session).await;
+        if executed.is_err() {
+            // Sync immediately, so that a marker that the store did not delete reappears.
+            let _ = self
+                .checks
+                .revalidate(path, &[], DirectoryChecks::ALL)
+                .await;
+        }
+        executed
+    }
+
+    async fn report_unusable_keys(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {
+        let mut findings = Arc::clone(&self.ufs_sync).sync_report(path.clone());
+        while let Some(finding) = findings.try_next().await? {
+            summary.unusable += 1;
+            if summary.first_unusable.len() < MAX_REPORTED_UNUSABLE_KEYS {
+                summary.first_unusable.push(finding);
+            }
+        }
+        Ok(())
+    }
+
+    /// Syncs a directory that the namespace considers non-empty, to check whether the store still
+    /// has its entries. Returns `false` if the directory cannot be synced, for example because it
+    /// is outside all mounts.
+    async fn resync_dir(&self, path: &FsPath, guards: &[Guard]) -> Result<bool> {
+        match self.ufs_sync.resolve_dir(path).await {
+            Ok(_) => self
+                .ufs_sync
+                .prove_dir(path, SyncDepth::FirstEntry)
+                .await
+                .map(|_| true)
+                .map_err(|error| error.unguarded(guards)),
+            Err(_) => Ok(false),
+        }
+    }
+}

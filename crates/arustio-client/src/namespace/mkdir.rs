@@ -1,0 +1,115 @@
+//! Creates directories, and the marker objects that keep them in the store while they are empty (U10).
+
+use std::sync::Arc;
+
+use arustio_types::FsPath;
+use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
+
+use super::NamespaceDependencies;
+use super::commands::CommandRunner;
+use crate::effects::{EffectRunner, MarkerAttributes};
+use crate::error::Result;
+use crate::fs::MkdirOptions;
+use crate::metadata::unexpected;
+use crate::runtime::cancellation;
+use crate::runtime::entropy::Entropy;
+use crate::ufs_sync::{SyncOutcome, UfsSync};
+
+/// Creates directories and their markers.
+#[derive(Debug)]
+pub(crate) struct DirCreator {
+    commands: Arc<CommandRunner>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    entropy: Arc<Entropy>,
+}
+
+impl DirCreator {
+    pub(super) fn new(services: &NamespaceDependencies) -> Self {
+        Self {
+            commands: Arc::clone(&services.commands),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            effects: Arc::clone(&services.effects),
+            entropy: Arc::clone(&services.entropy),
+        }
+    }
+
+    /// Creates a directory and, inside a mount, its marker object in the store.
+    pub(crate) async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
+        let write_id = self.entropy.write_id();
+        let build_command = |proofs| Command::Mkdir {
+            path: path.clone(),
+            parents: options.parents,
+            exist_ok: options.exist_ok,
+            write_id,
+            attributes: options.attributes.clone(),
+            guards: options.guards.clone(),
+            proofs,
+        };
+        let mut executed = self
+            .commands
+            .execute_create(path, |_| false, build_command)
+            .await?;
+        if let (Outcome::DirectoryCreated { status, effects }, _) = &executed
+            && effects.is_empty()
+        {
+            // The namespace already has the directory, but it may have been deleted in the store.
+            cancellation::checkpoint()?;
+            let checked = self.ufs_sync.check_version(status).await;
+            if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Unchanged
+            {
+                executed = self
+                    .commands
+                    .execute_create(path, |_| false, build_command)
+                    .await?;
+            }
+        }
+        match executed {
+            (Outcome::DirectoryCreated { status, effects }, session) => {
+                self.effects.execute(effects, session).await?;
+                Ok(status)
+            }
+            (other, _) => Err(unexpected("creating a directory", &other)),
+        }
+    }
+
+    /// Writes the marker of `path`, unless the store has one.
+    pub(crate) async fn write_marker(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        self.create_marker(path, mode, guards, None).await
+    }
+
+    /// Writes the marker of `path` with `attributes`, unless the store has one.
+    pub(super) async fn create_marker(
+        &self,
+        path: &FsPath,
+        mode: CreateMode,
+        guards: &[Guard],
+        attributes: Option<Arc<MarkerAttributes>>,
+    ) -> Result<FileStatus> {
+        let write_id = Some(self.entropy.write_id());
+        let build_command = |proofs| Command::SetMarker {
+            path: path.clone(),
+            write_id,
+            exclusive: mode == CreateMode::Exclusive,
+            proofs,
+            guards: guards.to_vec(),
+        };
+        match self
+            .commands
+            .execute_create(path, |_| false, build_command)
+            .await?
+        {
+            (Outcome::DirectoryCreated { status, effects }, session) => {
+                let executed = (self.effects).execute_with_marker(effects, session, attributes);
+                executed.await.map(|()| status)
+            }
+            (other, _) => Err(unexpected("writing a marker", &other)),
+        }
+    }
+}

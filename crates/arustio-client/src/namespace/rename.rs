@@ -1,0 +1,183 @@
+//! Renames an entry in the namespace, and then has its objects moved: before the call returns, in the
+//! client's background, or by a server.
+
+use std::sync::Arc;
+
+use arustio_types::meta::{Command, Outcome, QueryResponse};
+use arustio_types::{ErrorKind, FsPath};
+
+use super::NamespaceDependencies;
+use super::commands::{CommandRunner, ExecutedCommand};
+use super::lookup::PathLookup;
+use super::mkdir::DirCreator;
+use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
+use crate::cache::BlockCache;
+use crate::effects::EffectRunner;
+use crate::error::{FsError, Result};
+use crate::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::MountTable;
+use crate::runtime::cancellation;
+use crate::runtime::entropy::Entropy;
+use crate::ufs_sync::UfsSync;
+use crate::ufs_sync::tree::SyncDepth;
+
+/// Renames files and directories.
+#[derive(Debug)]
+pub(crate) struct Renamer {
+    lookup: Arc<PathLookup>,
+    commands: Arc<CommandRunner>,
+    metadata: Arc<dyn MetadataClient>,
+    mounts: Arc<MountTable>,
+    cache: Arc<BlockCache>,
+    ufs_sync: Arc<UfsSync>,
+    effects: Arc<EffectRunner>,
+    entropy: Arc<Entropy>,
+    checks: Arc<PreflightChecks>,
+    creator: Arc<DirCreator>,
+}
+
+impl Renamer {
+    pub(super) fn new(
+        services: &NamespaceDependencies,
+        checks: &Arc<PreflightChecks>,
+        creator: &Arc<DirCreator>,
+    ) -> Self {
+        Self {
+            lookup: Arc::clone(&services.lookup),
+            commands: Arc::clone(&services.commands),
+            metadata: Arc::clone(&services.metadata),
+            mounts: Arc::clone(&services.mounts),
+            cache: Arc::clone(&services.cache),
+            ufs_sync: Arc::clone(&services.ufs_sync),
+            effects: Arc::clone(&services.effects),
+            entropy: Arc::clone(&services.entropy),
+            checks: Arc::clone(checks),
+            creator: Arc::clone(creator),
+        }
+    }
+
+    /// Renames `from` to `to`, and moves its objects as `options` specify.
+    pub(crate) async fn rename(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: RenameOptions,
+    ) -> Result<RenameSummary> {
+        let guards = &options.guards;
+        let source = match self
+            .checks
+            .revalidate(from, guards, DirectoryChecks::ALL)
+            .await?
+        {
+            Presence::Present(status) => Some(status),
+            Presence::WasDirectory | Presence::Missing => None,
+        };
+        let source_exists = source.is_some();
+        let mut may_queue = false;
+        if let Some(mount) = source
+            .and_then(|status| status.mount)
+            .filter(|_| from != to)
+        {
+            self.checks.check_delete_permission(mount, from).await?;
+            may_queue = match options.objects {
+                ObjectsMove::BeforeReturn => false,
+                ObjectsMove::ByServer => self.mounts.mounted(mount).await?.suits_server_moves(),
+                ObjectsMove::ByClient => true,
+            };
+        }
+        if options.keep_parent && source_exists && from.parent() != to.parent() {
+            self.checks.discover_siblings(from).await;
+        }
+        let mut replaced = None;
+        if options.replace
+            && let Ok(QueryResponse::Status(status)) =
+                self.metadata.query_stat_guarded(to, guards).await
+        {
+            // Replace the version that is in the store now, as an overwrite does.
+            let checked = self.ufs_sync.check_version(&status).await;
+            checked.map_err(|error| error.unguarded(guards))?;
+            replaced = Some(status).filter(|_| from != to);
+        }
+        let mut moved = self.try_rename(from, to, &options, may_queue).await;
+        if let Err(error) = &moved
+            && self
+                .lookup
+                .revalidate_blocker(to, error, true, guards)
+                .await?
+        {
+            moved = self.try_rename(from, to, &options, may_queue).await;
+        }
+        // Create the parent directories only if nothing else prevents the rename.
+        let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
+        if source_exists
+            && options.parents
+            && moved.as_ref().is_err_and(is_missing)
+            && let Some(parent) = to.parent().filter(|parent| !parent.is_root())
+        {
+            let mkdir_options = MkdirOptions {
+                parents: true,
+                exist_ok: true,
+                guards: guards.clone(),
+                ..MkdirOptions::default()
+            };
+            self.creator.mkdir(&parent, mkdir_options).await?;
+            cancellation::checkpoint()?;
+            moved = self.try_rename(from, to, &options, may_queue).await;
+        }
+        let moved = moved?;
+        replaced
+            .iter()
+            .for_each(|file| self.cache.mark_obsolete(file));
+        Ok(moved)
+    }
+
+    async fn try_rename(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: &RenameOptions,
+        may_queue: bool,
+    ) -> Result<RenameSummary> {
+        let write_id = self.entropy.write_id();
+        let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
+        let build_command = |proofs| Command::Rename {
+            guards: options.guards.clone(),
+            keep_parent,
+            from: from.clone(),
+            to: to.clone(),
+            replace: options.replace,
+            may_queue,
+            write_id,
+            proofs,
+        };
+        let ExecutedCommand {
+            outcome, session, ..
+        } = self
+            .commands
+            .execute(SyncDepth::Tree, build_command)
+            .await?;
+        match outcome {
+            Outcome::Renamed { effects } => {
+                let effect_count = effects.len();
+                let to_execute = match options.objects {
+                    ObjectsMove::BeforeReturn => effects,
+                    ObjectsMove::ByServer => {
+                        self.effects.hand_over_to_server(effects, session).await?
+                    }
+                    ObjectsMove::ByClient => {
+                        self.effects.moves.add(to, &effects);
+                        self.effects.execute_in_background(effects, session);
+                        return Ok(RenameSummary::default());
+                    }
+                };
+                let objects_follow = to_execute.len() < effect_count;
+                self.effects.execute(to_execute, session).await?;
+                Ok(RenameSummary {
+                    objects_pending: objects_follow,
+                })
+            }
+            other => Err(unexpected("renaming", &other)),
+        }
+    }
+}
