@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_service::config::check_window;
 use arustio_service::error::{ServerError, invalid_setting};
 use arustio_service::net::dial::is_address;
 use arustio_types::ByteSize;
-use arustio_types::unit::duration;
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
@@ -52,21 +50,23 @@ pub struct FramesConfig {
     /// Maximum number of block file descriptors that one connection may hold. Beyond that, the
     /// client reads through the socket. By default, a client keeps up to 256 descriptors for blocks
     /// on disk, plus one for each in-memory block that it can map.
+    #[serde(skip)]
     pub passes_per_connection: usize,
     /// Maximum number of open frame protocol connections. Further connections are rejected with a
     /// retryable error. Defaults to 25% of the file descriptor limit, up to 32,768.
     pub connections: Option<usize>,
-    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
-    pub concurrency_per_connection: usize,
-    /// Maximum amount of response data queued for one peer before its requests have to wait. Must
-    /// be between 64KiB and 1GiB.
+    /// Maximum memory for one user's block data that is being received. All ordinary users together
+    /// can use 1.5 times as much. A budget of the same size limits data that is waiting to be sent.
+    pub transfer_buffer: ByteSize,
+    /// Maximum amount of response data queued for one peer before its requests have to wait.
+    #[serde(skip)]
     pub window: ByteSize,
     /// How long a peer may stall in the middle of sending or receiving before its connection is
     /// closed.
-    #[serde(with = "duration")]
+    #[serde(skip)]
     pub stall_timeout: Duration,
     /// How long a connection may go without requests before it is closed.
-    #[serde(with = "duration")]
+    #[serde(skip)]
     pub idle_timeout: Duration,
 }
 
@@ -79,7 +79,7 @@ impl Default for FramesConfig {
             pass: Passing::default(),
             passes_per_connection: 16_384,
             connections: None,
-            concurrency_per_connection: 64,
+            transfer_buffer: ByteSize::mib(256),
             window: ByteSize::mib(16),
             stall_timeout: Duration::from_secs(30),
             idle_timeout: Duration::from_secs(600),
@@ -97,14 +97,8 @@ impl FramesConfig {
 
     /// Validates the settings. The error names the first invalid one.
     pub fn check(&self) -> Result<(), ServerError> {
-        if self.connections == Some(0) || self.concurrency_per_connection == 0 {
-            let setting = "frames.connections, frames.concurrency_per_connection";
-            return Err(invalid_setting(setting, "must be at least 1"));
-        }
-        check_window("frames.window", self.window)?;
-        if self.stall_timeout.is_zero() || self.idle_timeout.is_zero() {
-            let setting = "frames.stall_timeout, frames.idle_timeout";
-            return Err(invalid_setting(setting, "must be greater than 0s"));
+        if self.connections == Some(0) {
+            return Err(invalid_setting("frames.connections", "must be at least 1"));
         }
         let is_invalid = |advertised: &&String| !is_address(advertised);
         if let Some(advertised) = self.advertise.as_ref().filter(is_invalid) {

@@ -44,9 +44,6 @@ pub struct BlockServiceSettings {
     pub cache: BlockConfig,
     /// The `[frames]` section, after it has been validated.
     pub frames: FramesConfig,
-    /// The memory for block data that is being received, and as much again for data that has been
-    /// read but not sent yet.
-    pub transfer_buffer: ByteSize,
     /// The gRPC address that the server advertises, which is the node's name in listings.
     pub address: String,
     /// The addresses at which the node serves block data.
@@ -172,7 +169,7 @@ impl BlockService {
             tls: authentication.tls,
             audit: authentication.audit,
             cluster,
-            limits: PortLimits::new(self.settings.transfer_buffer),
+            limits: PortLimits::new(self.settings.frames.transfer_buffer),
             uploaded_bytes: AtomicU64::new(0),
             share_limiter: shared_bytes,
             buffers: BufferPool::default(),

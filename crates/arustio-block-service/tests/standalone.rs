@@ -31,7 +31,6 @@ async fn a_block_that_was_written_is_read_back_and_counted() {
     let settings = BlockServiceSettings {
         cache,
         frames,
-        transfer_buffer: ByteSize::mib(1),
         address: "node:7411".to_owned(),
         endpoints: listeners.endpoints(address.to_string()),
     };

@@ -26,10 +26,6 @@ pub const DEFAULT_DISK: ByteSize = ByteSize::gib(10);
 pub const DEFAULT_MIN_FREE: ByteSize = ByteSize::gib(1);
 /// Default time for which disk writes are suspended after a failure.
 pub const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Default number of concurrent disk reads, enough to keep an SSD busy.
-pub const DEFAULT_READ_THREADS: usize = 8;
-/// Default number of concurrent disk writes. It is low so that writes do not slow down reads.
-pub const DEFAULT_WRITE_THREADS: usize = 2;
 /// Default limit on the bytes in flight from the memory tier to the disk tier.
 pub const DEFAULT_WRITE_BEHIND: ByteSize = ByteSize::mib(64);
 /// Default scrub rate in bytes per second. At this rate, verifying 10 GiB takes 20 minutes a day
@@ -70,6 +66,7 @@ pub struct MemoryConfig {
     /// to clients on this host. At most half of the process's file descriptor limit is used for
     /// this, and an eighth of that for blocks under 1 MiB. Further blocks, blocks under 32 KiB and
     /// partial blocks are stored on the heap.
+    #[serde(skip)]
     pub memfd: bool,
 }
 
@@ -92,23 +89,17 @@ pub struct DiskConfig {
     pub capacity: Option<ByteSize>,
     /// Cache directories, each with its own capacity, to use instead of the one in the data
     /// directory. They must already exist. A directory that is missing or fails is skipped and
-    /// retried after `retry_after`, while the others keep serving.
+    /// retried every 30 seconds, while the others keep serving.
     pub directories: Vec<DirectoryConfig>,
     /// Free space to keep on the file system. Below it, the cache evicts blocks, and suspends
     /// writes if that does not free enough.
     pub min_free: ByteSize,
-    /// Whether to `fsync` each block before it counts as stored. If off, a block that is torn by a
-    /// power failure is detected by its checksums and dropped.
-    pub sync: bool,
     /// How long disk writes are suspended after the disk fails or fills up.
-    #[serde(with = "arustio_types::unit::duration")]
+    #[serde(skip)]
     pub retry_after: Duration,
-    /// Maximum number of concurrent disk reads.
-    pub read_threads: usize,
-    /// Maximum number of concurrent disk writes.
-    pub write_threads: usize,
     /// Maximum bytes in flight from memory to disk. Beyond this limit, writes to a full memory tier
     /// wait, unless the disk is slow or full.
+    #[serde(skip)]
     pub write_behind: ByteSize,
     /// Rate, in bytes per second, at which cached blocks are verified in the background to detect
     /// disk corruption before a reader hits it. Every block is verified once a day, or as often as
@@ -133,10 +124,7 @@ impl Default for DiskConfig {
             capacity: None,
             directories: Vec::new(),
             min_free: DEFAULT_MIN_FREE,
-            sync: false,
             retry_after: DEFAULT_RETRY_AFTER,
-            read_threads: DEFAULT_READ_THREADS,
-            write_threads: DEFAULT_WRITE_THREADS,
             write_behind: DEFAULT_WRITE_BEHIND,
             scrub_bandwidth: DEFAULT_SCRUB_BANDWIDTH,
         }
@@ -154,9 +142,11 @@ pub struct FillConfig {
     pub lease: Duration,
     /// Maximum number of concurrent fill leases, each of which lets one reader fetch a missing
     /// range for all others. Further readers read from the store without a lease.
+    #[serde(skip)]
     pub leases: usize,
     /// Maximum number of readers that wait while another client fetches their data into the cache.
     /// Further readers read directly from the store.
+    #[serde(skip)]
     pub waiters: usize,
 }
 
@@ -239,8 +229,6 @@ impl BlockConfig {
             let reason = "it must be greater than 0 and at most 60s";
             return Err(invalid_setting("fill.lease", lease, reason));
         }
-        check_thread_count("disk.read_threads", self.disk.read_threads)?;
-        check_thread_count("disk.write_threads", self.disk.write_threads)?;
         let disk = (disk.get() > 0).then(|| CheckedDisk {
             capacity: disk.get(),
             settings: self.disk,
@@ -295,20 +283,6 @@ fn disk_capacity(disk: &DiskConfig, machine: &MachineResources) -> Result<ByteSi
 /// process by default (`vm.max_map_count`).
 const MAX_MEMFDS: usize = 32_000;
 
-/// Upper bound on the thread count settings. A larger value is probably a typo.
-const MAX_THREADS: usize = 1024;
-
-fn check_thread_count(name: &'static str, number: usize) -> Result<(), BlockError> {
-    if (1..=MAX_THREADS).contains(&number) {
-        return Ok(());
-    }
-    Err(invalid_setting(
-        name,
-        number,
-        "it must be between 1 and 1024",
-    ))
-}
-
 fn invalid_setting(name: &'static str, value: impl ToString, reason: &'static str) -> BlockError {
     BlockError::Setting {
         name,
@@ -361,10 +335,9 @@ mod tests {
     fn zero_capacity_disables_a_tier_and_invalid_settings_are_rejected() {
         let off: BlockConfig = serde_json::from_str(r#"{"disk": {"capacity": "0B"}}"#).unwrap();
         assert_eq!(off.validate(&machine()).unwrap().disk, None);
-        let invalid: BlockConfig =
-            serde_json::from_str(r#"{"disk": {"read_threads": 0}}"#).unwrap();
+        let invalid: BlockConfig = serde_json::from_str(r#"{"fill": {"lease": "0s"}}"#).unwrap();
         let error = invalid.validate(&machine()).unwrap_err().to_string();
-        assert!(error.contains("disk.read_threads = 0"), "{error}");
+        assert!(error.contains("fill.lease = 0"), "{error}");
         assert!(serde_json::from_str::<BlockConfig>(r#"{"memroy": {}}"#).is_err());
     }
 

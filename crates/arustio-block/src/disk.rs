@@ -66,6 +66,11 @@ use recovery::ScanEstimator;
 use scrub::Scrubber;
 use space::WriteGate;
 
+/// Number of concurrent reads in one directory, enough to keep an SSD busy.
+const READ_THREADS: usize = 8;
+/// Number of concurrent writes in one directory. It is low so that writes do not slow down reads.
+const WRITE_THREADS: usize = 2;
+
 /// The disk cache in a single directory.
 ///
 /// If it is dropped without [`close`](Self::close), background work continues briefly. Operations
@@ -114,8 +119,8 @@ impl DiskTier {
         clock: Arc<dyn WallClock>,
         name: String,
     ) -> Self {
-        let readers = Arc::new(BlockingPool::new(config.settings.read_threads));
-        let writers = BlockingPool::new(config.settings.write_threads);
+        let readers = Arc::new(BlockingPool::new(READ_THREADS));
+        let writers = BlockingPool::new(WRITE_THREADS);
         let files = Arc::new(BlockFiles {
             backend,
             catalog: Catalog::new(config.capacity, &config.pinned),

@@ -127,7 +127,7 @@ impl Client {
     }
 
     /// Shuts down this client and all of its clones: aborts open writers, waits for changes in
-    /// progress, waits for cache fills (see `read.fill_linger`), and closes the session.
+    /// progress, waits for cache fills that make progress, and closes the session.
     ///
     /// Afterward, every operation fails with `Closed`. A buffered reader or writer reports that
     /// when it next needs the client, and at the latest when it commits.

@@ -3,7 +3,7 @@
 //! The settings are plain data that can be deserialized from a configuration file. Missing keys
 //! take their defaults and unknown keys are rejected. Durations are written like `30s` and sizes
 //! like `8MiB`. Components such as the metadata client or the clock are passed to the builder
-//! instead.
+//! instead. A field with `#[serde(skip)]` is not a setting, nor part of the public API.
 
 pub(crate) mod client_kind;
 mod setters;
@@ -90,10 +90,13 @@ pub struct ClientConfig {
     pub read: ReadConfig,
     /// Settings for writes.
     pub write: WriteConfig,
-    /// Settings for syncing metadata from stores.
-    pub sync: SyncConfig,
     /// This client's overrides of store endpoints and credentials.
     pub ufs: UfsConfig,
+    /// The round-trip time of a store from which a recursive sync splits a long listing into
+    /// concurrent ones.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub high_latency: Duration,
 }
 
 setters!(ClientConfig {
@@ -109,7 +112,6 @@ setters!(ClientConfig {
     local: LocalConfig,
     read: ReadConfig,
     write: WriteConfig,
-    sync: SyncConfig,
     ufs: UfsConfig,
 });
 
@@ -227,10 +229,12 @@ pub struct LocalConfig {
     /// Whether to request file descriptors from a block node on this host, and to have that node
     /// keep a copy of what the client reads from other hosts. Default: `true`.
     pub enabled: bool,
-    /// The maximum number of block file descriptors to keep open. At most 4096. Default: 256.
+    /// The maximum number of block file descriptors to keep open. Default: 256.
     ///
     /// A process may have 1024 open descriptors in total unless its limit was raised. Blocks in the
     /// node's memory tier are memory-mapped and do not keep a descriptor open.
+    #[doc(hidden)]
+    #[serde(skip)]
     pub descriptors: usize,
     /// The maximum total size of the blocks that the client keeps open or memory-mapped. The node
     /// cannot free their space while the client holds them. Default: 1 GiB.
@@ -239,7 +243,6 @@ pub struct LocalConfig {
 
 setters!(LocalConfig {
     enabled: bool,
-    descriptors: usize,
     bytes: ByteSize,
 });
 
@@ -263,9 +266,13 @@ pub enum Verify {
 pub struct ReadConfig {
     /// The size and alignment of the range that a small random read fetches from the store on a
     /// cache miss. Must be a power of two. Default: 256 KiB.
+    #[doc(hidden)]
+    #[serde(skip)]
     pub min_fetch: ByteSize,
     /// The largest object that an uncached sequential read fetches from the store with a single
     /// request. Default: 16 MiB.
+    #[doc(hidden)]
+    #[serde(skip)]
     pub whole_object: ByteSize,
     /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
@@ -273,7 +280,7 @@ pub struct ReadConfig {
     /// connections, it is 25% larger and is split into smaller requests. At least 1. Default: 8.
     pub parallel: usize,
     /// The memory for read-ahead, which all readers of the client share. At most one eighth of the
-    /// process's cgroup memory limit is used. Must be at least `whole_object` and at least `part`.
+    /// process's cgroup memory limit is used. Must be at least 16 MiB and at least `part`.
     /// Default: 128 MiB.
     pub buffer: ByteSize,
     /// The maximum amount of data that is being sent to block nodes in the background to be cached.
@@ -282,7 +289,8 @@ pub struct ReadConfig {
     /// How long closing the client waits without progress for data that is still being sent to the
     /// cache. A block that other readers may be waiting for gets up to 12 times as long.
     /// Default: 5 s.
-    #[serde(with = "arustio_types::unit::duration")]
+    #[doc(hidden)]
+    #[serde(skip)]
     pub fill_linger: Duration,
     /// How long a block node may send nothing, not even a response to a ping, before the client
     /// uses another node or the store. Requests to a busy node can take longer. Default: 2 s.
@@ -317,31 +325,10 @@ pub struct WriteConfig {
     /// The maximum number of parts that one writer uploads concurrently. A client starts with 12
     /// per store, and adds more while that raises the throughput. At least 1. Default: 32.
     pub parallel: usize,
-    /// The maximum amount of data that one writer buffers. Must be at least `part`. Default: 256
-    /// MiB.
+    /// The maximum amount of data that one writer buffers, and that all writers of the client have
+    /// in flight to one store. Parts in flight use at most a quarter of the process's cgroup memory
+    /// limit. Must be at least `part`. Default: 256 MiB.
     pub buffer: ByteSize,
-    /// The maximum total size of the parts that all writers of the client have in flight to one
-    /// store. A value below `buffer` is treated as `buffer`. At most a quarter of the process's
-    /// cgroup memory limit is used. Default: 256 MiB.
-    pub in_flight: ByteSize,
-}
-
-/// Settings for syncs, which refresh the namespace's metadata from a store.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
-pub struct SyncConfig {
-    /// The maximum number of times that one operation checks the same path in the store. The
-    /// metadata service requests such a check when its metadata is too old to accept or reject the
-    /// operation. At the limit, the operation fails. Default: 8.
-    pub max_rounds: usize,
-    /// The maximum number of concurrent store listings in a recursive sync. At least 1. Default: 8.
-    pub parallel: usize,
-    /// The minimum round-trip time of a store that counts as high-latency. A recursive sync sends
-    /// concurrent listings to a high-latency store, and a single listing to any other store.
-    /// Default: 10 ms.
-    #[serde(with = "arustio_types::unit::duration")]
-    pub distant: Duration,
 }
 
 /// Per-client overrides of the endpoints and credentials that are used to access stores.
@@ -474,8 +461,8 @@ impl Default for ClientConfig {
             local: LocalConfig::default(),
             read: ReadConfig::default(),
             write: WriteConfig::default(),
-            sync: SyncConfig::default(),
             ufs: UfsConfig::default(),
+            high_latency: Duration::from_millis(10),
         }
     }
 }
@@ -516,23 +503,9 @@ impl Default for WriteConfig {
             part: ByteSize::mib(8),
             parallel: 32,
             buffer: ByteSize::mib(256),
-            in_flight: ByteSize::mib(256),
         }
     }
 }
-
-impl Default for SyncConfig {
-    fn default() -> Self {
-        Self {
-            max_rounds: 8,
-            distant: Duration::from_millis(10),
-            parallel: 8,
-        }
-    }
-}
-
-/// The upper bound for `local.descriptors`, which has to fit within the process's open file limit.
-const MAX_DESCRIPTORS: usize = 4096;
 
 impl ClientConfig {
     /// Checks that every setting is in range and consistent with the others.
@@ -550,27 +523,21 @@ impl ClientConfig {
         if self.late_request > MAX_LATE_REQUEST {
             return reject("late_request must be at most 15m, because S3 rejects older requests");
         }
-        if !self.read.min_fetch.get().is_power_of_two() {
-            return reject("read.min_fetch must be a power of two");
-        }
         if self.read.part.get() < 1 << 16 || self.write.part.get() < 5 << 20 {
             return reject("read.part must be at least 64KiB and write.part at least 5MiB");
         }
-        if self.read.parallel == 0 || self.write.parallel == 0 || self.sync.parallel == 0 {
-            return reject("read.parallel, write.parallel and sync.parallel must be at least 1");
+        if self.read.parallel == 0 || self.write.parallel == 0 {
+            return reject("read.parallel and write.parallel must be at least 1");
         }
         if !(1..=usize::from(MAX_REPLICAS)).contains(&self.read.replicas) {
             return reject("read.replicas must be from 1 to 8");
-        }
-        if self.local.descriptors > MAX_DESCRIPTORS {
-            return reject("local.descriptors must be at most 4096");
         }
         if self.write.buffer < self.write.part {
             return reject("write.buffer must be at least as large as write.part");
         }
         if self.read.buffer < self.read.whole_object || self.read.buffer < self.read.part {
             return reject(
-                "read.buffer must be at least as large as read.whole_object and read.part",
+                "read.buffer must be at least 16MiB, and at least as large as read.part",
             );
         }
         self.ufs.check()

@@ -64,7 +64,6 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
-use crate::config::SyncConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
@@ -78,6 +77,10 @@ use new_paths::{CheckStart, NewPaths};
 use outage::StoreChecks;
 use probe::ProbeResult;
 use scan_credit::ScanCredit;
+
+/// The maximum number of times that one operation checks the same path in the store. Only a path
+/// that other clients keep changing needs more, and the operation then fails.
+pub(crate) const MAX_SYNC_ROUNDS: usize = 8;
 
 /// The maximum number of revalidations that one client runs in the background.
 const MAX_BACKGROUND_SYNCS: usize = 8;
@@ -107,7 +110,7 @@ pub(crate) struct UfsSync {
     read_headers: read_headers::ReadHeaders,
     tasks: ClientTasks,
     entropy: Arc<Entropy>,
-    config: SyncConfig,
+    high_latency: Duration,
 }
 
 /// A directory that is about to be synced, or that contains the entry to be synced.
@@ -202,7 +205,7 @@ impl UfsSync {
         cache: Arc<BlockCache>,
         tasks: ClientTasks,
         entropy: Arc<Entropy>,
-        config: SyncConfig,
+        high_latency: Duration,
     ) -> Self {
         Self {
             metadata,
@@ -211,7 +214,7 @@ impl UfsSync {
             cache,
             tasks,
             entropy,
-            config,
+            high_latency,
             new_paths: NewPaths::default(),
             invalidations: invalidations::Invalidations::default(),
             key_lookups: by_key::KeyLookups::default(),

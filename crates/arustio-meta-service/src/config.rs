@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_meta::config::MetaConfig;
-use arustio_service::config::{TlsSettings, check_window};
+use arustio_service::config::TlsSettings;
 use arustio_service::error::{ServerError, invalid_setting};
 use arustio_types::unit::duration;
 use arustio_types::{ByteSize, NodeId};
@@ -26,7 +26,7 @@ pub struct MetadataSettings {
     pub oidc: OidcConfig,
     /// The `[identity]` section.
     pub identity: IdentityConfig,
-    /// The `[recovery]` section.
+    /// Whether and how often unfinished operations are recovered.
     pub recovery: RecoveryConfig,
     /// This server's member ID, and the other members.
     pub members: MemberSettings,
@@ -76,37 +76,22 @@ impl MemberSettings {
     }
 }
 
-/// The `[grpc]` section: connection and buffer limits.
+/// The `[grpc]` section: the connection limit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GrpcConfig {
     /// Maximum number of open gRPC connections. Further connections are closed immediately.
     pub connections: usize,
-    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
-    pub concurrency_per_connection: usize,
     /// How long a connection may be idle before the server sends a keepalive ping.
-    #[serde(with = "duration")]
+    #[serde(skip)]
     pub keepalive_interval: Duration,
-    /// How long to wait for the response to a keepalive ping before closing the connection.
-    #[serde(with = "duration")]
-    pub keepalive_timeout: Duration,
-    /// Flow control window: how much data a peer may send on one connection before it has to wait.
-    /// Must be between 64KiB and 1GiB.
-    pub window: ByteSize,
-    /// Maximum memory for one user's block data that is being received. All ordinary users together
-    /// can use 1.5 times as much. A budget of the same size limits data that is waiting to be sent.
-    pub write_buffer: ByteSize,
 }
 
 impl Default for GrpcConfig {
     fn default() -> Self {
         Self {
             connections: 10_000,
-            concurrency_per_connection: 256,
             keepalive_interval: Duration::from_secs(20),
-            keepalive_timeout: Duration::from_secs(10),
-            window: ByteSize::mib(8),
-            write_buffer: ByteSize::mib(256),
         }
     }
 }
@@ -114,11 +99,10 @@ impl Default for GrpcConfig {
 impl GrpcConfig {
     /// Validates the settings. The error names the first invalid one.
     pub fn check(&self) -> Result<(), ServerError> {
-        if self.connections == 0 || self.concurrency_per_connection == 0 {
-            let setting = "grpc.connections, grpc.concurrency_per_connection";
-            return Err(invalid_setting(setting, "must be at least 1"));
+        if self.connections == 0 {
+            return Err(invalid_setting("grpc.connections", "must be at least 1"));
         }
-        check_window("grpc.window", self.window)
+        Ok(())
     }
 }
 
@@ -126,11 +110,11 @@ impl GrpcConfig {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetadataConfig {
-    /// Raft timing, log compaction and size limits.
+    /// Elections, free disk space and snapshots.
     pub raft: MetaConfig,
     /// Heartbeat interval and failure detection for block nodes.
     pub nodes: NodesConfig,
-    /// Memory limits of the database that stores the namespace.
+    /// The cache of the database that stores the namespace.
     pub state: StateConfig,
 }
 
@@ -178,49 +162,30 @@ impl NodesConfig {
     }
 }
 
-/// The `[metadata.state]` section: memory limits of the database that stores the namespace.
+/// The `[metadata.state]` section: the cache of the database that stores the namespace.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StateConfig {
     /// Size of the RocksDB block cache, which holds metadata that was read from disk.
     pub block_cache: ByteSize,
-    /// Size of the RocksDB write buffer, which holds changes that are not flushed to table files
-    /// yet.
-    pub write_buffer: ByteSize,
 }
 
 impl Default for StateConfig {
     fn default() -> Self {
         Self {
             block_cache: ByteSize::mib(256),
-            write_buffer: ByteSize::mib(64),
         }
     }
 }
 
-/// The `[recovery]` section: recovery of operations that crashed clients left unfinished.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+/// The recovery of operations that crashed clients left unfinished. Only tests change it.
+#[derive(Debug, Clone, PartialEq)]
 pub struct RecoveryConfig {
     /// Whether the server completes operations that crashed clients left unfinished. If disabled,
     /// the next client that encounters such an operation completes it.
     pub enabled: bool,
-    /// Interval between checks for unfinished operations. Must be at least 10ms.
-    #[serde(with = "duration")]
+    /// Interval between checks for unfinished operations.
     pub interval: Duration,
-}
-
-impl RecoveryConfig {
-    /// Validates the settings. The error names the first invalid one.
-    pub fn check(&self) -> Result<(), ServerError> {
-        if self.interval < Duration::from_millis(10) {
-            return Err(invalid_setting(
-                "recovery.interval",
-                "must be at least 10ms",
-            ));
-        }
-        Ok(())
-    }
 }
 
 impl Default for RecoveryConfig {

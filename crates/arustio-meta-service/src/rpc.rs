@@ -65,6 +65,12 @@ use crate::limits::incoming::{ConnectionInfo, complete_handshakes};
 use crate::limits::receive::ReceiveLimitLayer;
 use crate::rpc_table::{MESSAGE_OVERHEAD, max_request_bytes};
 
+/// Maximum number of requests processed concurrently on one connection. Further requests wait.
+const MAX_CONCURRENT_STREAMS: u32 = 256;
+/// How long to wait for the response to a keepalive ping before closing the connection.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The flow control window of one request. The largest message fits into it.
+const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Maximum size of a request's headers. It allows a JWT with a thousand groups.
 const MAX_HEADER_LIST_BYTES: u32 = 64 << 10;
 
@@ -124,7 +130,6 @@ pub async fn serve_grpc(
 ) {
     let admission = services.as_ref().map(|all| Arc::clone(&all.admission));
     let routes = services.map(Services::routes);
-    let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
     let limiter = ConnectionLimiter::new("grpc", config.connections);
     let anonymous = limiter.anonymous.clone();
     let shutdown = async move {
@@ -136,13 +141,13 @@ pub async fn serve_grpc(
     let served = Server::builder()
         // HTTP/2 enforces this limit, so waiting requests stay with the client. In a queue on the
         // server, they would escape the receive limits.
-        .max_concurrent_streams(u32::try_from(config.concurrency_per_connection).unwrap_or(u32::MAX))
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
         .http2_keepalive_interval(Some(config.keepalive_interval))
-        .http2_keepalive_timeout(Some(config.keepalive_timeout))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .max_frame_size(MAX_HTTP2_FRAME_SIZE)
         .http2_max_header_list_size(MAX_HEADER_LIST_BYTES)
-        .initial_stream_window_size(window)
-        .initial_connection_window_size(window.saturating_mul(4))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
         .layer(MapRequestLayer::new(move |request| {
             insert_peer(request, tls.as_deref())
         }))

@@ -18,9 +18,9 @@ const TONIC_MAX_MESSAGE_SIZE: usize = 4 << 20;
 
 /// Maximum payload size of a gRPC message between metadata servers, in bytes. A batch of Raft
 /// messages is closed once it reaches 1 MiB, so the limit also leaves room for the batch's last
-/// message: the largest allowed `max_message` setting plus one command.
+/// message: its size limit plus one command.
 const MAX_RAFT_MESSAGE_SIZE: usize =
-    (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
+    (1 << 20) + arustio_meta::config::MAX_MESSAGE_BYTES + MAX_COMMAND_BYTES;
 
 /// The callers that an RPC admits. Servers and the holder of the local token are administrators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,28 +4,59 @@
 //! it into the [`CheckedMetaConfig`] that the builders take. Dependencies (engine, clock,
 //! transport, RNG seed) are passed separately and are never part of the configuration.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use arustio_proto::convert::MAX_COMMAND_BYTES;
 use arustio_types::unit::duration;
 use arustio_types::{ByteSize, Classify, ErrorKind};
 use serde::{Deserialize, Serialize};
 
-/// Upper limit for [`MetaConfig::max_message`], in bytes.
-pub const MAX_MESSAGE: usize = 16 << 20;
+/// Maximum size of the entries in one Raft message to another member, unless it has only one.
+pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
+
+/// The valid election timeouts. The shortest lasts three heartbeats.
+const ELECTION_TIMEOUTS: RangeInclusive<Duration> =
+    Duration::from_millis(300)..=Duration::from_secs(60);
 
 /// Raft and storage settings of a metadata server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaConfig {
-    /// Interval of the Raft clock tick. Heartbeat and election timeouts are multiples of it.
+    /// How long a member goes without a leader before it starts an election. The actual timeout is
+    /// between this value and twice this value. Must be between 300ms and 1m.
     #[serde(with = "duration")]
+    pub election_timeout: Duration,
+    /// Minimum free space on the Raft log's disk. Below it, the leader accepts only commands that
+    /// free space, and stops retaining entries for lagging members.
+    pub reserve: ByteSize,
+    /// Rate limit for sending a snapshot to another member, in bytes per second. The default is
+    /// well below disk and network throughput, to leave bandwidth for clients.
+    pub snapshot_rate: ByteSize,
+    /// The parameters that are not settings.
+    #[serde(skip)]
+    pub tuning: RaftTuning,
+}
+
+impl Default for MetaConfig {
+    fn default() -> Self {
+        Self {
+            // This yields a new leader within 1.5 s, yet two missed heartbeats on a busy machine do
+            // not depose the leader.
+            election_timeout: Duration::from_millis(600),
+            reserve: ByteSize::mib(256),
+            snapshot_rate: ByteSize::mib(128),
+            tuning: RaftTuning::default(),
+        }
+    }
+}
+
+/// The fixed parameters of Raft. The simulation varies them, so that a short run reaches each limit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RaftTuning {
+    /// Interval of the Raft clock tick. Heartbeat and election timeouts are multiples of it.
     pub tick: Duration,
     /// Number of ticks between the leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// Minimum number of ticks without a leader before a member starts an election. The actual
-    /// timeout is between this value and twice this value.
-    pub election_ticks: u32,
     /// Maximum number of requests queued for the consensus thread, and also the maximum number
     /// waiting for a quorum. Further requests are rejected as busy.
     pub queue: usize,
@@ -47,85 +78,48 @@ pub struct MetaConfig {
     pub compact_after: ByteSize,
     /// Number of applied entries that compaction retains for members that lag slightly.
     pub compact_keep: u64,
-    /// Minimum free space on the Raft log's disk. Below it, the leader accepts only commands that
-    /// free space, and stops retaining entries for lagging members.
-    pub reserve: ByteSize,
     /// Maximum number of entries by which a learner may lag when it is promoted to voter.
     pub promote_lag: u64,
     /// Number of log entries between checks that all members have the same state hash.
     pub check_every: u64,
-    /// Rate limit for sending a snapshot to another member, in bytes per second. The default is
-    /// well below disk and network throughput, to leave bandwidth for clients.
-    pub snapshot_rate: ByteSize,
 }
 
-impl Default for MetaConfig {
+impl Default for RaftTuning {
     fn default() -> Self {
         Self {
-            // An election starts after 0.6 to 1.2 s. That yields a new leader within 1.5 s, yet two
-            // missed heartbeats on a busy machine do not depose the leader.
             tick: Duration::from_millis(50),
             heartbeat_ticks: 2,
-            election_ticks: 12,
             queue: 4096,
             max_command: ByteSize::mib(1),
             max_batch: ByteSize::mib(4),
-            max_message: ByteSize::mib(1),
+            max_message: ByteSize(MAX_MESSAGE_BYTES as u64),
             max_inflight: 64,
             max_uncommitted: ByteSize::mib(64),
             log_cache: ByteSize::mib(8),
             compact_after: ByteSize::mib(64),
             compact_keep: 10_000,
-            reserve: ByteSize::mib(256),
             promote_lag: 1_000,
             check_every: 10_000,
-            snapshot_rate: ByteSize::mib(128),
         }
     }
 }
 
 impl MetaConfig {
+    /// Returns the election timeout as a number of ticks, rounded up.
+    pub(crate) fn election_ticks(&self) -> u32 {
+        let tick_nanos = self.tuning.tick.as_nanos();
+        let ticks = self.election_timeout.as_nanos().div_ceil(tick_nanos);
+        u32::try_from(ticks).unwrap_or(u32::MAX)
+    }
+
     /// Validates the settings.
     ///
     /// # Errors
-    /// Fails if a setting is out of range or conflicts with another one.
+    /// Fails if a setting is out of range.
     pub fn validate(self) -> Result<CheckedMetaConfig, MetaConfigError> {
         let invalid = |setting, reason| Err(MetaConfigError { setting, reason });
-        if self.tick < Duration::from_millis(1) || self.tick > Duration::from_secs(10) {
-            return invalid("tick", "it must be between 1ms and 10s");
-        }
-        if self.heartbeat_ticks == 0 {
-            return invalid("heartbeat_ticks", "it must be at least 1");
-        }
-        if self.election_ticks <= self.heartbeat_ticks || self.election_ticks > 10_000 {
-            let reason = "it must be greater than heartbeat_ticks and at most 10000";
-            return invalid("election_ticks", reason);
-        }
-        if self.queue == 0 {
-            return invalid("queue", "it must be at least 1");
-        }
-        if self.max_inflight == 0 {
-            return invalid("max_inflight", "it must be at least 1");
-        }
-        // A larger command could be committed but never applied.
-        if self.max_command == ByteSize(0) || self.max_command.get() > MAX_COMMAND_BYTES as u64 {
-            return invalid("max_command", "it must be between 1 B and 4 MiB");
-        }
-        if self.max_batch < self.max_command {
-            return invalid("max_batch", "it must be at least max_command");
-        }
-        if self.max_message.get() > MAX_MESSAGE as u64 {
-            return invalid("max_message", "it must be at most 16 MiB");
-        }
-        if self.max_uncommitted < self.max_batch || self.max_uncommitted < self.max_message {
-            let reason = "it must be at least max_batch and max_message";
-            return invalid("max_uncommitted", reason);
-        }
-        if self.compact_after == ByteSize(0) {
-            return invalid("compact_after", "it must be at least 1 B");
-        }
-        if self.check_every == 0 {
-            return invalid("check_every", "it must be at least 1");
+        if !ELECTION_TIMEOUTS.contains(&self.election_timeout) {
+            return invalid("election_timeout", "it must be between 300ms and 1m");
         }
         if self.snapshot_rate < ByteSize::kib(64) {
             return invalid("snapshot_rate", "it must be at least 64 KiB");
@@ -158,12 +152,13 @@ mod tests {
 
     #[test]
     fn defaults_are_valid_and_invalid_settings_are_rejected() {
-        assert!(MetaConfig::default().validate().is_ok());
+        let defaults = MetaConfig::default().validate().unwrap();
+        assert_eq!(defaults.election_ticks(), 12);
         let config = MetaConfig {
-            election_ticks: 2,
+            election_timeout: Duration::from_millis(100),
             ..MetaConfig::default()
         };
         let error = config.validate().unwrap_err();
-        assert!(error.to_string().contains("election_ticks"));
+        assert!(error.to_string().contains("election_timeout"));
     }
 }

@@ -258,8 +258,8 @@ impl<S: StateMachine> ConsensusBuilder<S> {
         let dir = snapshot_dir.to_owned();
         reset_dir(&dir)?;
         let machine = Arc::new(RwLock::new(self.machine));
-        let peer_capacity = config.max_inflight.saturating_mul(PEER_QUEUE_FACTOR);
-        let inbox = Arc::new(Inbox::new(peer_capacity, config.queue));
+        let peer_capacity = config.tuning.max_inflight.saturating_mul(PEER_QUEUE_FACTOR);
+        let inbox = Arc::new(Inbox::new(peer_capacity, config.tuning.queue));
         let deps = MemberDeps {
             transport: self.transport,
             preparer: Box::new(ThreadedPreparer {
@@ -278,7 +278,7 @@ impl<S: StateMachine> ConsensusBuilder<S> {
             inbox: Arc::clone(&inbox),
             shared: Arc::clone(&shared),
             clock: self.clock,
-            tick: config.tick,
+            tick: config.tuning.tick,
             uptime: actor::Uptime::default(),
         };
         let thread = actor.spawn()?;
@@ -521,7 +521,7 @@ impl<S: StateMachine> Consensus<S> {
         let pushed = self.inbox.try_push(Lane::Clients, input(reply));
         pushed.map_err(|error| match error {
             PushError::Full(_) => StoreError::Busy {
-                waiting: self.config.queue,
+                waiting: self.config.tuning.queue,
             },
             PushError::Closed => self.exit_error(),
         })?;
@@ -667,7 +667,7 @@ impl<S: StateMachine> MetadataStore<S> for Consensus<S> {
     ) -> Result<Proposed<S::Outcome>, StoreError> {
         self.check_cluster(&context)?;
         let payload = S::encode(&context, &command);
-        let limit = usize::try_from(self.config.max_command.get()).unwrap_or(usize::MAX);
+        let limit = usize::try_from(self.config.tuning.max_command.get()).unwrap_or(usize::MAX);
         if payload.len() > limit {
             let size = payload.len();
             return Err(StoreError::TooLarge { size, limit });

@@ -2,8 +2,10 @@
 //!
 //! [`load`] reads the configuration file, then the environment, then the command-line flags; later
 //! sources override earlier ones. Every key belongs to a section, so every configuration variable
-//! contains a double underscore, as in `ARUSTIO_METADATA__RAFT__TICK`. An unknown key in any source
+//! contains a double underscore, as in `ARUSTIO_BLOCK__DISK__MIN_FREE`. An unknown key in any source
 //! is rejected, and the error suggests the closest known key.
+//!
+//! A field with `#[serde(skip)]` is not a setting. It is a fixed value that tests change.
 //!
 //! [`ServerConfig::validate`] turns the settings into a [`CheckedServer`], from which a server can
 //! be started.
@@ -76,7 +78,7 @@ pub struct ServerConfig {
     pub http: HttpConfig,
     /// The web console on the HTTP port.
     pub console: ConsoleConfig,
-    /// gRPC connection and buffer limits.
+    /// The gRPC port.
     pub grpc: GrpcConfig,
     /// The frame protocol, which transfers block data.
     pub frames: FramesConfig,
@@ -89,6 +91,7 @@ pub struct ServerConfig {
     /// The stores for which the server may use its own cloud identity and file permissions.
     pub identity: IdentityConfig,
     /// Recovery of operations that crashed clients left unfinished.
+    #[serde(skip)]
     pub recovery: RecoveryConfig,
 }
 
@@ -289,7 +292,6 @@ impl ServerConfig {
         self.oidc.check()?;
         self.metadata.nodes.check()?;
         self.identity.parsed_stores()?;
-        self.recovery.check()?;
         let Some(data_dir) = self.server.data_dir.clone() else {
             let reason = "there is no default because neither XDG_DATA_HOME nor HOME is set; \
                           pass --data-dir";

@@ -64,9 +64,10 @@ pub struct AuditConfig {
     /// own log goes to standard error.
     pub stdout: bool,
     /// The size at which the file is rotated. The files for administrative records and for denials
-    /// are rotated at an eighth of it. Must be at least 256KiB.
+    /// are rotated at an eighth of it.
+    #[serde(skip)]
     pub file_size: ByteSize,
-    /// How many rotated files are retained, from 1 to 1000.
+    /// How many rotated files of 64 MiB are retained, from 1 to 1000.
     pub rotated_files: u32,
 }
 
@@ -85,23 +86,10 @@ impl Default for AuditConfig {
 impl AuditConfig {
     /// Validates the settings. The error names the first invalid one.
     pub fn check(&self) -> Result<(), ServerError> {
-        if self.file_size < ByteSize::kib(256) {
-            let reason = "must be at least 256KiB";
-            return Err(invalid_setting("audit.file_size", reason));
-        }
         if !(1..=1_000).contains(&self.rotated_files) {
             let reason = "must be between 1 and 1000";
             return Err(invalid_setting("audit.rotated_files", reason));
         }
         Ok(())
-    }
-}
-
-/// Validates the flow control window in `setting`, which must be from 64 KiB to 1 GiB.
-pub fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerError> {
-    if (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
-        Ok(())
-    } else {
-        Err(invalid_setting(setting, "must be between 64KiB and 1GiB"))
     }
 }

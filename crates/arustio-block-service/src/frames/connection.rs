@@ -47,6 +47,8 @@ use crate::user_limits::UserLimits;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for in-flight responses to be sent when a connection closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of requests processed concurrently on one connection. Further requests wait.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// Maximum number of reads per connection that can wait for another client to fetch their data from
 /// the store into the cache. A waiting read holds no resources, and a client sends at most one for
 /// each of its readers that has missed the cache.
@@ -95,7 +97,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     let (user, class) = authorization.user();
     let mut connection = Connection {
         limits: endpoint.limits.of(&user, class),
-        permits: Arc::new(Semaphore::new(endpoint.config.concurrency_per_connection)),
+        permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
         read_budget: ByteBudget::new(endpoint.config.window),
         receiver: FrameReceiver::new(read, endpoint.buffers.clone()),
         endpoint,

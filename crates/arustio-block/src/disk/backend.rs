@@ -22,10 +22,9 @@ pub use local::LocalDisk;
 /// - The tier never runs two calls that modify the same file concurrently.
 /// - Errors may be transient, and any call may be retried.
 pub trait DiskBackend: Send + Sync + fmt::Debug {
-    /// Atomically creates or replaces the file `name` with the concatenation of `parts`. With
-    /// `sync`, the file survives a power failure once this returns. Without it, a power failure may
-    /// leave arbitrary contents.
-    fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()>;
+    /// Atomically creates or replaces the file `name` with the concatenation of `parts`. The file
+    /// is not synced, so a power failure may leave arbitrary contents, which checksums detect.
+    fn put_atomic(&self, name: &str, parts: &[Bytes]) -> io::Result<()>;
 
     /// Opens a file for reading. The handle stays readable if the file is later replaced or
     /// removed.

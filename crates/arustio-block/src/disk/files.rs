@@ -324,8 +324,7 @@ impl BlockFiles {
         let mut parts = vec![Bytes::from(Header::from_image(image).encode())];
         parts.extend(image.runs.iter().map(|run| run.bytes.clone()));
         let name = format::file_name(image.key);
-        self.backend
-            .put_atomic(&name, &parts, self.config.settings.sync)
+        self.backend.put_atomic(&name, &parts)
     }
 
     fn write_failed(&self, error: &io::Error) {

@@ -244,8 +244,8 @@ impl BlockingListDisk {
 }
 
 impl DiskBackend for BlockingListDisk {
-    fn put_atomic(&self, name: &str, parts: &[bytes::Bytes], sync: bool) -> std::io::Result<()> {
-        self.inner.put_atomic(name, parts, sync)
+    fn put_atomic(&self, name: &str, parts: &[bytes::Bytes]) -> std::io::Result<()> {
+        self.inner.put_atomic(name, parts)
     }
 
     fn open(&self, name: &str) -> std::io::Result<Box<dyn DiskFile>> {
@@ -421,26 +421,6 @@ async fn the_cache_keeps_min_free_space_on_the_disk() {
     disk.insert_file("elsewhere", vec![0; 900 << 10]);
     let rejected = put(&tier, small_key(1, 50)).await;
     assert_eq!(rejected, WriteOutcome::Rejected(WriteRejection::WritesOff));
-}
-
-#[tokio::test]
-async fn with_sync_every_block_survives_a_power_failure() {
-    for seed in 0..crate::testing::test_size(10, 60) {
-        let disk = MemDisk::new();
-        let mut config = config(0, 4 << 20).disk.unwrap();
-        config.settings.sync = true;
-        let clock = Arc::new(SystemClock);
-        let before = DiskTier::with_backend(Arc::new(disk.clone()), config, clock);
-        before.recovered().await;
-        for index in 0..6 {
-            put(&before, small_key(1, index)).await;
-        }
-        let after = tier(disk.crash(&mut SeededRng::new(seed)), 4 << 20).await;
-        for index in 0..6 {
-            let cached = is_cached(&after, small_key(1, index)).await;
-            assert!(cached, "seed {seed}, block {index}");
-        }
-    }
 }
 
 #[tokio::test]

@@ -164,9 +164,9 @@ impl Faults {
 }
 
 impl DiskBackend for FaultyDisk {
-    fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
+    fn put_atomic(&self, name: &str, parts: &[Bytes]) -> io::Result<()> {
         self.faults.before_change(true)?;
-        self.inner.put_atomic(name, parts, sync)
+        self.inner.put_atomic(name, parts)
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {

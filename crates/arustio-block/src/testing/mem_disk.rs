@@ -1,6 +1,6 @@
 //! An in-memory disk that can simulate crashes.
 //!
-//! It tracks which files were synced. [`MemDisk::crash`] simulates a power failure: an unsynced
+//! It tracks unsynced changes. [`MemDisk::crash`] simulates a power failure: an unsynced
 //! file may be intact, reverted, missing, truncated or partly zeroed, and an unsynced removal may
 //! be undone.
 
@@ -150,7 +150,7 @@ impl State {
 }
 
 impl DiskBackend for MemDisk {
-    fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
+    fn put_atomic(&self, name: &str, parts: &[Bytes]) -> io::Result<()> {
         let bytes = parts.concat();
         let mut state = self.state.lock();
         let lacks_bytes = |capacity| state.used() + bytes.len() as u64 > capacity;
@@ -158,11 +158,7 @@ impl DiskBackend for MemDisk {
         if state.capacity.is_some_and(lacks_bytes) || state.inodes.is_some_and(lacks_inodes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        if sync {
-            state.synced.remove(name);
-        } else {
-            state.save_durable_version(name);
-        }
+        state.save_durable_version(name);
         state.files.insert(name.to_owned(), bytes.into());
         Ok(())
     }

@@ -415,7 +415,7 @@ impl Builder {
                 Arc::clone(&cache),
                 tasks.clone(),
                 Arc::clone(&entropy),
-                config.sync.clone(),
+                config.high_latency,
             )
             .for_client(self.kind)
             .for_reads(&config.read),
@@ -444,7 +444,6 @@ impl Builder {
             Arc::clone(&ufs_sync),
             Arc::clone(&effects),
             Arc::clone(&mounts),
-            config.sync.max_rounds,
         ));
         let namespace = NamespaceServices::new(&NamespaceDependencies {
             lookup: Arc::clone(&lookup),

@@ -21,8 +21,8 @@ use crate::effects::wait::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+use crate::ufs_sync::{MAX_SYNC_ROUNDS, UfsSync};
 
 /// Builds one attempt of a command from the proofs collected so far.
 type CommandBuilder<'a> = dyn Fn(Vec<Proof>) -> Command + Sync + 'a;
@@ -40,8 +40,6 @@ pub(crate) struct CommandRunner {
     ufs_sync: Arc<UfsSync>,
     effects: Arc<EffectRunner>,
     mounts: Arc<MountTable>,
-    /// The maximum number of syncs of the same path for one command (`sync.max_rounds`).
-    max_rounds: usize,
 }
 
 /// The final outcome of a command.
@@ -58,14 +56,12 @@ pub(crate) struct ExecutedCommand {
 }
 
 impl CommandRunner {
-    /// Creates a runner that syncs the same path at most `max_rounds` times for one command.
     pub(crate) fn new(
         sessions: Sessions,
         lookup: Arc<PathLookup>,
         ufs_sync: Arc<UfsSync>,
         effects: Arc<EffectRunner>,
         mounts: Arc<MountTable>,
-        max_rounds: usize,
     ) -> Self {
         Self {
             sessions,
@@ -73,7 +69,6 @@ impl CommandRunner {
             ufs_sync,
             effects,
             mounts,
-            max_rounds,
         }
     }
 
@@ -176,7 +171,7 @@ impl CommandRunner {
                 let (outcome, session) = self.sessions.propose_change(command).await?;
                 match outcome {
                     Outcome::NeedsSync { dir, name } => {
-                        proofs.count_request(&dir, name.as_deref(), self.max_rounds)?;
+                        proofs.count_request(&dir, name.as_deref(), MAX_SYNC_ROUNDS)?;
                         match name {
                             Some(name) => {
                                 match self.ufs_sync.prove_name(&dir, &name).await {

@@ -31,7 +31,7 @@ pub(crate) struct PartPermit {
 impl UploadLimits {
     /// Creates the limits of a process that may use `memory_limit` bytes.
     pub(crate) fn new(config: &WriteConfig, memory_limit: Option<u64>) -> Self {
-        let configured = config.in_flight.max(config.buffer).get();
+        let configured = config.buffer.get();
         let bytes = configured.min(memory_limit.unwrap_or(u64::MAX) / CGROUP_DIVISOR);
         let max_parts = usize::try_from(bytes / config.part.get()).unwrap_or(usize::MAX);
         Self {

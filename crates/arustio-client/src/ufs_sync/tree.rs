@@ -24,9 +24,12 @@ use futures::{FutureExt as _, StreamExt as _};
 
 use super::listing::{DirWalk, WalkResult, WalkScope};
 use super::open_dir::CoveredRange;
-use super::{SyncDir, SyncLock, UfsSync};
+use super::{MAX_SYNC_ROUNDS, SyncDir, SyncLock, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
+
+/// The maximum number of concurrent store listings in a recursive sync. Each holds a page in memory.
+const MAX_CONCURRENT_LISTINGS: usize = 8;
 
 /// How much of a directory to sync from the store before running a command that depends on the
 /// directory's contents.
@@ -157,7 +160,7 @@ impl UfsSync {
         let root = target_dir.path.clone();
         let restamp = target_dir.restamp;
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
-        let is_high_latency = round_trip.is_none_or(|time| time >= self.config.distant);
+        let is_high_latency = round_trip.is_none_or(|time| time >= self.high_latency);
         let mut root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
         root_walk.ticket = lock.ticket();
         let mut queue = vec![TreeTask::Walk(Box::new(root_walk))];
@@ -167,7 +170,7 @@ impl UfsSync {
         // finished.
         let mut deferred = Vec::new();
         loop {
-            while running.len() < self.config.parallel
+            while running.len() < MAX_CONCURRENT_LISTINGS
                 && let Some(task) = queue.pop()
             {
                 running.push(self.advance(task, mount, &root, restamp, lock));
@@ -181,7 +184,7 @@ impl UfsSync {
                 }
                 Some(Progress::Continue(mut walk, covered)) => {
                     let is_long = walk.pages >= PAGES_BEFORE_SPLIT;
-                    let idle = queue.is_empty() && running.len() + 1 < self.config.parallel;
+                    let idle = queue.is_empty() && running.len() + 1 < MAX_CONCURRENT_LISTINGS;
                     let split = (is_high_latency && is_long && idle)
                         .then(|| walk.split())
                         .flatten();
@@ -202,7 +205,7 @@ impl UfsSync {
             return Vec::new();
         }
         if walk.lists_trees() {
-            let walks = walk.parallel_walks(names, self.config.parallel);
+            let walks = walk.parallel_walks(names, MAX_CONCURRENT_LISTINGS);
             return walks
                 .into_iter()
                 .map(Box::new)
@@ -270,7 +273,7 @@ impl UfsSync {
         let mut queue = vec![(parent.path.clone(), name.to_owned(), 0)];
         while let Some((dir, name, attempts)) = queue.last_mut() {
             *attempts += 1;
-            if *attempts > self.config.max_rounds {
+            if *attempts > MAX_SYNC_ROUNDS {
                 return Err(FsError::on(
                     ErrorKind::Conflict,
                     dir,

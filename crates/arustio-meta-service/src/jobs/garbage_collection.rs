@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 use crate::deferred::Deferred;
 use crate::node::{MetadataNode, is_leader};
 
-/// Number of `recovery.interval` periods between checks for garbage (the metadata records of
+/// Number of recovery intervals between checks for garbage (the metadata records of
 /// deleted trees). Each client command frees a few records, so usually none are left by then.
 const RECOVERY_INTERVALS_PER_CHECK: u32 = 60;
 /// Timeout for each metadata command that the garbage collector sends, and the TTL of its session.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Periodically frees the metadata records of deleted trees while this server is the leader, until
-/// `stop` is canceled. `interval` is the `recovery.interval` setting.
+/// `stop` is canceled. `interval` is that of the recovery job.
 pub(crate) async fn collect(
     deferred: Arc<Deferred<MetadataNode>>,
     interval: Duration,

@@ -149,7 +149,6 @@ fn open_rocks(data: &DataDir, tuning: &StateConfig) -> Result<EnginePair, Server
     let log = RocksConfig::default_for(EngineKind::Log);
     let state = RocksConfig {
         block_cache: tuning.block_cache,
-        write_buffer: tuning.write_buffer,
         ..RocksConfig::default_for(EngineKind::State)
     };
     reserve::release_if_disk_full(&dir);

@@ -209,7 +209,7 @@ impl<S: StateMachine> Member<S> {
             Input::Unreachable(id) => self.peer.report_unreachable(id),
             Input::Removed => self.removed = true,
         }
-        (self.queued_bytes as u64) < self.config.max_batch.get()
+        (self.queued_bytes as u64) < self.config.tuning.max_batch.get()
     }
 
     /// Advances the Raft clock by one tick and runs periodic maintenance.
@@ -221,7 +221,7 @@ impl<S: StateMachine> Member<S> {
         self.poll_transfer();
         self.update_catch_up_progress();
         self.free_space = self.peer.free_space();
-        let max_idle_ticks = self.config.election_ticks;
+        let max_idle_ticks = self.config.election_ticks();
         self.snapshots
             .release_if_idle(&mut self.peer, max_idle_ticks);
         if let Some(tag) = self.reads.tick() {
@@ -442,7 +442,7 @@ impl<S: StateMachine> Member<S> {
     /// Returns whether the limit on pending requests has been reached. Requests do not complete
     /// without a leader or a quorum, so they would otherwise pile up without bound.
     fn is_full(&self) -> bool {
-        self.pending_requests() >= self.config.queue
+        self.pending_requests() >= self.config.tuning.queue
     }
 
     fn busy(&self) -> StoreError {

@@ -199,7 +199,7 @@ impl Peer {
         state: &impl StateMachine,
         seed: u64,
     ) -> Result<Self, FatalError> {
-        let cache = usize::try_from(config.log_cache.get()).unwrap_or(usize::MAX);
+        let cache = usize::try_from(config.tuning.log_cache.get()).unwrap_or(usize::MAX);
         let applied = state.applied();
         let mut log = RaftLog::open(engine, identity, initial_members, cache)?;
         log.recover_installation(applied.position.index)?;
@@ -209,18 +209,18 @@ impl Peer {
         let members = Arc::new(log.members().clone());
         let applied_index = reconcile(&mut log, applied)?;
         let timestamps = timestamps::Timestamps::open(&log, applied)?;
-        let election_ticks = config.election_ticks as usize;
+        let election_ticks = config.election_ticks() as usize;
         let settings = raft::Config {
             id: identity.member.get(),
             election_tick: election_ticks,
-            heartbeat_tick: config.heartbeat_ticks as usize,
+            heartbeat_tick: config.tuning.heartbeat_ticks as usize,
             applied: applied_index.get(),
-            max_size_per_msg: config.max_message.get(),
-            max_inflight_msgs: config.max_inflight,
+            max_size_per_msg: config.tuning.max_message.get(),
+            max_inflight_msgs: config.tuning.max_inflight,
             check_quorum: true,
             pre_vote: true,
-            max_uncommitted_size: config.max_uncommitted.get(),
-            max_committed_size_per_ready: config.max_batch.get(),
+            max_uncommitted_size: config.tuning.max_uncommitted.get(),
+            max_committed_size_per_ready: config.tuning.max_batch.get(),
             ..raft::Config::default()
         };
         let node = RawNode::new(&settings, log, &log_bridge::logger())
@@ -235,7 +235,7 @@ impl Peer {
             timestamps,
             activity: activity::MemberActivity::new(election_ticks),
             members,
-            promote_lag: config.promote_lag,
+            promote_lag: config.tuning.promote_lag,
             mutations: Mutations::default(),
             #[cfg(any(test, feature = "testing"))]
             last_released: 0,

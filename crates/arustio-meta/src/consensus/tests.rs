@@ -33,11 +33,9 @@ use crate::testing::register::{Append, Register};
 /// Returns a configuration with a low compaction threshold, so that every single-member test
 /// compacts the log.
 fn config() -> CheckedMetaConfig {
-    let config = MetaConfig {
-        compact_after: ByteSize(20 * 70),
-        compact_keep: 5,
-        ..MetaConfig::default()
-    };
+    let mut config = MetaConfig::default();
+    config.tuning.compact_after = ByteSize(20 * 70);
+    config.tuning.compact_keep = 5;
     config.validate().unwrap()
 }
 

@@ -30,7 +30,7 @@ _SCHEME = "arustio://"
 # that s3://bucket/key can become arustio://bucket/key.
 _SERVER_PREFIX = re.compile(r"[^/*?]+:\d+(?=/|$)")
 # The names of the settings that are durations end with one of these.
-_DURATION_SUFFIXES = ("_timeout", "_ttl", "_wait", "_linger", "late_request", "distant")
+_DURATION_SUFFIXES = ("_timeout", "_ttl", "_wait", "late_request")
 # A larger file is copied and uploaded in parts.
 _MAX_SMALL_FILE_BYTES = 8 << 20
 # These limit the copies that `write_many` holds.

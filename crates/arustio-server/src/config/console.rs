@@ -5,14 +5,9 @@ use std::time::Duration;
 
 use arustio_auth::ca::check_s3_name;
 use arustio_service::error::ServerError;
-use arustio_types::unit::duration;
 use serde::{Deserialize, Serialize};
 
 use super::{invalid_setting, origin_host};
-
-/// The maximum lifetime of a login URL or a session. The server retains the user's token for that
-/// long.
-const MAX_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// The `[console]` section: the web console, which a metadata server serves on its HTTP port.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -33,11 +28,11 @@ pub struct ConsoleConfig {
     pub cert_file: Option<PathBuf>,
     /// PEM file with the private key of `cert_file`. Reloaded when it changes.
     pub key_file: Option<PathBuf>,
-    /// How long a login URL is valid. At most 30 days.
-    #[serde(with = "duration")]
+    /// How long a login URL is valid.
+    #[serde(skip)]
     pub login_lifetime: Duration,
-    /// How long a session lasts after its login. At most 30 days.
-    #[serde(with = "duration")]
+    /// How long a session lasts after its login.
+    #[serde(skip)]
     pub session_lifetime: Duration,
 }
 
@@ -75,12 +70,6 @@ impl ConsoleConfig {
         if self.cert_file.is_some() != self.key_file.is_some() {
             let setting = "console.cert_file, console.key_file";
             return Err(invalid_setting(setting, "set both files, or neither"));
-        }
-        let is_valid = |lifetime: Duration| !lifetime.is_zero() && lifetime <= MAX_LIFETIME;
-        if !is_valid(self.login_lifetime) || !is_valid(self.session_lifetime) {
-            let setting = "console.login_lifetime, console.session_lifetime";
-            let reason = "must be greater than 0s and at most 30 days";
-            return Err(invalid_setting(setting, reason));
         }
         Ok(())
     }

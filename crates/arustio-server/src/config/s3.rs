@@ -49,7 +49,7 @@ pub struct S3Config {
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
     /// How long a client may stall while it sends or receives a body before its request fails.
-    #[serde(with = "duration")]
+    #[serde(skip)]
     pub stall_timeout: Duration,
     /// Memory for the bodies of one user's small uploads. Further uploads are streamed to the store.
     /// All users together can use 1.5 times as much.
@@ -126,9 +126,11 @@ impl ServerConfig {
             let setting = "s3.connections, s3.active_keys";
             return Err(invalid_setting(setting, "must be at least 1"));
         }
-        if s3.idle_timeout.is_zero() || s3.stall_timeout.is_zero() {
-            let setting = "s3.idle_timeout, s3.stall_timeout";
-            return Err(invalid_setting(setting, "must be greater than 0s"));
+        if s3.idle_timeout.is_zero() {
+            return Err(invalid_setting(
+                "s3.idle_timeout",
+                "must be greater than 0s",
+            ));
         }
         if !(1..=8).contains(&s3.read_replicas) {
             return Err(invalid_setting("s3.read_replicas", "must be from 1 to 8"));

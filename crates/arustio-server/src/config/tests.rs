@@ -40,8 +40,8 @@ fn flags_override_the_environment_which_overrides_the_file() {
     let env = env(&[
         ("ARUSTIO_SERVER__LISTEN", "127.0.0.1:2"),
         ("ARUSTIO_SERVER__DATA_DIR", "/from/env"),
-        ("ARUSTIO_METADATA__RAFT__ELECTION_TICKS", "20"),
-        ("ARUSTIO_METADATA__RAFT__TICK", "10ms"),
+        ("ARUSTIO_METADATA__RAFT__ELECTION_TIMEOUT", "2s"),
+        ("ARUSTIO_GRPC__CONNECTIONS", "20"),
         ("ARUSTIO_SERVER__ROLE", "block"),
         ("ARUSTIO_CLUSTER__METADATA", "a:1, b:2"),
         ("ARUSTIO_SERVER", "not:ours"),
@@ -54,8 +54,11 @@ fn flags_override_the_environment_which_overrides_the_file() {
     assert_eq!(config.server.data_dir, Some("/from/env".into()));
     assert_eq!(config.server.shutdown_grace, Duration::from_secs(7));
     assert_eq!(config.block.disk.capacity, Some(ByteSize::gib(1)));
-    assert_eq!(config.metadata.raft.election_ticks, 20);
-    assert_eq!(config.metadata.raft.tick, Duration::from_millis(10));
+    assert_eq!(config.grpc.connections, 20);
+    assert_eq!(
+        config.metadata.raft.election_timeout,
+        Duration::from_secs(2)
+    );
     assert_eq!(config.server.role, [Role::Block]);
     assert_eq!(config.cluster.metadata, ["a:1", "b:2"]);
     assert_eq!(sources.of("server.listen"), "flag --listen");
@@ -64,7 +67,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         "environment ARUSTIO_SERVER__DATA_DIR"
     );
     assert!(sources.of("server.shutdown_grace").starts_with("file "));
-    assert_eq!(sources.of("grpc.window"), "default");
+    assert_eq!(sources.of("log.filter"), "default");
 }
 
 #[test]
@@ -94,9 +97,9 @@ fn an_unknown_key_error_names_the_source_and_suggests_a_key() {
 
 #[test]
 fn an_invalid_value_error_names_the_source() {
-    let wrong = env(&[("ARUSTIO_GRPC__WINDOW", "many")]);
+    let wrong = env(&[("ARUSTIO_GRPC__CONNECTIONS", "many")]);
     let error = load(&args(&[]), &wrong).unwrap_err().to_string();
-    assert!(error.contains("ARUSTIO_GRPC__WINDOW"), "{error}");
+    assert!(error.contains("ARUSTIO_GRPC__CONNECTIONS"), "{error}");
 }
 
 #[test]
@@ -113,7 +116,7 @@ fn the_printed_config_can_be_loaded_again() {
         text.contains("role = [\"metadata\"]  # flag --role"),
         "{text}"
     );
-    assert!(text.contains("tick = \"50ms\"  # default"), "{text}");
+    assert!(text.contains("expiry = \"10s\"  # default"), "{text}");
     let (_dir, path) = with_file(&text);
     let reloaded = load(&args(&["--config", path.to_str().unwrap()]), &home).unwrap();
     assert_eq!(reloaded.config, loaded.config);

@@ -160,7 +160,6 @@ impl Server {
                 let settings = BlockServiceSettings {
                     cache: settings.block.clone(),
                     frames: settings.frames.clone(),
-                    transfer_buffer: settings.grpc.write_buffer,
                     address: advertised.clone(),
                     endpoints,
                 };

@@ -36,7 +36,7 @@ SETTINGS = {
     "ARUSTIO_METADATA__NODES__HEARTBEAT": "500ms",
     "ARUSTIO_METADATA__NODES__EXPIRY": "4s",
     # This avoids needless elections on a busy machine.
-    "ARUSTIO_METADATA__RAFT__ELECTION_TICKS": "24",
+    "ARUSTIO_METADATA__RAFT__ELECTION_TIMEOUT": "1200ms",
 }
 
 

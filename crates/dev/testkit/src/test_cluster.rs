@@ -257,7 +257,7 @@ pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     config.read.node_timeout = HANG_TIMEOUT;
     config.read.fill_wait = HANG_TIMEOUT;
     config.read.hedge = false;
-    config.sync.distant = Duration::ZERO;
+    config.high_latency = Duration::ZERO;
     config
 }
 

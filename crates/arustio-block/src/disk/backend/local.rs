@@ -67,7 +67,7 @@ impl LocalDisk {
         self.root.join(name)
     }
 
-    fn write_temporary(&self, path: &Path, parts: &[Bytes], sync: bool) -> io::Result<()> {
+    fn write_temporary(&self, path: &Path, parts: &[Bytes]) -> io::Result<()> {
         // Other users may read cached data only through this process, so the file is private.
         let mut options = OpenOptions::new();
         let mut file = options
@@ -77,9 +77,6 @@ impl LocalDisk {
             .open(path)?;
         for slice in parts.iter().flat_map(|part| part.chunks(FILE_WRITE_BYTES)) {
             file.write_all(slice)?;
-        }
-        if sync {
-            file.sync_all()?;
         }
         Ok(())
     }
@@ -121,32 +118,25 @@ fn lock(root: &Path) -> Result<File, BlockError> {
 }
 
 impl DiskBackend for LocalDisk {
-    fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
+    fn put_atomic(&self, name: &str, parts: &[Bytes]) -> io::Result<()> {
         let temp_id = self.next_temp_id.fetch_add(1, Ordering::Relaxed);
         let temporary = self.root.join(TEMP_DIR).join(temp_id.to_string());
         let path = self.path(name);
         let dir = path.parent().unwrap_or(&self.root);
-        let result = self
-            .write_temporary(&temporary, parts, sync)
-            .and_then(|()| match fs::rename(&temporary, &path) {
+        let result = self.write_temporary(&temporary, parts).and_then(|()| {
+            match fs::rename(&temporary, &path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     create_private_dir(dir)?;
-                    if sync {
-                        File::open(&self.root)?.sync_all()?;
-                    }
                     fs::rename(&temporary, &path)
                 }
                 other => other,
-            });
+            }
+        });
         if result.is_err() {
             // If this fails, the next start empties the tmp directory.
             let _ = fs::remove_file(&temporary);
-            return result;
         }
-        if sync {
-            File::open(dir)?.sync_all()?;
-        }
-        Ok(())
+        result
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
@@ -253,13 +243,13 @@ mod tests {
             Bytes::new(),
             Bytes::from_static(b"c"),
         ];
-        disk.put_atomic("07/x", &parts, true).unwrap();
+        disk.put_atomic("07/x", &parts).unwrap();
         for (name, mode) in [("07", 0o700), ("07/x", 0o600)] {
             let found = fs::metadata(dir.path().join(name)).unwrap().mode();
             assert_eq!(found & 0o777, mode, "{name} must be private to its owner");
         }
         let file = disk.open("07/x").unwrap();
-        disk.put_atomic("07/x", &[Bytes::from_static(b"other")], false)
+        disk.put_atomic("07/x", &[Bytes::from_static(b"other")])
             .unwrap();
         assert_eq!(&file.read_at(0, 10).unwrap()[..], b"abc");
         assert_eq!(disk.list("07").unwrap(), ["x"]);

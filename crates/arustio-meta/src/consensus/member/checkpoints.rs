@@ -165,7 +165,7 @@ impl<S: StateMachine> Member<S> {
     pub(super) fn propose_checkpoint_if_due(&mut self) {
         let applied = self.applied.get();
         let since = applied - self.checkpoints.last_requested.get().min(applied);
-        let regular = since >= self.config.check_every;
+        let regular = since >= self.config.tuning.check_every;
         let due = regular || !self.checkpoints.requested.is_empty();
         if !self.was_leader || !due || self.machine.read().hash().is_none() {
             return;

@@ -58,12 +58,12 @@ impl<S: StateMachine> Member<S> {
     pub(super) fn compact(&mut self) -> Result<(), FatalError> {
         self.finish_compaction()?;
         let (first, _, bytes) = self.peer.log_range();
-        if self.compaction.up_to.is_some() || bytes < self.config.compact_after.get() {
+        if self.compaction.up_to.is_some() || bytes < self.config.tuning.compact_after.get() {
             return Ok(());
         }
         let up_to = self.compactable_index();
         // Each compaction costs a sync, so skip small ones.
-        if up_to.get() < first.get() + cmp::max(self.config.compact_keep, 1) {
+        if up_to.get() < first.get() + cmp::max(self.config.tuning.compact_keep, 1) {
             return Ok(());
         }
         tracing::debug!(applied = %self.applied, %up_to, "compacting the Raft log");
@@ -89,7 +89,7 @@ impl<S: StateMachine> Member<S> {
 
     /// Returns the highest index up to which the log can be compacted.
     fn compactable_index(&self) -> LogIndex {
-        let kept = self.config.compact_keep;
+        let kept = self.config.tuning.compact_keep;
         let applied = LogIndex::new(self.applied.get().saturating_sub(kept));
         if self.free_space < self.config.reserve.get() {
             return applied;
@@ -98,6 +98,7 @@ impl<S: StateMachine> Member<S> {
         let can_wait = bytes
             < self
                 .config
+                .tuning
                 .compact_after
                 .get()
                 .saturating_mul(MAX_LOG_GROWTH_FACTOR);
@@ -122,10 +123,10 @@ impl<S: StateMachine> Member<S> {
         let is_leader = self.peer.status().role == RaftRole::Leader;
         let progress = self.peer.progress();
         let (_, last, _) = self.peer.log_range();
-        let keep = self.config.compact_keep;
+        let keep = self.config.tuning.compact_keep;
         let max_silent_ticks = self
             .config
-            .election_ticks
+            .election_ticks()
             .saturating_mul(MAX_SILENT_ELECTION_TIMEOUTS);
         self.compaction.catching_up.retain(|id, member| {
             let known = progress.iter().find(|other| other.id == *id);

@@ -107,10 +107,8 @@ fn checkpoint_request_fails_on_a_follower_or_deposed_leader() {
 
 #[test]
 fn diverged_member_reports_its_hash_and_stops_at_a_periodic_checkpoint() {
-    let config = MetaConfig {
-        check_every: 8,
-        ..MetaConfig::default()
-    };
+    let mut config = MetaConfig::default();
+    config.tuning.check_every = 8;
     let mut world = World::with(23, config);
     write(&mut world, 1);
     let leader = world.await_leader();

@@ -19,11 +19,10 @@ type ChangeReceiver = oneshot::Receiver<Result<Arc<Membership>, StoreError>>;
 /// Returns a configuration that compacts early and retains few entries, so that a partitioned
 /// member needs a snapshot.
 fn aggressive_compaction() -> MetaConfig {
-    MetaConfig {
-        compact_after: ByteSize(500),
-        compact_keep: 2,
-        ..MetaConfig::default()
-    }
+    let mut config = MetaConfig::default();
+    config.tuning.compact_after = ByteSize(500);
+    config.tuning.compact_keep = 2;
+    config
 }
 
 fn id(number: u64) -> NodeId {
@@ -295,7 +294,7 @@ fn a_member_is_reported_active_until_it_stops_responding() {
     let mut world = World::new(20);
     let leader = world.await_leader();
     world.ticks(4);
-    let election_ticks = world.config.election_ticks as usize;
+    let election_ticks = world.config.election_ticks() as usize;
     for tick in 0..3 * election_ticks {
         tick_leader(&mut world, leader);
         assert_eq!(active_members(&world, leader), 2, "tick {tick}");
@@ -313,7 +312,7 @@ fn a_member_is_reported_active_until_it_stops_responding() {
 
 #[test]
 fn promote_and_remove_succeed_at_every_phase_of_the_quorum_check() {
-    for phase in 0..MetaConfig::default().election_ticks as usize {
+    for phase in 0..MetaConfig::default().election_ticks() as usize {
         for promotes in [true, false] {
             let mut world = World::new(21);
             let leader = world.await_leader();
@@ -395,10 +394,8 @@ fn bound_member_cannot_rejoin_with_another_data_directory() {
 /// Simulates a rolling upgrade while the members compare their state hashes frequently.
 #[test]
 fn feature_level_rises_at_the_entry_where_all_members_support_it() {
-    let config = MetaConfig {
-        check_every: 4,
-        ..MetaConfig::default()
-    };
+    let mut config = MetaConfig::default();
+    config.tuning.check_every = 4;
     let mut world = World::with(18, config);
     let bind = |number: u64, level| MembershipChange::Bind {
         id: id(number),

@@ -208,10 +208,8 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
 #[tokio::test]
 async fn oversized_or_wrong_cluster_request_is_rejected() {
     let (log, state) = engines();
-    let config = MetaConfig {
-        max_command: ByteSize(20),
-        ..MetaConfig::default()
-    };
+    let mut config = MetaConfig::default();
+    config.tuning.max_command = ByteSize(20);
     let machine = Register::open(state).unwrap();
     let config = config.validate().unwrap();
     let builder = ConsensusBuilder::new(config, identity(1), log, machine, 3);

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 
 use super::faults::Fault;
 use super::network::NetworkConditions;
-use crate::config::{CheckedMetaConfig, MetaConfig};
+use crate::config::{CheckedMetaConfig, MetaConfig, RaftTuning};
 
 /// The workload and fault profile of one simulation run.
 #[derive(Debug, Clone, Copy)]
@@ -44,10 +44,12 @@ impl Profile {
     /// Returns random Raft settings with small limits, so that elections, compactions and snapshots
     /// happen within a short run.
     pub(super) fn config(self, rng: &mut StdRng) -> CheckedMetaConfig {
-        let config = MetaConfig {
-            tick: Duration::from_millis(60),
-            heartbeat_ticks: rng.random_range(1..3),
-            election_ticks: rng.random_range(5..9),
+        let tick = Duration::from_millis(60);
+        let heartbeat_ticks = rng.random_range(1..3);
+        let election_ticks: u32 = rng.random_range(5..9);
+        let tuning = RaftTuning {
+            tick,
+            heartbeat_ticks,
             queue: 256,
             max_command: ByteSize(64 << 10),
             max_batch: ByteSize(64 << 10),
@@ -59,6 +61,10 @@ impl Profile {
             compact_keep: rng.random_range(1..20),
             promote_lag: rng.random_range(2..40),
             check_every: rng.random_range(10..60),
+        };
+        let config = MetaConfig {
+            election_timeout: tick * election_ticks,
+            tuning,
             ..MetaConfig::default()
         };
         config.validate().expect("the generated settings are valid")

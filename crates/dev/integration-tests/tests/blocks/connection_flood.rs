@@ -207,7 +207,6 @@ async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
             &[
                 // The default limit would prevent the exhaustion.
                 ("ARUSTIO_FRAMES__CONNECTIONS", "1024"),
-                ("ARUSTIO_BLOCK__MEMORY__MEMFD", "false"),
                 ("ARUSTIO_BLOCK__DISK__CAPACITY", "0"),
             ],
         )

@@ -142,7 +142,7 @@ fn fuzzed_frame() -> impl Strategy<Value = FuzzedFrame> {
 fn arbitrary_frames_do_not_affect_other_connections() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (daemon, good) = runtime.block_on(async {
-        let daemon = Daemon::start(&[("ARUSTIO_FRAMES__STALL_TIMEOUT", "200ms")]).await;
+        let daemon = Daemon::start(&[]).await;
         let mut good = daemon.peer().await;
         good.request(whole_write(&key(9, 0), 70_000)).await.unwrap();
         (daemon, tokio::sync::Mutex::new(good))

@@ -253,7 +253,7 @@ async fn a_client_that_stops_reading_stalls_only_itself_and_is_closed() {
 async fn client_that_stops_reading_does_not_block_disk_reads_of_others() {
     let mut server = start(|config| {
         config.block.memory.capacity = Some(ByteSize::default());
-        config.grpc.write_buffer = ByteSize::mib(4);
+        config.frames.transfer_buffer = ByteSize::mib(4);
         config.frames.window = ByteSize::mib(1);
         // Keep the stalled peer connected for the whole test.
         config.frames.stall_timeout = Duration::from_secs(600);

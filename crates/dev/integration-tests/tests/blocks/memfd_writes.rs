@@ -378,7 +378,7 @@ async fn memfds_are_accepted_only_over_the_unix_socket_from_the_same_user() {
 async fn memfds_count_against_the_write_buffer() {
     let mut server = start(|config| {
         config.block.fill.lease = LONG_TIMEOUT;
-        config.grpc.write_buffer = ByteSize::kib(LENGTH as u64 >> 10);
+        config.frames.transfer_buffer = ByteSize::kib(LENGTH as u64 >> 10);
         config.frames.stall_timeout = LONG_TIMEOUT;
     })
     .await;

@@ -264,7 +264,8 @@ async fn client_falls_back_to_tcp_on_another_host_or_without_a_socket() {
 async fn client_descriptor_cache_is_bounded_and_outlives_the_node() {
     let mut server = disk_only_server(128).await;
     let node = server.node();
-    let config = LocalConfig::new().descriptors(2);
+    let mut config = LocalConfig::new();
+    config.descriptors = 2;
     let client = LocalBlocks::new(
         Box::new(framed()),
         node.data.host.clone().unwrap(),

@@ -298,7 +298,6 @@ async fn f2_unpolled_writers_do_not_use_up_the_upload_budget() {
     let fs = cluster
         .client_with(|config| {
             config.write.buffer = arustio_client::ByteSize::mib(16);
-            config.write.in_flight = config.write.buffer;
         })
         .await;
     let data = Bytes::from(vec![7; PART + 1]);

@@ -379,7 +379,6 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
     let fs = cluster
         .client_with(|config| {
             config.write.buffer = config.write.part;
-            config.write.in_flight = config.write.part;
         })
         .await;
     let hang = cluster.fault(

@@ -125,7 +125,7 @@ async fn launcher_prints_the_log_tail_of_a_server_that_fails_to_start() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().join("cluster");
     let mut command = launcher(&["up", "--meta", "1", "--block", "0"], &dir);
-    command.env("ARUSTIO_METADATA__RAFT__TICK", "nonsense");
+    command.env("ARUSTIO_BLOCK__DISK__MIN_FREE", "nonsense");
     let output = tokio::time::timeout(HANG_TIMEOUT, command.output())
         .await
         .unwrap();

@@ -19,8 +19,8 @@ use tonic::transport::Endpoint;
 /// Configures early log compaction that retains few entries, so that a member that was down needs a
 /// snapshot to catch up.
 pub(crate) fn compact_aggressively(config: &mut ServerConfig) {
-    config.metadata.raft.compact_after = ByteSize::kib(4);
-    config.metadata.raft.compact_keep = 4;
+    config.metadata.raft.tuning.compact_after = ByteSize::kib(4);
+    config.metadata.raft.tuning.compact_keep = 4;
 }
 
 /// Polls `check` until it returns `Some`, and returns the value. Panics with `description` on

@@ -25,8 +25,8 @@ fn server_settings_page_is_up_to_date() {
     );
     page.block(
         "[Flags](cli.md#arustio-server) override the environment, which overrides the file. Every \
-         key has an environment variable, with two underscores for each dot: `metadata.raft.tick` \
-         is `ARUSTIO_METADATA__RAFT__TICK`. `arustio-server --print-config` shows the effective \
+         key has an environment variable, with two underscores for each dot: `block.disk.min_free` \
+         is `ARUSTIO_BLOCK__DISK__MIN_FREE`. `arustio-server --print-config` shows the effective \
          settings and the source of each. A server that was started with `--init` or `--join` \
          stores its role and addresses in `remembered.toml` in its data directory, and uses them \
          where no other source sets them.",

@@ -13,7 +13,7 @@ pub(crate) fn read(files: &[&str]) -> String {
 
 /// Finds the top-level block in the Rust code `source` whose first line is `opening`. Returns each
 /// line in the block that has a doc comment, paired with that comment. Returns `None` if there is
-/// no such block.
+/// no such block. Omits the fields that serde skips.
 pub(crate) fn documented_lines<'a>(
     source: &'a str,
     opening: &str,
@@ -25,6 +25,8 @@ pub(crate) fn documented_lines<'a>(
     for line in lines.take_while(|line| *line != "}").map(str::trim) {
         if let Some(text) = line.strip_prefix("///") {
             doc.extend(text.split_whitespace());
+        } else if line == "#[serde(skip)]" {
+            doc.clear();
         } else if !line.starts_with('#') && !doc.is_empty() {
             items.push((line, std::mem::take(&mut doc).join(" ")));
         }

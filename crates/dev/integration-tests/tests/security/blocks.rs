@@ -815,7 +815,7 @@ async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
 async fn a13_stalled_writes_fill_only_the_buffer_of_their_user() {
     let buffer = arustio_types::ByteSize::kib(64);
     let fixture = Fixture::start(|config| {
-        config.grpc.write_buffer = buffer;
+        config.frames.transfer_buffer = buffer;
         config.frames.stall_timeout = 10 * HANG_TIMEOUT;
     })
     .await;

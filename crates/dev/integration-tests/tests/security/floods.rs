@@ -172,7 +172,7 @@ async fn the_server_limits_the_streams_of_a_connection() {
     socket.read_exact(&mut header).await.unwrap();
     let mut settings = vec![0; header[2].into()];
     socket.read_exact(&mut settings).await.unwrap();
-    let limit = u32::try_from(server.config.grpc.concurrency_per_connection).unwrap();
+    let limit = 256_u32;
     let max_concurrent_streams = [&[0, 3], &limit.to_be_bytes()[..]].concat();
     assert!(
         settings

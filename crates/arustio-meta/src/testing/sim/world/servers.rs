@@ -98,7 +98,7 @@ impl World<'_> {
 
     fn next_tick(&mut self, index: usize) {
         let server = &self.servers[index];
-        let interval = server.clock.tick_interval(self.env.config.tick);
+        let interval = server.clock.tick_interval(self.env.config.tuning.tick);
         self.queue
             .schedule_after(interval, Event::Tick(index, server.boot_count));
     }
