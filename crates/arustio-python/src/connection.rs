@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use arustio_client::internal::user_settings::Overrides;
 use arustio_client::types::meta::command::CreateMode;
+use arustio_client::types::settings::from_table;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, DeleteOptions, DeleteOutcome,
     DeleteTarget, ErrorKind, FileSystem as _, FsError, FsPath, KeyRequest, ListOptions, LoadEvent,
@@ -60,6 +61,15 @@ pub(crate) fn load_settings(
     let mut config = overrides.load().map_err(value_error)?;
     let token = config.token.take().map(|token| token.reveal().to_owned());
     Ok((serde_json::to_string(&config).map_err(value_error)?, token))
+}
+
+/// Parses the settings in a JSON object, with the same errors as for a configuration file.
+fn parse_settings(json: &str) -> PyResult<ClientConfig> {
+    let mut object: serde_json::Map<_, _> = serde_json::from_str(json).map_err(value_error)?;
+    // TOML has no null.
+    object.retain(|_, value| !value.is_null());
+    let table = serde_json::from_value(serde_json::Value::Object(object)).map_err(value_error)?;
+    from_table(&table).map_err(|reason| value_error(format!("invalid setting: {reason}")))
 }
 
 fn value_error(error: impl ToString) -> PyErr {
@@ -145,11 +155,7 @@ impl Connection {
 impl Connection {
     #[new]
     fn new(py: Python<'_>, settings: &str, token: Option<String>) -> PyResult<Self> {
-        let mut config: ClientConfig = serde_json::from_str(settings).map_err(|error| {
-            let text = error.to_string();
-            let reason = text.split(" at line ").next().unwrap_or_default();
-            value_error(format!("invalid setting: {reason}"))
-        })?;
+        let mut config = parse_settings(settings)?;
         config.token = token.map(Into::into);
         config.validate().map_err(value_error)?;
         let mut principal = Principal::default();

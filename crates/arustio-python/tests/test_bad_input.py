@@ -39,6 +39,8 @@ def test_invalid_settings_are_named(server):
         ({"timeout": 1}, "unknown field `timeout`"),
         ({"read": {"replicas": 0}}, "read.replicas"),
         ({"addresses": ["other:1"]}, "`server`"),
+        ({"read": {"whole_object": "1MiB"}}, "`read.whole_object`"),
+        ({"sync": {"parallel": 1}}, "`sync.parallel`"),
         ({"config": "/no/such.toml"}, "/no/such.toml"),
     ]:
         with pytest.raises(ValueError, match=message):

@@ -27,6 +27,8 @@ pub mod path;
 pub mod pinned;
 pub mod placement;
 pub mod redact;
+#[cfg(feature = "settings")]
+pub mod settings;
 pub mod time;
 pub mod token;
 pub mod unit;

@@ -5,15 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use arustio_types::ErrorKind;
-use arustio_types::redact::{redact_toml_error, redact_url};
+use arustio_types::redact::redact_url;
+use arustio_types::{ErrorKind, settings};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ClientConfig, SecretToken, env_var};
 use crate::error::{FsError, Result};
-
-/// The maximum edit distance at which a known key is suggested for an unknown one.
-const MAX_SUGGESTION_DISTANCE: usize = 3;
 
 /// The settings that the user passed as flags or arguments.
 #[derive(Debug, Default)]
@@ -166,30 +163,8 @@ fn read(path: &Path) -> Result<(ClientConfig, bool)> {
             .at_text(&path.to_string_lossy())
     };
     let text = std::fs::read_to_string(path).map_err(|e| reject(e.to_string()))?;
-    let invalid = |error| reject(explain(&error));
-    let config = toml::from_str(&text).map_err(invalid)?;
-    let keys: toml::Table = toml::from_str(&text).map_err(invalid)?;
+    let (config, keys) = settings::parse(&text).map_err(reject)?;
     Ok((config, keys.contains_key("addresses")))
-}
-
-/// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
-/// one.
-fn explain(error: &toml::de::Error) -> String {
-    let text = redact_toml_error(&error.to_string());
-    let mut quoted = error.message().split('`').skip(1).step_by(2);
-    let unknown = quoted
-        .next()
-        .filter(|_| error.message().starts_with("unknown field"));
-    let suggestion = unknown.and_then(|wrong| {
-        let known = quoted.map(|known| (strsim::damerau_levenshtein(wrong, known), known));
-        known
-            .filter(|(distance, _)| *distance <= MAX_SUGGESTION_DISTANCE)
-            .min()
-    });
-    match suggestion {
-        Some((_, suggestion)) => format!("{text}\ndid you mean `{suggestion}`?"),
-        None => text,
-    }
 }
 
 fn check_address(address: &str) -> Result<()> {
@@ -231,6 +206,22 @@ mod tests {
         std::fs::write(&path, "[ufs]\nendpoint_maps = {}\n").unwrap();
         let error = read(&path).unwrap_err().to_string();
         assert!(error.contains("did you mean `endpoint_map`?"), "{error}");
+    }
+
+    #[test]
+    fn error_has_the_full_key_of_a_field_that_is_not_a_setting() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
+        for key in [
+            "sync.parallel",
+            "read.whole_object",
+            "write.in_flight",
+            "high_latency",
+        ] {
+            std::fs::write(&path, format!("read.parallel = 2\n{key} = 1\n")).unwrap();
+            let error = read(&path).unwrap_err().to_string();
+            assert!(error.contains(&format!("cannot set `{key}`")), "{error}");
+        }
     }
 
     #[test]

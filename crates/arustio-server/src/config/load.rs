@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_block_service::config::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME};
 use arustio_service::error::ServerError;
-use arustio_types::redact::redact_toml_error;
+use arustio_types::settings;
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -19,8 +19,6 @@ use crate::config::args::Args;
 /// Prefix of the environment variables that hold settings. The rest of the name must contain a
 /// double underscore.
 const PREFIX: &str = "ARUSTIO_";
-/// Maximum edit distance at which a known key is suggested for a misspelled one.
-const MAX_SUGGESTION_DISTANCE: usize = 3;
 
 /// The prefix of the source that `--print-config` shows for a setting that was remembered in the
 /// data directory.
@@ -103,10 +101,10 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
         record_source(&mut sources, &table, &format!("flag {flag}"));
         merge_into(&mut merged, table);
     }
-    let given = deserialize(merged.clone(), "the merged settings")?;
+    let given = deserialize(&merged, "the merged settings")?;
     let mut all = read_remembered(&given, env, &mut sources)?;
     merge_into(&mut all, merged);
-    let mut config = deserialize(all, "the merged settings")?;
+    let mut config = deserialize(&all, "the merged settings")?;
     use_cluster_defaults(&mut config, &mut sources);
     use_free_http_port(&mut config, &mut sources);
     if config.server.data_dir.is_none() {
@@ -217,10 +215,8 @@ fn read_file(path: &Path) -> Result<Table, ServerError> {
         reason,
     };
     let text = std::fs::read_to_string(path).map_err(|error| file_error(error.to_string()))?;
-    let toml_error = |error| file_error(error_with_suggestion(&error));
-    // Validate the text instead of the table, so that errors have a line number.
-    toml::from_str::<ServerConfig>(&text).map_err(toml_error)?;
-    text.parse().map_err(toml_error)
+    let (_, table) = settings::parse::<ServerConfig>(&text).map_err(file_error)?;
+    Ok(table)
 }
 
 /// Parses the configuration variables in `env`. Returns a separate table for each variable name, so
@@ -233,7 +229,7 @@ fn from_env(env: &BTreeMap<String, String>) -> Result<Vec<(String, Table)>, Serv
         };
         let keys: Vec<String> = key.split("__").map(str::to_ascii_lowercase).collect();
         let table = parse_setting(&keys, text);
-        deserialize(table.clone(), &format!("environment variable {name}"))?;
+        deserialize(&table, &format!("environment variable {name}"))?;
         found.push((name.clone(), table));
     }
     Ok(found)
@@ -248,7 +244,7 @@ fn parse_setting(keys: &[String], text: &str) -> Table {
         Value::String(text.to_owned()),
     ];
     let tables = candidates.map(|value| nested_table(keys, value));
-    let is_valid = |table: &&Table| deserialize((*table).clone(), "").is_ok();
+    let is_valid = |table: &&Table| deserialize(table, "").is_ok();
     let last = tables.last().cloned().unwrap_or_default();
     tables.iter().find(is_valid).cloned().unwrap_or(last)
 }
@@ -351,40 +347,11 @@ fn number(number: u64) -> Result<Value, ServerError> {
     i64::try_from(number).map(Value::Integer).map_err(too_large)
 }
 
-fn deserialize(table: Table, source: &str) -> Result<ServerConfig, ServerError> {
-    let result = Value::Table(table).try_into();
-    result.map_err(|error| ServerError::Setting {
+fn deserialize(table: &Table, source: &str) -> Result<ServerConfig, ServerError> {
+    settings::from_table(table).map_err(|reason| ServerError::Setting {
         setting: source.to_owned(),
-        reason: error_with_suggestion(&error),
+        reason,
     })
-}
-
-/// Returns the parser's error message. For an unknown key, appends the closest known key.
-fn error_with_suggestion(error: &toml::de::Error) -> String {
-    let text = redact_toml_error(&error.to_string());
-    match suggestion(error.message()) {
-        Some(closest) => format!("{text}\ndid you mean `{closest}`?"),
-        None => text,
-    }
-}
-
-/// Returns the known key that is closest to the unknown one in a serde error message of the form
-/// "unknown field `a`, expected one of `b`, `c`". Returns `None` if no key is close enough.
-pub(super) fn suggestion(message: &str) -> Option<&str> {
-    if !message.starts_with("unknown ") {
-        return None;
-    }
-    let mut quoted = message.split('`').skip(1).step_by(2);
-    let unknown = quoted.next()?;
-    // The former name of this setting was `recovery.stores`.
-    if unknown == "stores" {
-        return Some("identity.allowed_stores");
-    }
-    quoted
-        .map(|known| (strsim::damerau_levenshtein(unknown, known), known))
-        .filter(|(distance, _)| *distance <= MAX_SUGGESTION_DISTANCE)
-        .min()
-        .map(|(_, known)| known)
 }
 
 fn merge_into(base: &mut Table, overrides: Table) {

@@ -96,6 +96,27 @@ fn an_unknown_key_error_names_the_source_and_suggests_a_key() {
 }
 
 #[test]
+fn every_source_names_a_field_that_is_not_a_setting() {
+    for key in [
+        "metadata.raft.tick",
+        "grpc.write_buffer",
+        "frames.window",
+        "recovery.interval",
+    ] {
+        let (_dir, path) = with_file(&format!("grpc.connections = 1\n{key} = 1\n"));
+        let from_file = load(&args(&["--config", path.to_str().unwrap()]), &env(&[]));
+        let variable = format!("ARUSTIO_{}", key.to_uppercase().replace('.', "__"));
+        let from_variable = load(&args(&[]), &env(&[(&variable, "1")]));
+        for result in [from_file, from_variable] {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains(&format!("cannot set `{key}`")), "{error}");
+        }
+        let from_flag = Args::try_parse_from(["arustio-server", &format!("--{key}=1")]);
+        assert!(from_flag.unwrap_err().to_string().contains(key));
+    }
+}
+
+#[test]
 fn an_invalid_value_error_names_the_source() {
     let wrong = env(&[("ARUSTIO_GRPC__CONNECTIONS", "many")]);
     let error = load(&args(&[]), &wrong).unwrap_err().to_string();
