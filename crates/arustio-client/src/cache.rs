@@ -31,7 +31,6 @@ use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrit
 use crate::config::ReadConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
-use crate::runtime::budget::Budget;
 use crate::runtime::read_memory::ReadMemory;
 use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
@@ -57,7 +56,6 @@ pub(crate) struct BlockCache {
     suspended_loaders: SuspendedLoaders,
     filler: Filler,
     read_memory: Arc<ReadMemory>,
-    upload_budget: Budget,
     metadata: Arc<dyn MetadataClient>,
     usage: Arc<UsageCounters>,
     config: ReadConfig,
@@ -92,7 +90,6 @@ impl BlockCache {
             suspended_loaders: SuspendedLoaders::default(),
             filler,
             read_memory: Arc::clone(&buffers.read_ahead),
-            upload_budget: buffers.upload_blocks.clone(),
             metadata,
             usage,
             config: config.clone(),
@@ -208,11 +205,6 @@ impl BlockCache {
     /// client does not use the cache.
     pub(crate) fn write_through(&self) -> Option<Filler> {
         self.config.cache.then(|| self.filler.clone())
-    }
-
-    /// Returns the budget for the incomplete blocks of recorded uploads.
-    pub(crate) fn upload_budget(&self) -> Budget {
-        self.upload_budget.clone()
     }
 
     /// Hints to the nodes that these blocks belong to removed files and should be evicted first.

@@ -4,8 +4,8 @@
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
 //! final request, and `tee` copies the data to block nodes. `recorded` has the multipart uploads
-//! that other clients can continue (S7), `upload_fill` caches their parts, and `copy` has the writes
-//! whose data the store copies. `claim` records the intent, and claims the path for the final request.
+//! that other clients can continue (S7), and `copy` has the writes whose data the store copies.
+//! `claim` records the intent, and claims the path for the final request.
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
 //! the intent stays until it has expired (P5).
@@ -18,7 +18,6 @@ mod rewrite;
 pub(crate) mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
-mod upload_fill;
 pub(crate) mod writer;
 
 use std::slice::from_ref;
@@ -171,7 +170,6 @@ pub(crate) struct WritePath {
     config: WriteConfig,
     /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
     cache_timeout: Duration,
-    upload_fills: upload_fill::UploadFills,
 }
 
 /// The services that a [`WritePath`] uses.
@@ -208,7 +206,6 @@ impl WritePath {
             tasks: services.tasks,
             config: config.write.clone(),
             cache_timeout: config.read.node_timeout,
-            upload_fills: upload_fill::UploadFills::default(),
         }
     }
 

@@ -5,8 +5,7 @@
 //! each request in the buffer fails when it makes no progress.
 //!
 //! A fill without a lease is dropped and counted if it does not fit. So a writer's object reaches the
-//! store regardless of what happens to its blocks. The exception is a part of a recorded upload, which
-//! arrives in bursts that exceed the buffer, and waits like a reader.
+//! store regardless of what happens to its blocks.
 //!
 //! This module also sends eviction hints for blocks that will not be read again
 //! ([`Filler::mark_obsolete`]).
@@ -22,7 +21,7 @@ use arustio_types::{Checksum, EvictionHint, MountId, NodeId};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::fill_demand::FillDemand;
@@ -252,19 +251,6 @@ impl Filler {
             self.record_drop(write.mount, FillDropReason::BufferFull);
             return None;
         };
-        Some(self.fill_with(write, permit))
-    }
-
-    /// Sends `write` like [`try_fill`](Self::try_fill), but first waits for buffer space.
-    pub(crate) async fn fill(&self, write: NodeWrite) -> Option<oneshot::Receiver<bool>> {
-        if !self.enabled || write.is_empty() {
-            return None;
-        }
-        let permit = self.buffer_budget.acquire(write.len()).await?;
-        Some(self.fill_with(write, permit))
-    }
-
-    fn fill_with(&self, write: NodeWrite, permit: OwnedSemaphorePermit) -> oneshot::Receiver<bool> {
         let (result_tx, result_rx) = oneshot::channel();
         let filler = self.clone();
         self.spawn_fill(write.mount, async move {
@@ -273,7 +259,7 @@ impl Filler {
             // The caller may have dropped the receiver.
             let _ = result_tx.send(accepted);
         });
-        result_rx
+        Some(result_rx)
     }
 
     /// Runs `fill` in the background, and counts it as dropped if closing the client cancels it.

@@ -10,8 +10,6 @@ use crate::runtime::read_memory::{ReadMemory, cgroup_limit};
 
 /// Each buffer takes at most this fraction of a cgroup's limit. The rest is the application's.
 const CGROUP_DIVISOR: u64 = 8;
-/// The memory for the incomplete blocks of recorded uploads. Each streamed part has one or two.
-const UPLOAD_BLOCK_BYTES: u64 = 64 << 20;
 
 /// The memory for read-ahead, for cache fills and for idle buffers. Clients that are built with
 /// clones of one value stay within its limits together. They share no data.
@@ -19,7 +17,6 @@ const UPLOAD_BLOCK_BYTES: u64 = 64 << 20;
 pub struct SharedBuffers {
     pub(crate) read_ahead: Arc<ReadMemory>,
     pub(crate) fill: Budget,
-    pub(crate) upload_blocks: Budget,
     pub(crate) pool: BufferPool,
 }
 
@@ -35,7 +32,6 @@ impl SharedBuffers {
         Self {
             read_ahead: ReadMemory::new(config.buffer.get().min(max_bytes)),
             fill: Budget::new(config.fill_buffer.get().min(max_bytes)),
-            upload_blocks: Budget::new(UPLOAD_BLOCK_BYTES.min(max_bytes)),
             pool: BufferPool::default(),
         }
     }

@@ -81,7 +81,7 @@ impl WritePath {
         path: &FsPath,
         options: CreateOptions,
         target: Option<String>,
-        upload: Option<(WriteId, ContentId)>,
+        upload: Option<WriteId>,
     ) -> Result<WritePlan> {
         if path.is_root() {
             let message = "it is a directory; specify a file inside it";
@@ -97,8 +97,6 @@ impl WritePath {
         // A caller whose precondition fails must find the current version when it retries (R11).
         let replaced = replaced.inspect_err(|_| self.lookup.statuses.invalidate(path))?;
         let edited = options.precondition.version();
-        let (write_id, content) =
-            upload.unwrap_or_else(|| (self.entropy.write_id(), self.entropy.content_id()));
         let mut begin = BeginWrite {
             path: path.clone(),
             mode: match options.precondition {
@@ -106,8 +104,8 @@ impl WritePath {
                 Precondition::Any | Precondition::Version(_) => CreateMode::Overwrite,
             },
             parents: options.parents,
-            write_id,
-            content,
+            write_id: upload.unwrap_or_else(|| self.entropy.write_id()),
+            content: self.entropy.content_id(),
             write_type: options.write_type,
             block_size: options.block_size,
             proofs: Vec::new(),

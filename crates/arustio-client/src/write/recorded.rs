@@ -21,7 +21,6 @@ use arustio_ufs::{
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use parking_lot::Mutex;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::{PendingWrite, WritePath, checked_headers};
@@ -174,7 +173,7 @@ impl WritePath {
         id: &str,
         number: u32,
         length: u64,
-        mut data: BoxStream<'static, io::Result<Bytes>>,
+        data: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<PartInfo> {
         let upload = self.open_upload(path, id).await?;
         let (mounted, resumed) = self.resume(&upload).await?;
@@ -186,19 +185,12 @@ impl WritePath {
             );
             return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
         }
-        let fill = self.begin_part_fill(&upload, number, length).await;
-        if let Some(fill) = &fill {
-            data = fill.observe(data);
-        }
         let mut body = PartBody::new(length, data);
         let checksum = upload.headers.storage.checksum.as_ref();
         let checksum = checksum.filter(|_| limits.trailing_checksums);
         body.checksum_algorithm = checksum.map(|checksum| checksum.algorithm);
         let stored = resumed.stream_part(number, body).await;
         let stored = stored.map_err(|error| self.upload_failed(&mounted, path, error))?;
-        if let Some(fill) = fill {
-            fill.set_stored(&stored.etag);
-        }
         // The transfer can take long. The upload may have ended, or the caller lost access to it.
         self.open_upload(path, id).await?;
         Ok(stored)
@@ -251,7 +243,6 @@ impl WritePath {
         }
         let abort = UploadChange::of(&upload, UploadStep::Abort);
         self.change_upload(&abort).await?;
-        drop(self.upload_fills.take(upload.id));
         if let Err(error) = self.effects.free_upload(&upload).await {
             tracing::debug!(%path, %error, "cannot free the parts of an aborted upload yet");
         }
@@ -305,24 +296,14 @@ impl WritePath {
                 error => return Err(error),
             },
         };
-        let fill = self.upload_fills.take(upload.id);
-        let mut cached_content = None;
-        if let Some(fill) = &fill {
-            cached_content = fill.finish(parts, self.cache_timeout).await;
-        }
         let options = CreateOptions {
             id: Some(FileId::for_completion(upload.id, parts)),
-            block_size: (options.block_size).or(fill.as_ref().map(|fill| fill.block_size)),
             headers: Some(upload.headers.clone()),
             length,
             ..options
         };
-        // Each intent needs its own content id, so only the first attempt gets the cached blocks.
-        let cached_content = Mutex::new(cached_content);
         let attempt = || {
-            let content = cached_content.lock().take();
-            let content = content.unwrap_or_else(|| self.entropy.content_id());
-            let plan = self.plan(path, options.clone(), None, Some((upload.id, content)));
+            let plan = self.plan(path, options.clone(), None, Some(upload.id));
             async { plan.await?.record(true).await }
         };
         let write = self.effects.store_retry().run(attempt).await;
@@ -346,9 +327,6 @@ impl WritePath {
         let version = written.version.clone();
         let published = write.publish(length, written, in_doubt, &change);
         let status = published.await.map_err(maybe_committed)?;
-        if let Some(fill) = fill {
-            fill.set_published(write.grant.content);
-        }
         Ok(Committed::new(status, write.grant.content, version))
     }
 
