@@ -805,8 +805,9 @@ fn write_grant() -> impl Strategy<Value = WriteGrant> {
     (
         (intent_id(), mount_id(), key(), of(version())),
         (content(), block_size(), write_type(), of(content())),
+        of(1..=8u8),
     )
-        .prop_map(|(first, second)| WriteGrant {
+        .prop_map(|(first, second, replicas)| WriteGrant {
             intent: first.0,
             mount: first.1,
             key: first.2,
@@ -815,6 +816,7 @@ fn write_grant() -> impl Strategy<Value = WriteGrant> {
             block_size: second.1,
             write_type: second.2,
             replaced: second.3,
+            replicas,
         })
 }
 

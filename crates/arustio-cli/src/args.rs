@@ -581,7 +581,7 @@ pub struct LoadArgs {
     /// Number of block nodes that cache each block [default: cache.replicas, normally 1]
     ///
     /// If there are fewer nodes, all of them are used. Readers spread over as many replicas as
-    /// the path's cache.replicas specifies, or else their read.replicas.
+    /// the path's cache.replicas specifies.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
     /// Check at the end that all data is still cached, and fail with NoSpace (exit code 8) if not

@@ -2,13 +2,12 @@
 //! there.
 //!
 //! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends it
-//! requests and tracks its health ([`requests`]), sends a hedged read if it is slow ([`hedge`]), and
-//! fills the cache in the background for other readers ([`fill`]). A failure here costs time but
-//! never data, because reads can always fall back to the store (R4).
+//! requests and tracks its health ([`requests`]), and fills the cache in the background for other
+//! readers ([`fill`]). A failure here costs time but never data, because reads can always fall back
+//! to the store (R4).
 
 pub(crate) mod fill;
 pub(crate) mod fill_demand;
-pub(crate) mod hedge;
 pub(crate) mod loaders;
 mod locality;
 mod location;
@@ -21,23 +20,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use arustio_types::access::Access;
+use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, MountId, NodeId};
-use tokio::time::Instant;
 
 use crate::block::tokens::CacheAccess;
 use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
 use crate::config::ReadConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
+use crate::runtime::circuit_breaker::CircuitBreaker;
 use crate::runtime::read_memory::ReadMemory;
 use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::tasks::ClientTasks;
 use crate::telemetry::usage_counters::{MountCounters, UsageCounters};
 use fill::{Filler, Lease};
-use hedge::{HedgeStats, Hedges};
-use loaders::SuspendedLoaders;
 use locality::Locality;
 use selection::NodeSelector;
 
@@ -51,9 +49,9 @@ pub(crate) struct BlockCache {
     nodes: Arc<dyn BlockClient>,
     access: CacheAccess,
     selection: Arc<NodeSelector>,
-    hedges: Hedges,
     locality: Locality,
-    suspended_loaders: SuspendedLoaders,
+    /// The loaders that have failed to fill the cache misses of a mount.
+    loader_breaker: CircuitBreaker<(NodeId, MountId), BypassReason>,
     filler: Filler,
     read_memory: Arc<ReadMemory>,
     metadata: Arc<dyn MetadataClient>,
@@ -85,9 +83,8 @@ impl BlockCache {
             nodes,
             access,
             selection: Arc::clone(&filler.selector),
-            hedges: Hedges::new(config.hedge),
             locality: Locality::default(),
-            suspended_loaders: SuspendedLoaders::default(),
+            loader_breaker: CircuitBreaker::default(),
             filler,
             read_memory: Arc::clone(&buffers.read_ahead),
             metadata,
@@ -144,7 +141,7 @@ impl BlockCache {
         view: &'a ClusterView,
         key: &BlockKey,
     ) -> Option<&'a NodeInfo> {
-        self.selection.choose(view, key, Instant::now())
+        self.selection.choose(view, key)
     }
 
     /// Returns the `replicas` highest-ranked usable nodes for the block `key`. The caller must send
@@ -155,14 +152,13 @@ impl BlockCache {
         key: &BlockKey,
         replicas: usize,
     ) -> Vec<&'a NodeInfo> {
-        self.selection
-            .write_targets(view, key, replicas, Instant::now())
+        self.selection.write_targets(view, key, replicas)
     }
 
     /// Returns whether a request may be sent to `node`, which is not the case for some time after
     /// it has failed.
     pub(crate) fn admit_request(&self, node: NodeId) -> bool {
-        self.selection.admit_request(node, Instant::now())
+        self.selection.admit_request(node)
     }
 
     /// Returns the memory budget for read-ahead.
@@ -183,12 +179,7 @@ impl BlockCache {
 
     /// Returns the nodes that this client has recently failed to reach, ordered by ID.
     pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
-        self.selection.unreachable_nodes(Instant::now())
-    }
-
-    /// Returns the cumulative counters of block requests and hedged reads.
-    pub(crate) fn hedge_stats(&self) -> HedgeStats {
-        self.hedges.stats()
+        self.selection.unreachable_nodes()
     }
 
     /// Sends `write` to its block's owners in the background. Returns `false` if it was dropped.

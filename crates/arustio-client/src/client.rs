@@ -41,7 +41,6 @@ use tracing::Instrument as _;
 pub use self::files::ReadDir;
 use crate::block::BlockSelector;
 use crate::cache::BlockCache;
-use crate::cache::hedge::HedgeStats;
 use crate::client::usage_reporter::UsageReporter;
 use crate::effects::EffectRunner;
 use crate::effects::pending::RecoveryScanState;
@@ -234,12 +233,6 @@ impl Client {
     /// not reached since, ordered by ID.
     pub fn unreachable_nodes(&self) -> Vec<NodeId> {
         self.services.cache.unreachable_nodes()
-    }
-
-    /// Returns the counters of block node requests and hedged reads, summed over all readers of
-    /// this client. They are meant to be exported as metrics.
-    pub fn hedge_stats(&self) -> HedgeStats {
-        self.services.cache.hedge_stats()
     }
 }
 

@@ -15,7 +15,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_transport::credentials::{CredentialSettings, Credentials};
-use arustio_types::placement::MAX_REPLICAS;
 use arustio_types::redact::redact_url;
 use arustio_types::{ByteSize, Classify as _};
 use arustio_ufs::uri::{Scheme, UfsUri};
@@ -303,13 +302,6 @@ pub struct ReadConfig {
     pub fill_wait: Duration,
     /// Whether to use the block cache. If `false`, reads go directly to the store. Default: `true`.
     pub cache: bool,
-    /// The number of block nodes that cache each block, from 1 to 8. With more than one, cached
-    /// data survives the loss of a node but takes proportionally more space. All clients should use
-    /// the same value. The `cache.replicas` of a path overrides it. Default: 1.
-    pub replicas: usize,
-    /// Whether to use hedged reads: if a block node responds more slowly than usual, also request
-    /// the data from another replica. At most 2% of requests are duplicated. Default: `true`.
-    pub hedge: bool,
     /// Which cached data the client verifies against its checksum. Default: `sockets`.
     pub verify: Verify,
 }
@@ -490,8 +482,6 @@ impl Default for ReadConfig {
             node_timeout: Duration::from_secs(2),
             fill_wait: Duration::from_secs(60),
             cache: true,
-            replicas: 1,
-            hedge: true,
             verify: Verify::default(),
         }
     }
@@ -528,9 +518,6 @@ impl ClientConfig {
         }
         if self.read.parallel == 0 || self.write.parallel == 0 {
             return reject("read.parallel and write.parallel must be at least 1");
-        }
-        if !(1..=usize::from(MAX_REPLICAS)).contains(&self.read.replicas) {
-            return reject("read.replicas must be from 1 to 8");
         }
         if self.write.buffer < self.write.part {
             return reject("write.buffer must be at least as large as write.part");

@@ -112,7 +112,6 @@ pub use arustio_ufs::registry::Environment;
 pub use arustio_ufs::uri::UfsUri;
 pub use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 pub use bytes::Bytes;
-pub use cache::hedge::HedgeStats;
 pub use client::builder::{Builder, connect};
 pub use client::{Client, ReadDir};
 pub use config::client_kind::ClientKind;

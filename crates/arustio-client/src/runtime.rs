@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 pub(crate) mod cancellation;
+pub(crate) mod circuit_breaker;
 pub(crate) mod copy_limits;
 pub(crate) mod entropy;
 pub(crate) mod panics;

@@ -4,3 +4,4 @@
 pub(crate) mod slow_log;
 pub(crate) mod timing;
 pub(crate) mod usage_counters;
+pub(crate) mod warning_throttle;

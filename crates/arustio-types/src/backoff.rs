@@ -13,6 +13,14 @@ pub struct Backoff {
 }
 
 impl Backoff {
+    /// Returns the policy that waits for `delay` after every failure.
+    pub const fn constant(delay: Duration) -> Self {
+        Self {
+            initial: delay,
+            max: delay,
+        }
+    }
+
     /// Returns the delay before the next retry: `initial * 2^earlier_failures`, capped at `max`.
     ///
     /// `earlier_failures` is the number of consecutive failures before the latest one, so it is 0

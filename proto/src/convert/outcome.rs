@@ -6,7 +6,8 @@ use arustio_types::{ContentId, FileId, IntentId, MountId, NodeId, SessionId};
 
 use super::field::{
     MAX_LIST_LEN, MAX_TEXT_LEN, bits, block_size, check_length, content_id, key, list, message,
-    messages, millis, optional, optional_text, path, required, required_duration, text, texts,
+    messages, millis, optional, optional_text, path, replicas, required, required_duration, text,
+    texts,
 };
 use super::mount::{write_type, write_type_code};
 use super::{COMMAND_FORMAT, ConvertError, check_command_format};
@@ -143,6 +144,7 @@ impl From<&WriteGrant> for wire::WriteGrant {
             content: bits(grant.content.get()),
             block_size_log2: grant.block_size.log2().into(),
             write_type: write_type_code(grant.write_type),
+            replicas: grant.replicas.map(u32::from),
         }
     }
 }
@@ -159,6 +161,7 @@ impl TryFrom<wire::WriteGrant> for WriteGrant {
             content: content_id(grant.content, "grant.content")?,
             block_size: block_size(grant.block_size_log2, "grant.block_size")?,
             write_type: write_type(grant.write_type, "grant.write_type")?,
+            replicas: replicas(grant.replicas, "grant.replicas")?,
         })
     }
 }

@@ -127,8 +127,7 @@ pub const PATH_SETTINGS: [(&str, &str); 7] = [
     ),
     (
         "cache.replicas",
-        "How many block nodes cache each block, from 1 to 8. Readers spread over them. It \
-      overrides the `read.replicas` of clients.",
+        "How many block nodes cache each block, from 1 to 8. Readers spread over them.",
     ),
     (
         "names.ttl",

@@ -207,7 +207,6 @@ pub(crate) struct Filler {
     buffer_budget: Budget,
     obsolete: Arc<Mutex<ObsoleteBlocks>>,
     tasks: ClientTasks,
-    replicas: usize,
     timeout: Duration,
     enabled: bool,
     usage: Arc<UsageCounters>,
@@ -231,7 +230,6 @@ impl Filler {
             buffer_budget,
             obsolete: Arc::default(),
             tasks,
-            replicas: read.replicas,
             timeout: read.node_timeout,
             enabled: read.cache,
             usage,
@@ -270,11 +268,6 @@ impl Filler {
                 .mount(mount)
                 .record_dropped_fill(FillDropReason::Closed);
         });
-    }
-
-    /// Returns the `read.replicas` setting.
-    pub(crate) fn default_replicas(&self) -> usize {
-        self.replicas
     }
 
     /// Waits until every fill that is now waiting for buffer space has received it.
@@ -416,7 +409,7 @@ impl Filler {
         };
         let owners = self
             .selector
-            .write_targets(&view, &write.key, write.replicas, Instant::now());
+            .write_targets(&view, &write.key, write.replicas);
         if owners.is_empty() {
             self.record_drop(write.mount, FillDropReason::NodeFailed);
         }
@@ -458,7 +451,7 @@ impl Filler {
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to cache a block");
-                self.selector.record_error(node.id, &error, Instant::now());
+                self.selector.record_error(node.id, &error);
                 None
             }
         }

@@ -9,10 +9,9 @@ use arustio_types::block::gaps;
 use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::Rejection;
-use arustio_types::{BlockKey, ErrorKind, EvictionHint, MountId, NodeId};
+use arustio_types::{Backoff, BlockKey, ErrorKind, EvictionHint, MountId, NodeId};
 use bytes::Bytes;
 use futures::future::join_all;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::BlockCache;
@@ -26,10 +25,6 @@ use crate::runtime::entropy::Entropy;
 pub(crate) const COPY_CHUNK_BYTES: u64 = 4 << 20;
 /// The minimum time between two polls of a job. A node normally holds each one for longer.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The loaders to which this client currently sends no cache misses of a mount, with the end and
-/// the cause of each suspension.
-pub(super) type SuspendedLoaders = Mutex<HashMap<(NodeId, MountId), (Instant, BypassReason)>>;
 
 /// The cached bytes of some blocks on some nodes.
 #[derive(Debug, Default)]
@@ -65,10 +60,10 @@ impl BlockCache {
         if !self.config.cache || self.config.fill_wait.is_zero() || self.may_fill(mount) {
             return false;
         }
-        let now = Instant::now();
-        let mut suspended = self.suspended_loaders.lock();
-        suspended.retain(|_, (until, _)| *until > now);
-        suspended.keys().all(|(_, other)| *other != mount)
+        let failures = self.loader_breaker.failures();
+        failures
+            .iter()
+            .all(|((node, _), _)| self.check_loader(*node, mount).is_ok())
     }
 
     /// Sends no cache misses of `mount` to the loader of `node` for `duration`.
@@ -79,18 +74,13 @@ impl BlockCache {
         reason: BypassReason,
         duration: Duration,
     ) {
-        let suspension = (Instant::now() + duration, reason);
-        self.suspended_loaders
-            .lock()
-            .insert((node, mount), suspension);
+        self.loader_breaker
+            .record_failure((node, mount), reason, Backoff::constant(duration));
     }
 
     /// Fails with the cause if the loader of `node` is suspended for `mount`.
     pub(crate) fn check_loader(&self, node: NodeId, mount: MountId) -> Result<(), BypassReason> {
-        match self.suspended_loaders.lock().get(&(node, mount)) {
-            Some((until, reason)) if *until > Instant::now() => Err(*reason),
-            _ => Ok(()),
-        }
+        self.loader_breaker.check((node, mount))
     }
 
     /// Returns whether the last request to `node` has failed.

@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use arustio_types::block::CHUNK;
 use arustio_types::cluster::{ClusterView, NodeInfo};
-use arustio_types::meta::FileStatus;
-use arustio_types::{BlockKey, ErrorKind, EvictionHint, NodeId, placement};
+use arustio_types::{Backoff, BlockKey, ErrorKind, EvictionHint, NodeId, placement};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::BlockCache;
 use crate::block::{BlockPart, BlockRead, NodeWrite};
 use crate::error::Result;
+use crate::runtime::circuit_breaker::CircuitBreaker;
 
 /// How long the client requests no copies after one has failed. A failed copy may send its data
 /// over the network twice.
-const COPY_BACKOFF: Duration = Duration::from_secs(2);
+const COPY_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(2));
 /// The delay before a copy is repeated whose loader could not reach the source.
 const COPY_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often a reader that waits for a copy checks that its source responds. Otherwise the loader
@@ -34,7 +34,8 @@ pub(super) struct Locality {
     /// The boot ID of this host, or `None` if the client treats every node as remote.
     host: Option<String>,
     next_replica: AtomicUsize,
-    copy_failed_at: Mutex<Option<Instant>>,
+    /// The nodes on this host that have failed to copy a block.
+    copy_breaker: CircuitBreaker<NodeId>,
     /// When the loader first failed to reach each source from which it has not copied since.
     unreachable_since: Mutex<HashMap<NodeId, Instant>>,
 }
@@ -70,11 +71,6 @@ impl BlockCache {
         self
     }
 
-    /// Returns the number of nodes that cache each block of `file`.
-    pub(crate) fn replicas_of(&self, file: &FileStatus) -> usize {
-        file.replicas.map_or(self.config.replicas, usize::from)
-    }
-
     /// Returns the node from which to read the block `key`, or `None` if no node is usable. The
     /// caller must send it a request, which may be the probe of a node that failed earlier.
     pub(crate) fn choose_replica<'a>(
@@ -83,12 +79,8 @@ impl BlockCache {
         key: &BlockKey,
         replicas: usize,
     ) -> Option<&'a NodeInfo> {
-        if replicas == 1 {
-            return self.choose_node(view, key);
-        }
-        let now = Instant::now();
         let mut owners = self.locality.owners(view, key, replicas).into_iter();
-        let preferred = owners.find(|node| self.selection.admit_preferred(node.id, now));
+        let preferred = owners.find(|node| self.admit_request(node.id));
         preferred.or_else(|| self.choose_node(view, key))
     }
 
@@ -125,10 +117,7 @@ impl BlockCache {
         if request.is_covered_by(&parts) {
             return Some(parts);
         }
-        let failed_at = *self.locality.copy_failed_at.lock();
-        if failed_at.is_some_and(|at| at.elapsed() < COPY_BACKOFF) {
-            return None;
-        }
+        self.locality.copy_breaker.check(local.id).ok()?;
         // Only a direct read can show that a failed node has recovered.
         let mut owners = self
             .locality
@@ -148,7 +137,9 @@ impl BlockCache {
             }
             Err(error) => tracing::debug!(%error, "failed to copy a block to this host"),
         }
-        *self.locality.copy_failed_at.lock() = Some(Instant::now());
+        self.locality
+            .copy_breaker
+            .record_failure(local.id, (), COPY_BACKOFF);
         None
     }
 

@@ -37,7 +37,7 @@ impl BlockCache {
         };
         let mut location = FileLocation {
             nodes: join_all(view.nodes.iter().map(share)).await,
-            replicas: self.replicas_of(&status),
+            replicas: status.replica_count(),
             status,
             view,
             content,

@@ -68,7 +68,7 @@ impl BlockCache {
                 size: whole.size,
                 index,
             };
-            let replicas = self.replicas_of(file);
+            let replicas = file.replica_count();
             let sources = placement::sources(&view, &key, replicas);
             for owner in sources.iter().filter(|node| !node.draining).take(replicas) {
                 *owned.entry(owner.id).or_default() += 1;

@@ -3,39 +3,17 @@
 //! Callers select a node and interpret its response, but never record a success or a failure
 //! themselves.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, EvictionHint};
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::BlockCache;
-use super::hedge::HedgedResult;
 use crate::block::{
     BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError, NodeWrite,
     PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse, WholeBlock,
 };
-
-/// The data that a hedged read of one block returned.
-#[derive(Debug, Default)]
-pub(crate) struct NodeReadResult {
-    /// The number of bytes received.
-    pub(crate) bytes: u64,
-    /// The received parts of the block, except those that were already forwarded to the caller as
-    /// they arrived.
-    pub(crate) parts: Vec<BlockPart>,
-}
-
-impl NodeReadResult {
-    fn from_parts(parts: Vec<BlockPart>) -> Self {
-        Self {
-            bytes: parts.iter().map(|part| part.bytes.len() as u64).sum(),
-            parts,
-        }
-    }
-}
 
 impl BlockCache {
     /// Returns the parts of a block range that `node` has cached.
@@ -77,47 +55,18 @@ impl BlockCache {
         self.record_health(node, result)
     }
 
-    /// Reads a block range from `node`, and races it against `backup` if the node is slow.
-    /// With a `sink`, the node's data is passed to it as it arrives.
-    pub(crate) async fn read_hedged<B>(
+    /// Reads like [`read`](Self::read), but passes the parts to `sink` as they arrive. Returns their
+    /// length in bytes.
+    pub(crate) async fn read_into(
         &self,
         node: &NodeInfo,
-        request: &BlockRead,
-        sink: Option<&PartSink>,
-        backup: Option<impl FnOnce() -> B>,
-    ) -> HedgedResult<NodeReadResult, NodeError>
-    where
-        B: Future<Output = Option<Vec<BlockPart>>>,
-    {
-        let primary = async {
-            let request = request.clone();
-            let timeout = self.config.node_timeout;
-            let Some(sink) = sink.map(Arc::clone) else {
-                let parts = self.nodes.read(node, request, timeout).await;
-                return parts.map(NodeReadResult::from_parts);
-            };
-            let bytes = self.nodes.read_into(node, request, timeout, sink).await?;
-            let parts = Vec::new();
-            Ok(NodeReadResult { bytes, parts })
-        };
-        let Some(backup) = backup else {
-            return HedgedResult {
-                primary: Some(self.record_read(node, request.key, primary.await).await),
-                backup: None,
-            };
-        };
-        // Boxed because the future is large and rarely needed.
-        let backup = || {
-            let backup = backup();
-            Box::pin(async move { backup.await.map(NodeReadResult::from_parts) })
-        };
-        let is_hit = |result: &NodeReadResult| result.bytes > 0;
-        let mut raced = self.hedges.race(node.id, primary, is_hit, backup).await;
-        match raced.primary {
-            Some(result) => raced.primary = Some(self.record_read(node, request.key, result).await),
-            None => self.selection.record_lost_hedge(node.id, Instant::now()),
-        }
-        raced
+        request: BlockRead,
+        sink: PartSink,
+    ) -> Result<u64, NodeError> {
+        let key = request.key;
+        let timeout = self.config.node_timeout;
+        let result = self.nodes.read_into(node, request, timeout, sink).await;
+        self.record_read(node, key, result).await
     }
 
     /// Requests a block range from `node`, or fill leases on the parts that it does not have.
@@ -199,7 +148,7 @@ impl BlockCache {
             Ok(_) => self.selection.record_success(node.id),
             Err(error) => {
                 tracing::debug!(%error, "a request to a block node failed");
-                self.selection.record_error(node.id, error, Instant::now());
+                self.selection.record_error(node.id, error);
             }
         }
         result

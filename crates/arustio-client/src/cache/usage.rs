@@ -79,7 +79,7 @@ impl BlockCache {
         let mut sources = Vec::new();
         for file in files {
             for key in keys(file) {
-                let nodes = placement::sources(&view, &key, self.replicas_of(file));
+                let nodes = placement::sources(&view, &key, file.replica_count());
                 queries.extend(nodes.iter().map(|node| (*node, key)));
                 sources.push(nodes);
             }

@@ -72,7 +72,7 @@ pub async fn connect(address: &str) -> Result<Client> {
 ///
 /// # async fn example() -> arustio_client::Result<()> {
 /// let mut config = ClientConfig::new().request_timeout(Duration::from_secs(10));
-/// config.read.replicas = 2;
+/// config.read.parallel = 16;
 /// let fs = Builder::new()
 ///     .addresses(["meta1:7411", "meta2:7411", "meta3:7411"])
 ///     .config(config)

@@ -4,7 +4,6 @@
 //! contacts the metadata service, and reads stores as a user with a read grant does.
 
 mod metadata;
-mod outages;
 mod shares;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -18,27 +17,31 @@ use arustio_transport::fair_share::{UserClass, UserKey};
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::{FileStatus, Rejection};
-use arustio_types::{BlockKey, ErrorKind, EvictionHint, NodeId};
+use arustio_types::{Backoff, BlockKey, ErrorKind, EvictionHint, MountId, NodeId};
 use arustio_ufs::uri::{Scheme, UfsUri};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, watch};
 
 use self::metadata::OrderedMetadata;
-use self::outages::StoreOutages;
 use self::shares::{LoaderLimits, LoaderShares};
 use super::Client;
 use super::builder::Builder;
 use crate::config::ClientConfig;
 use crate::config::client_kind::ClientKind;
 use crate::error::{FsError, Result};
+use crate::read::load::delegate::is_outage;
 use crate::read::load::ordered::fetch_ordered;
 use crate::read::load::repair::CacheRepair;
+use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use crate::telemetry::warning_throttle::WarningThrottle;
 
 /// The most memory that a reader's job takes, because it passes its data to the node block by block.
 const MAX_MISS_BUFFER_BYTES: u64 = 4 << 20;
 /// The number of locks over which the copied blocks are distributed.
 const COPY_LOCKS: usize = 1024;
+/// The time between the probes of a store that does not respond.
+const STORE_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(2));
 
 /// Fetches blocks for one block node, from other nodes or from stores.
 #[derive(derive_more::Debug)]
@@ -47,7 +50,10 @@ pub struct NodeLoader {
     client: Client,
     metadata: Arc<OrderedMetadata>,
     limits: LoaderLimits,
-    outages: StoreOutages,
+    /// The stores that do not respond. Otherwise every process of a job would wait for the loader's
+    /// timeout on every node.
+    store_breaker: CircuitBreaker<MountId>,
+    warnings: WarningThrottle<MountId>,
     /// Serializes the copies of each block, so that its bytes cross the network once. A lock is
     /// acquired before a permit.
     copy_locks: Vec<Mutex<()>>,
@@ -89,7 +95,8 @@ impl NodeLoader {
             client: builder.connect().await?,
             metadata,
             limits: LoaderLimits::new(),
-            outages: StoreOutages::default(),
+            store_breaker: CircuitBreaker::default(),
+            warnings: WarningThrottle::default(),
             copy_locks: (0..COPY_LOCKS).map(|_| Mutex::default()).collect(),
         }))
     }
@@ -187,20 +194,23 @@ impl NodeLoader {
         result: &mut LoadResult,
     ) -> Result<()> {
         let key = job.key;
-        let Some(outage) = self.outages.check(order.mount.id) else {
+        let circuit = self.store_breaker.admit(order.mount.id);
+        if circuit == CircuitState::Closed {
             return self.fetch_range(order, key, &job.request, result).await;
-        };
-        if outage.needs_probe {
+        }
+        if circuit == CircuitState::HalfOpen {
             let loader = Arc::clone(self);
             let request = job.request.clone();
             self.client.tasks().background(async move {
-                // The outcome is recorded in `outages`.
+                // The outcome is recorded in `store_breaker`.
                 let _ = loader
                     .fetch_range(order, key, &request, &mut LoadResult::default())
                     .await;
             });
         }
-        Err(outage.error)
+        // The store's own error names a file of another job.
+        let message = "the store has recently not responded to this loader; see the node's log";
+        Err(FsError::new(ErrorKind::Unavailable, message))
     }
 
     /// Fetches a range for a reader, and records whether its store has responded.
@@ -217,16 +227,28 @@ impl NodeLoader {
             let fetched =
                 fetch_ordered(&self.client.services.read, file, key, request, result).await;
             if result.store_bytes > 0 {
-                self.outages.record_success(mount.id);
+                self.store_breaker.record_success(mount.id);
             } else if let Err(error) = &fetched
                 && !result.is_cache_error
-                && self.outages.record_failure(mount.id, error)
             {
-                let mount = &mount.spec.path;
-                tracing::warn!(%mount, %error, "the loader failed to read a store; the reader bypasses the cache");
+                self.record_store_error(&mount, error);
             }
             fetched
         })
+    }
+
+    fn record_store_error(&self, mount: &MountEntry, error: &FsError) {
+        if is_outage(error) {
+            self.store_breaker
+                .record_failure(mount.id, (), STORE_BACKOFF);
+        } else {
+            // The store has responded, although with an error for one file.
+            self.store_breaker.record_success(mount.id);
+        }
+        if self.warnings.admit(mount.id) {
+            let mount = &mount.spec.path;
+            tracing::warn!(%mount, %error, "the loader failed to read a store; the reader bypasses the cache");
+        }
     }
 
     fn add_order(&self, mount: &MountEntry, file: &FileStatus, url: String) {

@@ -43,7 +43,7 @@ impl FileLocation {
     }
 
     /// Returns the nodes that own block number `index` (counted from 0), in order of preference.
-    /// There are at most as many as the path's `cache.replicas`, or else `read.replicas`.
+    /// There are at most as many as the path's `cache.replicas`.
     pub fn owners(&self, index: u64) -> Vec<&NodeInfo> {
         let key = BlockKey {
             content: self.content,

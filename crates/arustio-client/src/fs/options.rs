@@ -734,7 +734,7 @@ pub struct FreeSummary {
 #[non_exhaustive]
 pub struct LoadOptions {
     /// The number of block nodes that cache each block, from 1 to 8. The default, `None`, uses
-    /// `read.replicas`.
+    /// the path's `cache.replicas`.
     pub replicas: Option<usize>,
     /// Reads the cached data back to verify its checksums, and checks the file's version against
     /// the store. Missing or corrupt data is loaded once more. Default: `false`.
@@ -820,11 +820,6 @@ pub struct ReadStats {
     pub fills_dropped: u64,
     /// The number of block reads whose data did not match its checksum.
     pub corrupt_blocks: u64,
-    /// The number of hedged reads: blocks that were also requested from another source because
-    /// their node was slow.
-    pub hedges: u64,
-    /// The number of hedged reads in which the other source responded first.
-    pub hedges_won: u64,
 }
 
 /// The statistics of one writer.

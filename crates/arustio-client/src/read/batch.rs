@@ -222,7 +222,7 @@ impl ReadPath {
         let mut batches: HashMap<NodeId, NodeBatch<'_>> = HashMap::new();
         for (position, block) in blocks {
             let status = statuses[position].as_ref();
-            let replicas = status.map_or(1, |status| self.cache.replicas_of(status));
+            let replicas = status.map_or(1, FileStatus::replica_count);
             if let Some(node) = self.cache.choose_replica(&view, &block.key, replicas) {
                 let batch = batches.entry(node.id).or_insert_with(|| NodeBatch {
                     node,

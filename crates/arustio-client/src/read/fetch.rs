@@ -146,8 +146,8 @@ impl Fetcher {
         join_all(reads).await;
     }
 
-    /// Reads a block range from its owner, with hedging, and falls back to other nodes on a cache
-    /// miss. Returns the parts that were not already passed to `sink`.
+    /// Reads a block range from its owner, and falls back to other replicas on a cache miss.
+    /// Returns the parts that were not already passed to `sink`.
     async fn read_block(
         &self,
         key: BlockKey,
@@ -182,25 +182,23 @@ impl Fetcher {
         let Some(node) = cache.choose_replica(&view, &key, replicas) else {
             return Vec::new();
         };
-        let backup = || self.read_backup(&view, node.id, &request);
-        let raced = cache.read_hedged(node, &request, sink, (replicas > 1).then_some(backup));
-        let raced = raced.await;
-        let result = raced
-            .primary
-            .and_then(|result| self.count_corruption(result).ok());
-        let result = result.unwrap_or_default();
-        if let Some(backup_result) = raced.backup {
-            Counters::add(&self.counters.hedges_won, 1);
-            return backup_result.parts;
-        }
-        if result.bytes == 0 {
+        let mut parts = Vec::new();
+        let bytes = if let Some(sink) = sink {
+            let read = cache.read_into(node, request.clone(), Arc::clone(sink));
+            self.count_corruption(read.await).unwrap_or(0)
+        } else {
+            let read = cache.read(node, request.clone());
+            parts = self.count_corruption(read.await).unwrap_or_default();
+            parts.iter().map(|part| part.bytes.len() as u64).sum()
+        };
+        if bytes == 0 {
             self.read_path
                 .consecutive_misses
                 .fetch_add(1, Ordering::Relaxed);
-            return Box::pin(self.read_from_fallback_nodes(&view, node.id, &request)).await;
+            return Box::pin(self.read_other_replicas(&view, node, &request)).await;
         }
-        self.record_cached_bytes(result.bytes);
-        result.parts
+        self.record_cached_bytes(bytes);
+        parts
     }
 
     /// Returns `true` if the separate cache lookup should be skipped, because the file is small and

@@ -27,9 +27,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
+use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
 use arustio_types::placement::MAX_REPLICAS;
-use arustio_types::{ByteSize, ErrorKind, FsPath, MountId};
+use arustio_types::{BlockKey, ByteSize, ErrorKind, EvictionHint, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
@@ -37,7 +38,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::delegate::{Delegation, JOBS_PER_LOADER};
+use self::delegate::{Delegation, JOBS_PER_LOADER, Route, is_file_changed};
 use self::file::FileLoad;
 use self::rate_limit::{RateLimit, RateLimitAction};
 use super::open_content::Counters;
@@ -177,7 +178,7 @@ impl LoadJob {
                            (read.cache = false)",
             );
         }
-        let requested_replicas = options.replicas.unwrap_or(read.replicas);
+        let requested_replicas = options.replicas.unwrap_or(1);
         if !(1..=usize::from(MAX_REPLICAS)).contains(&requested_replicas) {
             return reject("replicas must be from 1 to 8");
         }
@@ -245,6 +246,22 @@ impl LoadJob {
         let permit = self.buffer_budget.acquire(bytes).await;
         // The semaphore is never closed.
         permit.ok_or_else(task_panicked_error)
+    }
+
+    /// Has the loader of `target` copy a block from `source`. Returns whether it now has all of it.
+    async fn copy_by_loader(
+        &self,
+        target: &NodeInfo,
+        source: &NodeInfo,
+        key: BlockKey,
+    ) -> Result<bool> {
+        let cache = &self.read_path.cache;
+        let hint = Some(EvictionHint::Wanted);
+        let copy = cache.copy_block(target, source.id, key, 0..key.size.bytes(), hint);
+        let route = Route::FromNode(target.id, source.id);
+        self.delegation
+            .run(route, 0, Box::pin(copy), |error| !is_file_changed(error))
+            .await
     }
 
     async fn load_and_report(self: Arc<Self>, status: FileStatus) -> LoadedFile {

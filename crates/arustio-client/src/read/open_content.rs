@@ -113,7 +113,7 @@ impl OpenContent {
             order: AsyncMutex::default(),
             is_confirmed: AtomicBool::new(false),
             block_size: status.block_size,
-            replicas: read_path.cache.replicas_of(&status),
+            replicas: status.replica_count(),
             fill_demand: Arc::default(),
             status: Arc::new(status),
         })
@@ -328,8 +328,6 @@ pub(crate) struct Counters {
     pub(super) fills: AtomicU64,
     pub(super) fills_dropped: AtomicU64,
     pub(super) corrupt_blocks: AtomicU64,
-    pub(super) hedges: AtomicU64,
-    pub(super) hedges_won: AtomicU64,
 }
 
 impl Counters {
@@ -346,8 +344,6 @@ impl Counters {
             fills: load(&self.fills),
             fills_dropped: load(&self.fills_dropped),
             corrupt_blocks: load(&self.corrupt_blocks),
-            hedges: load(&self.hedges),
-            hedges_won: load(&self.hedges_won),
         }
     }
 }

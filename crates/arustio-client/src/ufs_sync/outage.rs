@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_types::{FsPath, MountId, UfsKey};
+use arustio_types::{Backoff, FsPath, MountId, UfsKey};
 use arustio_ufs::layer::with_retry_timeout;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -20,6 +20,7 @@ use super::UfsSync;
 use super::probe::probe_prefix;
 use crate::error::Result;
 use crate::mounts::{MountTable, OpenedMount};
+use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
 
 /// How long a sync runs before the store is tested, and the interval between tests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,8 +28,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a read whose sync is slow polls the result of the tests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time without a read after which a client stops testing a store that is down.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name that a test requests. It does not have to exist.
 const CHECKED_NAME: &str = ".arustio-check";
 
@@ -40,7 +39,8 @@ pub(super) struct StoreChecks(Mutex<HashMap<MountId, Arc<StoreCheck>>>);
 struct StoreCheck {
     head: Test,
     list: Test,
-    last_read: Mutex<Option<Instant>>,
+    /// Its only target is the store, which [`await_recovery`] probes on behalf of all reads.
+    breaker: CircuitBreaker<()>,
 }
 
 /// When the last test request of one kind ended, and whether the store responded. It is locked
@@ -83,12 +83,6 @@ impl StoreCheck {
                 .passes(mounted, probe_prefix(&*mounted.ufs, &prefix))
                 .await
     }
-
-    fn is_in_use(&self) -> bool {
-        self.last_read
-            .lock()
-            .is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)
-    }
 }
 
 impl UfsSync {
@@ -106,8 +100,7 @@ impl UfsSync {
             return sync().await.map(Some);
         }
         let check = Arc::clone(self.store_checks.0.lock().entry(mount).or_default());
-        *check.last_read.lock() = Some(Instant::now());
-        if mounted.usage.has_outage.load(Ordering::Relaxed) {
+        if check.breaker.admit(()) != CircuitState::Closed {
             return Ok(None);
         }
         let key = UfsKey::new(&format!("{}{CHECKED_NAME}", mounted.directory_key(path)?));
@@ -130,6 +123,9 @@ impl UfsSync {
             },
             () = silence => {}
         }
+        check
+            .breaker
+            .record_failure((), (), Backoff::constant(CHECK_INTERVAL));
         if !mounted.usage.has_outage.swap(true, Ordering::Relaxed) {
             let mount = &mounted.entry.spec.path;
             tracing::warn!(%mount, "the store does not respond; serving metadata that may be out of date");
@@ -152,10 +148,12 @@ async fn await_recovery(
     key: UfsKey,
 ) {
     sleep(CHECK_INTERVAL).await;
-    while check.is_in_use() && !check.responds(&mounted, &key).await {
+    while check.breaker.has_failed(()) && !check.responds(&mounted, &key).await {
         sleep(CHECK_INTERVAL).await;
         // An operator may have given the mount another endpoint.
         mounted = mounts.mounted(mounted.id()).await.unwrap_or(mounted);
     }
+    // In this order, a concurrent failure cannot leave the circuit open without this task.
     mounted.usage.has_outage.store(false, Ordering::Relaxed);
+    check.breaker.record_success(());
 }

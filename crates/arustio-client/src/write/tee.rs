@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use arustio_types::meta::command::WriteGrant;
 use arustio_types::{BlockKey, BlockSize, ContentId, MountId};
 
 use super::take_front;
@@ -28,6 +29,7 @@ pub(crate) struct Tee {
     filler: Filler,
     content: ContentId,
     mount: MountId,
+    replicas: usize,
     splitter: WriteSplitter,
     /// The pending acknowledgments for each block's segments, by block index. `None` marks a
     /// segment that was dropped.
@@ -37,18 +39,13 @@ pub(crate) struct Tee {
 impl Tee {
     /// Creates a tee, which copies the data of one file to the block cache while it is written.
     /// `length` is the file's length in bytes, if known.
-    pub(crate) fn new(
-        filler: Filler,
-        content: ContentId,
-        size: BlockSize,
-        mount: MountId,
-        length: Option<u64>,
-    ) -> Self {
+    pub(crate) fn new(filler: Filler, grant: &WriteGrant, length: Option<u64>) -> Self {
         Self {
             filler,
-            content,
-            mount,
-            splitter: WriteSplitter::new(size, length),
+            content: grant.content,
+            mount: grant.mount,
+            replicas: grant.replicas.map_or(1, usize::from),
+            splitter: WriteSplitter::new(grant.block_size, length),
             acks: BTreeMap::new(),
         }
     }
@@ -121,7 +118,7 @@ impl Tee {
             wanted: false,
             copy: false,
             for_reader: true,
-            replicas: self.filler.default_replicas(),
+            replicas: self.replicas,
         };
         let ack = self.filler.try_fill(write);
         self.acks.entry(segment.index).or_default().push(ack);

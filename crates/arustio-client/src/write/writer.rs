@@ -438,15 +438,7 @@ impl WriteState {
         let grant = &write.grant;
         let filler = write.write_path.cache.write_through();
         let filler = filler.filter(|_| grant.write_type == WriteType::CacheThrough);
-        let tee = filler.map(|filler| {
-            Tee::new(
-                filler,
-                grant.content,
-                grant.block_size,
-                grant.mount,
-                write.plan.options.length,
-            )
-        });
+        let tee = filler.map(|filler| Tee::new(filler, grant, write.plan.options.length));
         Self {
             write,
             buffer: WriteBuffer::default(),

@@ -132,6 +132,7 @@ pub(crate) fn begin(
         content: intent.content,
         block_size,
         write_type,
+        replicas: conf.cache_replicas,
     }))
 }
 

@@ -57,8 +57,6 @@ pub struct S3Config {
     /// Memory for the start of each of one user's downloads, and separately for XML responses. All
     /// users together can use 1.5 times as much.
     pub read_buffer: ByteSize,
-    /// The number of block nodes that cache each block. Use the `read.replicas` of the other clients.
-    pub read_replicas: usize,
     // Replaces the default timeouts of the endpoint's clients in tests.
     #[doc(hidden)]
     #[serde(skip)]
@@ -81,7 +79,6 @@ impl Default for S3Config {
             stall_timeout: endpoint.body_timeout,
             upload_buffer: ByteSize::kib(endpoint.upload_buffer >> 10),
             read_buffer: ByteSize::kib(endpoint.read_buffer >> 10),
-            read_replicas: 1,
             client: None,
         }
     }
@@ -131,9 +128,6 @@ impl ServerConfig {
                 "s3.idle_timeout",
                 "must be greater than 0s",
             ));
-        }
-        if !(1..=8).contains(&s3.read_replicas) {
-            return Err(invalid_setting("s3.read_replicas", "must be from 1 to 8"));
         }
         if self.tls.cert_file.is_some() && self.has(Role::Block) && !self.has(Role::Metadata) {
             let reason = "a certificate from files identifies either a block node or an S3 \

@@ -62,7 +62,6 @@ impl ClusterLink {
         credentials: Credentials,
     ) -> Result<Self, ServerError> {
         let mut config = settings.s3.client.clone().unwrap_or_default();
-        config.read.replicas = settings.s3.read_replicas;
         config.busy_timeout.get_or_insert(BUSY_TIMEOUT);
         // All clients share these two buffers.
         config.read.buffer = ByteSize::mib(128);

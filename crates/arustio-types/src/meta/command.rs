@@ -576,6 +576,8 @@ pub struct WriteGrant {
     pub block_size: BlockSize,
     /// Whether the data goes to the store, the cache, or both.
     pub write_type: WriteType,
+    /// The number of block nodes that cache each block, if `cache.replicas` is set for the path.
+    pub replicas: Option<u8>,
 }
 
 /// A change to the attributes of a file or directory. Fields that are `None` are left unchanged.

@@ -62,8 +62,7 @@ pub struct PathConf {
     /// `cache.quota`: how much of the cache a mount may use (guarantee Q5). It is set on the mount
     /// point, and the paths under it do not report it.
     pub cache_quota: Option<ByteSize>,
-    /// `cache.replicas`: how many block nodes cache each block. It overrides the `read.replicas`
-    /// setting of clients.
+    /// `cache.replicas`: how many block nodes cache each block. The default is 1.
     pub cache_replicas: Option<u8>,
 }
 

@@ -245,6 +245,11 @@ impl FileStatus {
         self.target.is_some()
     }
 
+    /// Returns the number of block nodes that cache each block.
+    pub fn replica_count(&self) -> usize {
+        self.replicas.map_or(1, usize::from)
+    }
+
     /// Returns the file's content id (the ID under which its bytes are cached), deriving it if
     /// necessary, or `None` if the entry has no content.
     pub fn content_id(&self) -> Option<ContentId> {

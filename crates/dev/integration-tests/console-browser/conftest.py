@@ -33,7 +33,7 @@ def cluster(bin_dir, tmp_path_factory):
         cluster.run("arustio", "fs", "pin", "/data/set/hot.bin")
         # The tests expect only cache hits, so a slow block node must not cause a store read.
         config = cluster.directory / "cache-only.toml"
-        config.write_text('[read]\nnode_timeout = "60s"\nfill_wait = "60s"\nhedge = false\n')
+        config.write_text('[read]\nnode_timeout = "60s"\nfill_wait = "60s"\n')
         cluster.run("arustio", "--config", config, "fs", "cat", "/data/set/hot.bin")
         yield cluster
 

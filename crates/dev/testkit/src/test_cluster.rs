@@ -243,7 +243,7 @@ pub fn mount_data(
     })
 }
 
-/// Returns a client configuration with long timeouts and no hedged reads, so that the requests a
+/// Returns a client configuration with long timeouts, so that the requests a
 /// test causes do not depend on the machine's speed.
 pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     // Only tests that delay a request's execution on purpose need a margin for late requests.
@@ -256,7 +256,6 @@ pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     config.store_timeout = Duration::ZERO;
     config.read.node_timeout = HANG_TIMEOUT;
     config.read.fill_wait = HANG_TIMEOUT;
-    config.read.hedge = false;
     config.high_latency = Duration::ZERO;
     config
 }

@@ -95,6 +95,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
                 content: ContentId::new(10),
                 block_size: BlockSize::DEFAULT,
                 write_type: WriteType::CacheThrough,
+                replicas: None,
             }),
         ),
         ("committed", Outcome::Committed(status())),

@@ -106,8 +106,6 @@ impl ReadPlan {
             "cache_bytes": totals.sum(|stats| stats.cache_bytes),
             "ufs_bytes": totals.sum(|stats| stats.ufs_bytes),
             "ufs_requests": totals.sum(|stats| stats.ufs_requests),
-            "hedges": totals.sum(|stats| stats.hedges),
-            "hedges_won": totals.sum(|stats| stats.hedges_won),
             "paced": totals.paced,
         })
     }

@@ -30,6 +30,7 @@ use super::watchdog::{
     progress_window,
 };
 use crate::block::NodeError;
+use crate::runtime::circuit_breaker::CircuitBreaker;
 
 /// The maximum number of connections that transfer data from one node. Each receives and checksums
 /// data on one CPU core.
@@ -46,7 +47,7 @@ const RECONNECT_BACKOFF: Backoff = Backoff {
 };
 /// How long a trickling node is avoided. It still completes handshakes and small requests, so those
 /// do not show that it has recovered.
-const TRICKLE_BACKOFF: Duration = Duration::from_secs(30);
+const TRICKLE_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(30));
 
 #[derive(Debug)]
 pub(super) struct Pool {
@@ -61,9 +62,8 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct State {
     slots: [Slot; DATA_SLOTS + 1],
-    failures: u32,
-    /// The end of the reconnect backoff, and the error that caused it.
-    backoff: Option<(Instant, String)>,
+    /// Its only target is the node.
+    breaker: CircuitBreaker<(), String>,
     ping: Option<AbortOnDropHandle<()>>,
     /// The counters in the node's last ping response.
     reported_activity: Option<NodeActivity>,
@@ -138,7 +138,10 @@ impl Pool {
                 }
                 Err(Stall::Trickling) => return Err(self.leave_trickling(timeout)),
                 Err(Stall::Silent) => {
-                    self.leave(&format!("it has sent nothing for {timeout:?}"), None);
+                    self.leave(
+                        &format!("it has sent nothing for {timeout:?}"),
+                        RECONNECT_BACKOFF,
+                    );
                     return Err(NodeError::Timeout {
                         address: self.dialer.endpoint.to_string(),
                         after: timeout,
@@ -163,7 +166,7 @@ impl Pool {
             Err(stall) => {
                 let cause = ConnectError::TimedOut.to_string();
                 if stall != Stall::Connection {
-                    self.leave(&cause, None);
+                    self.leave(&cause, RECONNECT_BACKOFF);
                 }
                 cause
             }
@@ -251,16 +254,13 @@ impl Pool {
         route: Route,
         timeout: Duration,
     ) -> Result<Option<Arc<Connection>>, String> {
-        let now = Instant::now();
-        if let Some((_, reason)) = state.backoff.as_ref().filter(|(until, _)| now < *until) {
-            return Err(reason.clone());
-        }
+        state.breaker.check(())?;
         for slot in &mut state.slots {
             if slot.connection.as_ref().is_some_and(|it| !it.is_open()) {
                 *slot = Slot::default();
             }
         }
-        let (connection, wanted) = state.select(route, now);
+        let (connection, wanted) = state.select(route, Instant::now());
         if let Some(index) = wanted.filter(|index| state.slots[*index].task.is_none()) {
             let opener = Opener {
                 pool: Arc::downgrade(self),
@@ -279,24 +279,14 @@ impl Pool {
             MIN_PROGRESS_BYTES >> 10,
             progress_window(timeout)
         );
-        self.leave(&cause, Some(TRICKLE_BACKOFF));
+        self.leave(&cause, TRICKLE_BACKOFF);
         self.unreachable(cause)
     }
 
-    /// Fails all requests to the node with `reason`, and starts a backoff. It lasts for `delay`, or
-    /// by default doubles with each failure.
-    fn leave(&self, reason: &str, delay: Option<Duration>) {
-        let now = Instant::now();
+    /// Fails all requests to the node with `reason`, and starts a backoff.
+    fn leave(&self, reason: &str, backoff: Backoff) {
         let mut state = self.state.lock();
-        if state
-            .backoff
-            .as_ref()
-            .is_none_or(|(until, _)| *until <= now)
-        {
-            let delay = delay.unwrap_or_else(|| RECONNECT_BACKOFF.delay(state.failures));
-            state.failures = state.failures.saturating_add(1);
-            state.backoff = Some((now + delay, reason.to_owned()));
-        }
+        state.breaker.record_failure((), reason.to_owned(), backoff);
         let slots = std::mem::take(&mut state.slots);
         drop(state);
         for connection in slots.into_iter().filter_map(|slot| slot.connection) {
@@ -375,7 +365,7 @@ impl Opener {
         match opened {
             Ok(connection) => {
                 let mut state = pool.state.lock();
-                state.failures = 0;
+                state.breaker.record_success(());
                 state.slots[self.index].connection = Some(Arc::new(connection));
             }
             Err(error) => {
@@ -386,10 +376,14 @@ impl Opener {
                 } else if self.index == CONTROL_SLOT {
                     RECONNECT_BACKOFF.initial
                 } else {
-                    // The version only changes when the node is replaced.
-                    let is_lasting = matches!(error, ConnectError::IncompatibleVersion(_));
-                    let delay = is_lasting.then_some(RECONNECT_BACKOFF.max);
-                    return pool.leave(&error.to_string(), delay);
+                    let backoff = match error {
+                        // The version only changes when the node is replaced.
+                        ConnectError::IncompatibleVersion(_) => {
+                            Backoff::constant(RECONNECT_BACKOFF.max)
+                        }
+                        _ => RECONNECT_BACKOFF,
+                    };
+                    return pool.leave(&error.to_string(), backoff);
                 };
                 pool.state.lock().slots[self.index] = Slot {
                     retry_at: Some(Instant::now() + delay),

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_proto::node::v1::LoadRequest;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint, placement};
@@ -11,9 +12,9 @@ use futures::future::{join_all, try_join_all};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::LoadJob;
-use super::delegate::is_outage;
+use super::delegate::{Route, is_file_changed, is_outage};
 use crate::block::{BlockPart, BlockRead};
-use crate::cache::loaders::COPY_CHUNK_BYTES;
+use crate::cache::loaders::{COPY_CHUNK_BYTES, check_job};
 use crate::error::{FsError, Result};
 use crate::read::fetch::Fetcher;
 use crate::read::open_content::{Counters, OpenContent};
@@ -184,6 +185,42 @@ impl<'a> FileLoad<'a> {
             Box::pin(self.fill_run(run, report_progress)).await?;
         }
         Ok(())
+    }
+
+    /// Has the loader of `owner` fetch the adjacent blocks `keys` from the store.
+    pub(super) async fn fetch_by_loader(&self, owner: &NodeInfo, keys: &[BlockKey]) -> Result<()> {
+        let Some(first) = keys.first() else {
+            return Ok(());
+        };
+        let bytes: u64 = keys.iter().map(|key| self.length(key)).sum();
+        let fetch = async {
+            let request = LoadRequest {
+                order: self
+                    .fetcher
+                    .content
+                    .signed_order(&self.job.read_path)
+                    .await?,
+                blocks: keys.len() as u64,
+                waits_for_store: !self.fetcher.may_fill(),
+                ..LoadRequest::default()
+            };
+            let cache = &self.job.read_path.cache;
+            let result = cache.run_loader_job(owner, *first, None, request).await?;
+            self.fetcher.record_loader_reads(&result).await;
+            check_job(owner, &result)?;
+            let cached_bytes = bytes.saturating_sub(result.store_bytes);
+            Counters::add(&self.fetcher.counters.cache_bytes, cached_bytes);
+            Ok(())
+        };
+        // Without a fallback, a suspension because of one unreadable file would fail the others.
+        let suspends = |error: &FsError| {
+            is_outage(error) || (self.fetcher.may_fill() && !is_file_changed(error))
+        };
+        let route = Route::FromStore(owner.id, first.content.mount());
+        let delegation = &self.job.delegation;
+        delegation
+            .run(route, bytes, Box::pin(fetch), suspends)
+            .await
     }
 
     /// Returns those of `keys` that are missing or incomplete on a node that should hold them.

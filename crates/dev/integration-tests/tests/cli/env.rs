@@ -10,10 +10,10 @@ use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually, mount_data
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// Client settings with long timeouts and no hedged reads, so that the requests a test sees do not
+/// Client settings with long timeouts, so that the requests a test sees do not
 /// depend on the speed of the machine.
 const CLIENT_CONFIG: &str = "late_request = \"0s\"\nconnect_timeout = \"60s\"\nrequest_timeout = \"60s\"\n\
-    [read]\nnode_timeout = \"60s\"\nfill_wait = \"60s\"\nhedge = false\n";
+    [read]\nnode_timeout = \"60s\"\nfill_wait = \"60s\"\n";
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]

@@ -347,11 +347,18 @@ async fn register_rejected(cluster: &TestCluster, instance: u128, address: &str)
     metadata.propose(&context, &command).await.unwrap_err()
 }
 
+async fn two_replicas(fs: &Client) {
+    let mut conf = PathConf::default();
+    conf.set("cache.replicas", "2").unwrap();
+    fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn node_failure_causes_no_store_reads_with_two_replicas() {
     let cluster = metadata_only().await;
     let (_, mut nodes, [one, two]) = two_nodes(&cluster).await;
-    let fs = cluster.client_with(|config| config.read.replicas = 2).await;
+    let fs = cluster.client().await;
+    two_replicas(&fs).await;
     small_blocks(&fs).await;
     let content = bytes(3);
     cluster.put("f", content.clone());
@@ -393,73 +400,6 @@ impl ResponseOverrides for CorruptNode {
     }
 }
 
-/// Fake nodes that serve one file from memory without any delay, so that even a slow machine
-/// triggers no hedged read. Once `stalled` is set, the next request gets no response.
-#[derive(Debug)]
-struct StallingNode {
-    content: Bytes,
-    stalled: AtomicBool,
-}
-
-#[async_trait]
-impl ResponseOverrides for StallingNode {
-    async fn read(
-        &self,
-        _: &NodeInfo,
-        request: &BlockRead,
-    ) -> Option<Result<Vec<BlockPart>, NodeError>> {
-        if self.stalled.swap(false, Ordering::Relaxed) {
-            // Only the hedged request can complete this read.
-            return std::future::pending().await;
-        }
-        let start = request.key.start();
-        let bytes = (start + request.range.start) as usize..(start + request.range.end) as usize;
-        Some(Ok(vec![BlockPart {
-            offset: request.range.start,
-            bytes: self.content.slice(bytes),
-        }]))
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn r4_r17_stalled_read_is_hedged_to_a_replica_and_fills_no_node() {
-    let cluster = metadata_only().await;
-    let content = bytes(4);
-    cluster.put("f", content.clone());
-    let blocks = Arc::new(FakeBlocks {
-        overrides: StallingNode {
-            content: content.clone(),
-            stalled: AtomicBool::new(false),
-        },
-        nodes: NoBlocks,
-    });
-    let node = |id| NodeInfo {
-        id: NodeId::new(id),
-        address: "nowhere:1".to_owned(),
-        weight: 1,
-        draining: false,
-        data: DataEndpoints::default(),
-    };
-    let view = ClusterView {
-        epoch: 1,
-        nodes: vec![node(1), node(2)],
-    };
-    let mut config = cluster.client_config();
-    config.read.hedge = true;
-    config.read.replicas = 2;
-    let builder = builder_with_view(view, config);
-    let fs = builder.blocks(Arc::clone(&blocks) as _).connect();
-    let fs = fs.await.unwrap();
-    small_blocks(&fs).await;
-    // These requests earn the credits for one hedge.
-    let stats = read_with(&fs, "/data/f", &content).await;
-    assert_eq!((stats.ufs_requests, stats.hedges), (0, 0));
-    blocks.overrides.stalled.store(true, Ordering::Relaxed);
-    let stats = read_with(&fs, "/data/f", &content).await;
-    assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
-    assert_eq!((stats.ufs_requests, stats.fills), (0, 0));
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn r4_blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
     let cluster = metadata_only().await;
@@ -468,11 +408,10 @@ async fn r4_blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
         overrides: CorruptNode(AtomicU64::new(0)),
         nodes: FramedBlocks::new(ClusterIdentity::default()),
     });
-    let mut config = cluster.client_config();
-    config.read.replicas = 2;
-    let builder = Builder::isolated().config(config);
+    let builder = Builder::isolated().config(cluster.client_config());
     let fs = builder.blocks(Arc::clone(&blocks) as _).connect();
     let fs = fs.await.unwrap();
+    two_replicas(&fs).await;
     small_blocks(&fs).await;
     let content = bytes(5);
     cluster.put("f", content.clone());

@@ -245,6 +245,16 @@ async fn r15_loads_and_readers_use_the_replicas_of_the_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn r15_a_write_fills_the_replicas_of_the_path() {
+    let fixture = Fixture::start(2).await;
+    fixture.set("cache.replicas", "2").await;
+    let fs = fixture.remote_client().await;
+    fs.write(FILE, fixture.content.clone()).await.unwrap();
+    assert_eq!(fixture.shares().await, [(SIZE, SIZE); 2]);
+    assert_eq!(fixture.take_store_bytes(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn r16_eight_readers_on_a_host_receive_a_cached_file_once() {
     let mut fixture = Fixture::start(2).await;
     fixture.load().await;
