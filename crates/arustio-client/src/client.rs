@@ -54,12 +54,13 @@ use crate::fs::{
     RecoveryControl, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
     SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
+use crate::load;
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceServices;
 use crate::namespace::lookup::{PathLookup, SyncPolicy};
-use crate::read::{ReadPath, load};
+use crate::read::ReadPath;
 use crate::runtime::cancellation::Reach;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
@@ -510,7 +511,8 @@ impl CacheControl for Client {
         paths: Vec<FsPath>,
         options: LoadOptions,
     ) -> BoxStream<'static, Result<LoadEvent>> {
-        load::load(Arc::clone(&self.services.read), paths, options)
+        let lister = Arc::clone(&self.services.namespace.lister);
+        load::load(Arc::clone(&self.services.read), lister, paths, options)
     }
 
     async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {

@@ -88,6 +88,7 @@ mod fs;
 #[doc(hidden)]
 pub mod internal;
 mod key_order;
+mod load;
 mod metadata;
 mod mounts;
 mod namespace;

@@ -6,32 +6,25 @@
 //!
 //! - `plan`: range arithmetic.
 //! - `fetch`: reads one range from the nodes or the store.
-//! - `fallback`: tries other nodes or the store if a block's owner is slow or misses.
 //! - `cold`: handles a cache miss, sharing one store request among concurrent readers.
 //! - `delegated`: has loaders handle the cache misses of a client that may not fill the cache.
 //! - `on_demand`: reads a range that the caller is waiting for.
 //! - `ahead`: reads ahead of sequential streams, within one memory budget.
-//! - `stream`: delivers a range in order.
 //! - `reader`: the file handle.
 //! - [`sequential`]: adapts a handle to `AsyncRead` and `AsyncSeek`.
 //! - `batch`: reads many small files with one request per server.
-//! - `load`: loads files into the cache ahead of their readers.
 
 mod ahead;
 mod batch;
 pub(crate) mod cold;
 mod delegated;
-mod fallback;
 pub(crate) mod fetch;
-mod fill_coalescer;
 mod for_reader;
-pub(crate) mod load;
-mod on_demand;
+pub(crate) mod on_demand;
 pub(crate) mod open_content;
 pub(crate) mod plan;
 pub(crate) mod reader;
 pub(crate) mod sequential;
-pub(crate) mod stream;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -42,7 +35,6 @@ use crate::config::ReadConfig;
 use crate::effects::EffectRunner;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
-use crate::namespace::list::DirLister;
 use crate::namespace::lookup::PathLookup;
 use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
@@ -61,14 +53,13 @@ pub(crate) enum LinkPolicy {
 #[derive(Debug)]
 pub(crate) struct ReadPath {
     lookup: Arc<PathLookup>,
-    lister: Arc<DirLister>,
     effects: Arc<EffectRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    ufs_sync: Arc<UfsSync>,
+    pub(crate) metadata: Arc<dyn MetadataClient>,
+    pub(crate) ufs_sync: Arc<UfsSync>,
     mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    tasks: ClientTasks,
-    config: ReadConfig,
+    pub(crate) cache: Arc<BlockCache>,
+    pub(crate) tasks: ClientTasks,
+    pub(crate) config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
     consecutive_misses: AtomicU64,
     /// Limits the bytes that a server is fetching for the lookups of readers.
@@ -78,7 +69,6 @@ pub(crate) struct ReadPath {
 /// The services that a [`ReadPath`] uses.
 pub(crate) struct ReadDependencies {
     pub(crate) lookup: Arc<PathLookup>,
-    pub(crate) lister: Arc<DirLister>,
     pub(crate) effects: Arc<EffectRunner>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) ufs_sync: Arc<UfsSync>,
@@ -92,7 +82,6 @@ impl ReadPath {
     pub(crate) fn new(services: ReadDependencies, config: ReadConfig) -> Self {
         Self {
             lookup: services.lookup,
-            lister: services.lister,
             effects: services.effects,
             metadata: services.metadata,
             ufs_sync: services.ufs_sync,

@@ -460,7 +460,6 @@ impl Builder {
         let read = ReadPath::new(
             ReadDependencies {
                 lookup: Arc::clone(&lookup),
-                lister: Arc::clone(&namespace.lister),
                 effects: Arc::clone(&effects),
                 metadata: Arc::clone(&metadata),
                 ufs_sync: Arc::clone(&ufs_sync),

@@ -30,9 +30,9 @@ use super::builder::Builder;
 use crate::config::ClientConfig;
 use crate::config::client_kind::ClientKind;
 use crate::error::{FsError, Result};
-use crate::read::load::delegate::is_outage;
-use crate::read::load::ordered::fetch_ordered;
-use crate::read::load::repair::CacheRepair;
+use crate::load::delegate::is_outage;
+use crate::load::ordered::fetch_ordered;
+use crate::load::repair::CacheRepair;
 use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
 use crate::telemetry::warning_throttle::WarningThrottle;
 

@@ -16,6 +16,7 @@
 //!
 //! Loads use the same loop, but fail where a reader would bypass the cache ([`FillPurpose`]).
 
+mod fill_coalescer;
 mod leased_fetch;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -99,7 +100,7 @@ impl Fetcher {
 
 /// What the caller of a [`ColdRangeReader`] needs.
 #[derive(Clone)]
-pub(super) enum FillPurpose {
+pub(crate) enum FillPurpose {
     /// The data. Caching it is best effort.
     Read,
     /// That the data is cached.
@@ -116,7 +117,7 @@ impl FillPurpose {
 }
 
 /// Why a [`ColdRangeReader`] failed.
-pub(super) enum FillError {
+pub(crate) enum FillError {
     /// The store did not return the data, even after retries.
     Store(FsError),
     /// The data of a load was not cached. A retry may succeed.
@@ -179,7 +180,7 @@ impl Drop for FillLeaseGuard {
 }
 
 /// Returns the bytes of a chunk-aligned range in order, and fills the cache with the missing ones.
-pub(super) struct ColdRangeReader {
+pub(crate) struct ColdRangeReader {
     fetcher: Fetcher,
     purpose: FillPurpose,
     range: Range<u64>,
@@ -193,7 +194,7 @@ pub(super) struct ColdRangeReader {
 }
 
 impl ColdRangeReader {
-    pub(super) fn new(fetcher: Fetcher, range: Range<u64>, purpose: FillPurpose) -> Self {
+    pub(crate) fn new(fetcher: Fetcher, range: Range<u64>, purpose: FillPurpose) -> Self {
         let mut reader = Self {
             fetcher,
             purpose,
@@ -208,7 +209,7 @@ impl ColdRangeReader {
     }
 
     /// Returns the next piece, or `None` at the end of the range.
-    pub(super) async fn next(&mut self) -> Result<Option<Piece>, FillError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Piece>, FillError> {
         while self.position < self.range.end {
             let Some(mut first) = self
                 .pending

@@ -84,7 +84,7 @@ impl Fetcher {
     }
 
     /// Counts a loader's store requests as this client's, and retains what they showed (S8, U2).
-    pub(super) async fn record_loader_reads(&self, result: &LoadResult) {
+    pub(crate) async fn record_loader_reads(&self, result: &LoadResult) {
         let content = &self.content;
         Counters::add(&self.counters.ufs_bytes, result.store_bytes);
         Counters::add(&self.counters.ufs_requests, result.store_requests);

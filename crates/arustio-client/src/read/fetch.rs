@@ -5,6 +5,7 @@
 //! are checked (R1). Data from the store is split into blocks and checksummed on arrival, so that a
 //! node never accepts different bytes.
 
+mod replicas;
 pub(super) mod source;
 
 use std::ops::Range;
@@ -64,12 +65,12 @@ impl Piece {
 /// Fetches byte ranges of one fixed version of a file on behalf of one file handle.
 #[derive(Debug, Clone)]
 pub(crate) struct Fetcher {
-    pub(super) read_path: Arc<ReadPath>,
-    pub(super) content: Arc<OpenContent>,
-    pub(super) counters: Arc<Counters>,
+    pub(crate) read_path: Arc<ReadPath>,
+    pub(crate) content: Arc<OpenContent>,
+    pub(crate) counters: Arc<Counters>,
     /// The tag that all requests of a stream carry, so that block nodes serve them in the order in
     /// which they are consumed. `None` for a random read.
-    pub(super) lane: Option<u32>,
+    pub(crate) lane: Option<u32>,
 }
 
 impl Fetcher {
@@ -226,7 +227,7 @@ impl Fetcher {
     }
 
     /// Counts a corrupt block in this handle's statistics if `result` reports one. Returns `result`.
-    pub(super) fn count_corruption<T>(&self, result: Result<T, NodeError>) -> Result<T, NodeError> {
+    pub(crate) fn count_corruption<T>(&self, result: Result<T, NodeError>) -> Result<T, NodeError> {
         if matches!(result, Err(NodeError::Corrupt { .. })) {
             Counters::add(&self.counters.corrupt_blocks, 1);
         }
@@ -318,7 +319,7 @@ impl Fetcher {
 
     /// Checks with one request that the store has the pinned version, following the object if it
     /// was renamed. Fails with `Stale` if that version no longer exists.
-    pub(super) async fn check_version(&self) -> Result<()> {
+    pub(crate) async fn check_version(&self) -> Result<()> {
         let content = &self.content;
         if content.mounted.entry.spec.is_immutable() {
             return Ok(());
@@ -384,7 +385,7 @@ impl Fetcher {
     }
 
     /// Returns whether this client may cache the content's blocks.
-    pub(super) fn may_fill(&self) -> bool {
+    pub(crate) fn may_fill(&self) -> bool {
         let mount = self.content.content_id.mount();
         self.read_path.cache.may_fill(mount)
     }
@@ -428,7 +429,7 @@ impl Fetcher {
         })
     }
 
-    pub(super) fn key(&self, index: u64) -> BlockKey {
+    pub(crate) fn key(&self, index: u64) -> BlockKey {
         BlockKey {
             content: self.content.content_id,
             size: self.content.block_size,

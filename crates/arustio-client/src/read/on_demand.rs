@@ -103,7 +103,7 @@ impl Fetcher {
 }
 
 /// Concatenates `pieces`. Copies only if there is more than one.
-pub(super) fn concat(mut pieces: Vec<Bytes>) -> Bytes {
+pub(crate) fn concat(mut pieces: Vec<Bytes>) -> Bytes {
     if pieces.len() == 1 {
         return pieces.swap_remove(0);
     }

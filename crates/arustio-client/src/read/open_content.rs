@@ -37,7 +37,7 @@ const MAX_RENAME_POLLS: u32 = 10;
 /// One immutable version of a file's content, and its location in the store.
 #[derive(Debug)]
 pub(crate) struct OpenContent {
-    pub(super) status: Arc<FileStatus>,
+    pub(crate) status: Arc<FileStatus>,
     pub(super) mounted: Arc<OpenedMount>,
     pub(super) content_id: ContentId,
     object: Mutex<StoredObject>,
@@ -45,9 +45,9 @@ pub(crate) struct OpenContent {
     relocating: AsyncMutex<()>,
     /// Whether the store has reported this version as current since the file was opened.
     is_confirmed: AtomicBool,
-    pub(super) block_size: BlockSize,
+    pub(crate) block_size: BlockSize,
     /// The number of nodes that cache each block.
-    pub(super) replicas: usize,
+    pub(crate) replicas: usize,
     /// Tracks whether other readers are waiting for data that this handle fetches.
     pub(super) fill_demand: Arc<FillDemand>,
     /// The latest load order. The lock is held while one is requested, and before `object`.
@@ -65,8 +65,8 @@ struct CachedOrder {
 
 /// The object from which a content is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct StoredObject {
-    pub(super) source: Source,
+pub(crate) struct StoredObject {
+    pub(crate) source: Source,
     /// The object's size in bytes. It exceeds the content's length after an append.
     size: u64,
     /// Whether the object was replaced or deleted, and is read by its version ID.
@@ -138,7 +138,7 @@ impl OpenContent {
     }
 
     /// Returns the last known location of the content in the store.
-    pub(super) fn object(&self) -> StoredObject {
+    pub(crate) fn object(&self) -> StoredObject {
         self.object.lock().clone()
     }
 
@@ -174,7 +174,7 @@ impl OpenContent {
 
     /// Returns the order with which loaders fetch this content, and renews it after half of its
     /// lifetime. Fails with `Stale` unless the content is the current version of a file.
-    pub(super) async fn signed_order(&self, read_path: &ReadPath) -> Result<Bytes> {
+    pub(crate) async fn signed_order(&self, read_path: &ReadPath) -> Result<Bytes> {
         let mut cached = self.order.lock().await;
         let StoredObject {
             source,
@@ -322,7 +322,7 @@ fn is_path_outdated(error: &FsError) -> bool {
 /// The read statistics of one file handle.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(super) cache_bytes: AtomicU64,
+    pub(crate) cache_bytes: AtomicU64,
     pub(super) ufs_bytes: AtomicU64,
     pub(super) ufs_requests: AtomicU64,
     pub(super) fills: AtomicU64,

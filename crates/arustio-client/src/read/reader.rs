@@ -1,5 +1,7 @@
 //! The read handle of an open file: positional reads and version pinning.
 
+mod stream;
+
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
@@ -17,7 +19,6 @@ use super::ahead::ReadAhead;
 use super::fetch::Fetcher;
 use super::on_demand::concat;
 use super::open_content::{Counters, OpenContent};
-use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
 use crate::namespace::lookup::SyncPolicy;

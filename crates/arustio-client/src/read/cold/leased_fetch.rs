@@ -10,12 +10,12 @@ use arustio_types::ErrorKind;
 use futures::pin_mut;
 use tokio::time::{Instant, sleep_until};
 
+use super::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
 use super::{FillError, FillLeaseGuard, FillPurpose, Sender, bypass_error};
 use crate::block::{CacheBypassReason, LeaseAction};
 use crate::cache::fill::{Lease, renewing};
 use crate::read::fetch::source::RangeSource;
 use crate::read::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece};
-use crate::read::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
 
 /// Fetched data is split at multiples of this many bytes before it is sent to a node.
 const FILL_ALIGNMENT: u64 = 256 << 10;

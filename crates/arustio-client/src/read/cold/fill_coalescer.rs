@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::fetch::BlockPiece;
+use crate::read::fetch::BlockPiece;
 
 /// How long data is buffered to be coalesced with the data that follows it.
 pub(crate) const COALESCE_DELAY: Duration = Duration::from_millis(20);

@@ -41,11 +41,12 @@ use tokio_util::task::AbortOnDropHandle;
 use self::delegate::{Delegation, JOBS_PER_LOADER, Route, is_file_changed};
 use self::file::FileLoad;
 use self::rate_limit::{RateLimit, RateLimitAction};
-use super::open_content::Counters;
 use crate::cache::loaders::COPY_CHUNK_BYTES;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
+use crate::namespace::list::DirLister;
 use crate::read::ReadPath;
+use crate::read::open_content::Counters;
 use crate::runtime::budget::Budget;
 use crate::runtime::cancellation::Reach;
 
@@ -63,19 +64,21 @@ const EVENT_CHANNEL_CAPACITY: usize = 64;
 /// events. Dropping the stream cancels the load.
 pub(crate) fn load(
     read_path: Arc<ReadPath>,
+    lister: Arc<DirLister>,
     paths: Vec<FsPath>,
     options: LoadOptions,
 ) -> BoxStream<'static, Result<LoadEvent>> {
     let tasks = read_path.tasks.clone();
     // The listing of each path waits for the canceled changes there.
     let events = tasks.stream(&[], Reach::Entry, EVENT_CHANNEL_CAPACITY, |events| {
-        Box::pin(run(read_path, paths, options, events))
+        Box::pin(run(read_path, lister, paths, options, events))
     });
     events.map_err(|error| error.during("load")).boxed()
 }
 
 async fn run(
     read_path: Arc<ReadPath>,
+    lister: Arc<DirLister>,
     paths: Vec<FsPath>,
     options: LoadOptions,
     events: mpsc::Sender<LoadEvent>,
@@ -89,7 +92,7 @@ async fn run(
     };
     let listings = paths
         .into_iter()
-        .map(move |path| read_path.lister.list(path, list_options.clone()));
+        .map(move |path| lister.list(path, list_options.clone()));
     let entries = futures::stream::iter(listings).flatten();
     let files = entries.try_filter(move |entry| {
         let is_in_shard = options
@@ -143,7 +146,7 @@ fn task_panicked_error() -> FsError {
 
 /// The settings and limits that all files of one load share.
 #[derive(Debug)]
-pub(super) struct LoadJob {
+struct LoadJob {
     read_path: Arc<ReadPath>,
     /// The number of nodes that each block is written to, unless its path specifies that.
     replicas: usize,

@@ -5,7 +5,7 @@
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::placement;
 
-use super::fetch::Fetcher;
+use super::Fetcher;
 use crate::block::{BlockPart, BlockRead, NodeWrite};
 use crate::cache::fill::checksum;
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, try_unfold};
 
-use super::ahead::ReadAhead;
-use super::reader::Handle;
+use super::Handle;
 use crate::error::Result;
+use crate::read::ahead::ReadAhead;
 
 struct RangeStream {
     handle: Arc<Handle>,
@@ -19,7 +19,7 @@ struct RangeStream {
 }
 
 /// Returns a stream of the bytes in `requested`, in order, that reads ahead of its consumer.
-pub(crate) fn stream(
+pub(super) fn stream(
     handle: Arc<Handle>,
     requested: Range<u64>,
 ) -> BoxStream<'static, Result<Bytes>> {
