@@ -22,6 +22,7 @@ use crate::fs::{
 };
 use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
+use crate::runtime::tasks::inline_calls;
 
 /// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
 /// part size, and keeps a large write from doubling its memory use.
@@ -59,8 +60,8 @@ impl Client {
         let path = parse(path)?;
         let client = self.clone();
         // As one call, the read switches between threads only once.
-        let read = self.query(&path, |_, path| async move {
-            read_to_end(&*client.open(path).await?).await
+        let read = self.query(&path, |_, path| {
+            inline_calls(async move { read_to_end(&*client.open(path).await?).await })
         });
         read.await
     }

@@ -9,7 +9,7 @@
 //!
 //! Batches are sent by dedicated tasks. A waiting caller could send the batch instead, but there is
 //! no guarantee that it is polled: it may be a listing that resumes only after another caller has
-//! received its response.
+//! received its response. One idle task is kept, so that serial requests spawn none.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::error::{FsError, Result};
@@ -44,6 +45,8 @@ struct Shared<Q, A> {
     linger: Duration,
     batch_completed: Notify,
     state: Mutex<State<Q, A>>,
+    /// Passes the next sender to the idle task, which ends when this is dropped.
+    idle_task: Mutex<Option<oneshot::Sender<BatchSender<Q, A>>>>,
 }
 
 struct State<Q, A> {
@@ -75,6 +78,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
             max_senders: max_in_flight,
             linger,
             batch_completed: Notify::new(),
+            idle_task: Mutex::default(),
             state: Mutex::new(State {
                 senders: 0,
                 collecting: 0,
@@ -89,7 +93,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
         loop {
             let (reply_tx, reply_rx) = oneshot::channel();
             let sender = self.enqueue(request.clone(), reply_tx);
-            let task = sender.map(|sender| tokio::spawn(sender.run()));
+            let task = sender.and_then(|sender| self.start(sender));
             if let Ok(response) = reply_rx.await {
                 return response;
             }
@@ -101,9 +105,28 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
         }
     }
 
+    /// Runs `sender` in the idle task, or else in a new task, which it returns.
+    fn start(&self, mut sender: BatchSender<Q, A>) -> Option<JoinHandle<()>> {
+        let idle_task = self.0.idle_task.lock().take();
+        if let Some(idle_task) = idle_task {
+            sender = idle_task.send(sender).err()?;
+        }
+        Some(tokio::spawn(async move {
+            loop {
+                let shared = Arc::clone(&sender.shared);
+                sender.run().await;
+                let (next_tx, next_rx) = oneshot::channel();
+                *shared.idle_task.lock() = Some(next_tx);
+                drop(shared);
+                let Ok(next) = next_rx.await else { return };
+                sender = next;
+            }
+        }))
+    }
+
     /// Queues a request, whose response is sent to `reply_tx`. If the queue now holds more requests
     /// than the sending tasks are about to take, and the in-flight limit allows another batch,
-    /// returns a new sending task that the caller must spawn.
+    /// returns a new sender that the caller must start.
     fn enqueue(
         &self,
         request: Q,

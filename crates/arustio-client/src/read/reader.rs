@@ -23,6 +23,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
 use crate::namespace::lookup::SyncPolicy;
 use crate::read::{LinkPolicy, ReadPath};
+use crate::runtime::tasks::inline_calls;
 use crate::ufs_sync::UfsSync;
 
 /// The sizes of the files that `read_to_end` reads on demand, so that each takes one store request
@@ -440,8 +441,8 @@ impl FileReader for Reader {
 
     async fn read_buffers_at(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
         let handle = Arc::clone(&self.0);
-        let read = Box::pin(async move { handle.read_at(offset, length).await });
-        let read = self.0.read_path.tasks.call(read).await;
+        let read = inline_calls(async move { handle.read_at(offset, length).await });
+        let read = self.0.read_path.tasks.call(Box::pin(read)).await;
         read.map_err(|error| error.at(&self.provisional_status().path).during("read"))
     }
 

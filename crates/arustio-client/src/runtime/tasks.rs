@@ -43,6 +43,11 @@ use crate::error::{FsError, Result};
 /// one block takes several.
 const MAX_TRANSFER_PERIODS: u32 = 12;
 
+tokio::task_local! {
+    /// Set while a future of [`inline_calls`] is polled.
+    static CALLS_ARE_INLINE: ();
+}
+
 /// The result of a call, with its type erased.
 type AnyValue = Box<dyn Any + Send>;
 
@@ -106,6 +111,9 @@ impl ClientTasks {
         mut work: BoxFuture<'static, Result<T>>,
     ) -> Result<T> {
         let runtime = self.runtime()?;
+        if CALLS_ARE_INLINE.try_get().is_ok() {
+            return work.await;
+        }
         match poll_once(&runtime, &mut work) {
             Poll::Ready(result) => result,
             Poll::Pending => CallTask::spawn(runtime, work).await,
@@ -314,6 +322,14 @@ impl ClientTasks {
     }
 }
 
+/// Makes the calls that `work` awaits run in its own task instead of in new ones.
+///
+/// `work` must itself run as a call. It must keep polling each nested call until it drops it, so it
+/// may not wait for the application or run the application's code.
+pub(crate) fn inline_calls<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    CALLS_ARE_INLINE.scope((), work)
+}
+
 /// Polls `work` on this thread, but with the timers and sockets of `runtime`. A call that does not
 /// have to wait, such as a read of a local block, then costs no task and no switch of threads.
 fn poll_once<T>(runtime: &ClientRuntime, work: &mut BoxFuture<'static, T>) -> Poll<T> {
@@ -456,6 +472,27 @@ mod tests {
         let (work, result) = probe().remote_handle();
         contain_panics(async { tasks.background(work) }).await;
         assert!(!result.await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn f2_an_inline_call_advances_without_its_caller_and_stops_with_it() {
+        let tasks = ClientTasks::on_current_runtime();
+        let (sender, mut steps) = mpsc::channel(1);
+        let inner = async move {
+            tokio::task::yield_now().await;
+            sender.send(()).await.unwrap();
+            std::future::pending::<Result<()>>().await
+        };
+        let nested = tasks.clone();
+        let outer = inline_calls(async move { nested.call(inner.boxed()).await });
+        let metrics = Handle::current().metrics();
+        let idle_tasks = metrics.num_alive_tasks();
+        let mut call = Box::pin(tasks.call(outer.boxed()));
+        assert!(futures::poll!(&mut call).is_pending());
+        assert_eq!(steps.recv().await, Some(()));
+        assert_eq!(metrics.num_alive_tasks(), idle_tasks + 1);
+        drop(call);
+        assert_eq!(steps.recv().await, None);
     }
 
     #[tokio::test(start_paused = true)]
