@@ -96,8 +96,7 @@ pub trait MultipartControl: Send + Sync {
 
     /// Joins `parts`, given by number and ETag in ascending order, and publishes the file
     /// atomically. Other parts are discarded. The file gets the headers, tags, encryption and
-    /// storage class of the upload, not those in `options`, and a new id. It is cached if this client
-    /// has sent exactly these parts, numbered from 1, and all except the last have the same size.
+    /// storage class of the upload, not those in `options`, and a new id. The first read caches it.
     ///
     /// For at least 15 minutes after a completion, calling this again with the same `parts` returns
     /// the same result, whatever the options. With other parts, it returns `NotFound`.

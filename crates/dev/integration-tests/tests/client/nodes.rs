@@ -2,7 +2,7 @@
 //! removed, or are duplicated (R4, R5).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_admin::{Admin, BlockNode};
@@ -13,7 +13,7 @@ use arustio_client::internal::block::{
 use arustio_client::internal::entropy::Entropy;
 use arustio_client::internal::metadata::epoch::ViewEpochHint;
 use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
-use arustio_client::types::cluster::{ClusterView, DataEndpoints, NodeChange, NodeInfo};
+use arustio_client::types::cluster::{DataEndpoints, NodeChange, NodeInfo};
 use arustio_client::types::meta::command::Principal;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::types::meta::{Command, RequestContext};
@@ -33,9 +33,8 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tonic::transport::Endpoint;
 
-use crate::client::clients::{FileSystemExt as _, builder_with_view};
+use crate::client::clients::FileSystemExt as _;
 use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
-use crate::client::no_blocks::NoBlocks;
 use crate::client::process::Process;
 
 const BLOCK: u64 = 64 << 10;

@@ -1,5 +1,6 @@
 //! Clients whose caller's runtime is blocked, idle or short-lived, or whose process exits (F3).
 
+use std::pin::pin;
 use std::process::Command as ChildCommand;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -228,4 +229,56 @@ fn f3_a_client_that_is_dropped_inside_a_runtime_leaves_no_task_and_closes_its_se
         }
     }));
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
+}
+
+/// Returns the number of tasks that `runtime` starts while it runs `work`. The runtime must poll one
+/// task at a time. The result is the minimum of several runs, which excludes periodic tasks.
+fn count_spawns(runtime: &Runtime, work: impl AsyncFn()) -> usize {
+    let metrics = runtime.metrics();
+    let run = |_| {
+        let mut work = pin!(work());
+        let mut alive = metrics.num_alive_tasks();
+        let mut spawns = 0;
+        let mut sample = || {
+            spawns += metrics.num_alive_tasks().saturating_sub(alive);
+            alive = metrics.num_alive_tasks();
+        };
+        runtime.block_on(std::future::poll_fn(|context| {
+            context.waker().wake_by_ref();
+            sample();
+            let polled = work.as_mut().poll(context);
+            sample();
+            polled
+        }));
+        spawns
+    };
+    (0..5).map(run).min().unwrap()
+}
+
+#[test]
+fn a_cached_read_spawns_one_task_for_each_call() {
+    /// The tasks that hyper spawns for the metadata request.
+    const HTTP_TASKS: usize = 1;
+    const SIZE: usize = 100 << 10;
+    let (servers, cluster, writer) = start();
+    servers
+        .block_on(writer.write("/data/f", vec![7; SIZE]))
+        .unwrap();
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().event_interval(1).build().unwrap();
+    let mut config = cluster.client_config();
+    config.local.enabled = false;
+    let builder = Builder::isolated()
+        .config(config)
+        .runtime(runtime.handle().clone());
+    let fs = runtime.block_on(builder.connect()).unwrap();
+
+    let read = async || assert_eq!(fs.read("/data/f").await.unwrap().len(), SIZE);
+    assert_eq!(count_spawns(&runtime, read), 1 + HTTP_TASKS);
+    let open_and_read = async || {
+        let reader = fs.open("/data/f").await.unwrap();
+        reader.read_at(0, SIZE).await.unwrap();
+        assert_eq!(reader.stats().cache_bytes, SIZE as u64);
+    };
+    assert_eq!(count_spawns(&runtime, open_and_read), 2 + HTTP_TASKS);
 }

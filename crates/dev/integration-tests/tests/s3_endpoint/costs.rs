@@ -1,6 +1,5 @@
-//! S15 and S16: what reads and writes through the endpoint cost the store.
+//! S15: what reads and writes through the endpoint cost the store.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 
-use crate::s3_endpoint::fixture::{Fixture, s3_address};
+use crate::s3_endpoint::fixture::Fixture;
 use crate::s3_endpoint::http::Request;
 use crate::s3_endpoint::listing::set_sync_interval;
 use crate::s3_endpoint::objects::{pattern, without_buffers};
@@ -568,7 +567,7 @@ async fn l3_the_library_writes_a_new_tree_with_one_head_for_each_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s16_large_uploads_fill_the_cache_and_move_their_bytes_once() {
+async fn large_uploads_move_their_bytes_once_and_are_cached_by_the_first_read() {
     for s3 in [Fixture::start().await, without_buffers().await] {
         Requests::take(&s3);
         let data = pattern(10 * MIB + 1_000);
@@ -576,7 +575,6 @@ async fn s16_large_uploads_fill_the_cache_and_move_their_bytes_once() {
             Vec::from_iter((1..).zip(data.chunks(5 * MIB).map(|part| data.slice_ref(part))));
         s3.put("/bucket/put", data.clone()).await.success();
         let mut paths = vec!["/bucket/put"];
-        // A short last part can arrive before any part that shows its offset.
         for (path, is_concurrent) in [("/bucket/reversed", false), ("/bucket/concurrent", true)] {
             let upload = Upload::create(&s3, path).await;
             let add = async |(number, part): &(u32, Bytes)| {
@@ -595,45 +593,13 @@ async fn s16_large_uploads_fill_the_cache_and_move_their_bytes_once() {
             paths.push(path);
         }
         for path in paths {
-            eventually_cached(&s3, path).await;
             assert!(s3.get(path).await.body == data, "{path}");
+            eventually_cached(&s3, path).await;
         }
         let stats = s3.cluster.s3.stats().snapshot_and_reset();
         let sent = stats.of(S3Operation::UploadPart).bytes_in as f64 / data.len() as f64;
         assert!((3.0..3.01).contains(&sent), "{sent}");
-        assert_eq!(stats.of(S3Operation::GetObject).bytes_out, 0);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn s16_a_wrong_prediction_of_the_parts_never_changes_the_data() {
-    let s3 = Fixture::start().await;
-    let second = s3.second_endpoint().await;
-    // Each part is a number, a size in MiB, and whether it goes to the other endpoint.
-    for (sent, selected) in [
-        (
-            &[(1, 5, false), (2, 8, false), (3, 4, false)][..],
-            &[1, 2, 3][..],
-        ),
-        (&[(1, 8, false), (2, 8, false), (3, 4, false)], &[1, 3]),
-        (&[(2, 8, false), (3, 4, false)], &[2, 3]),
-        (&[(1, 8, false), (2, 4, false), (1, 8, false)], &[1, 2]),
-        (&[(1, 8, false), (2, 4, false), (1, 8, true)], &[1, 2]),
-    ] {
-        let upload = Upload::create(&s3, "/bucket/key").await;
-        let mut stored = BTreeMap::new();
-        for (fill, (number, mib, is_elsewhere)) in (1..).zip(sent) {
-            let data = Bytes::from(vec![fill; mib * MIB]);
-            let mut part = upload.part(*number).body(data.clone());
-            if *is_elsewhere {
-                part.address = s3_address(&second);
-            }
-            let response = part.send().await.success();
-            stored.insert(*number, (response.header("etag").unwrap().to_owned(), data));
-        }
-        let etags = Vec::from_iter(selected.iter().map(|number| (*number, &*stored[number].0)));
-        upload.complete(&etags).send().await.success();
-        let expected = Vec::from_iter(selected.iter().map(|number| &*stored[number].1)).concat();
-        assert!(s3.get("/bucket/key").await.body == expected, "{sent:?}");
+        let read = stats.of(S3Operation::GetObject).bytes_out;
+        assert_eq!(read, 3 * data.len() as u64);
     }
 }

@@ -1,4 +1,4 @@
-//! S15 and S16: what writes cost in large trees and with a full cache.
+//! S15: what writes cost in large trees and with a full cache.
 
 use arustio_client::{CreateOptions, FileSystem as _, Precondition};
 use arustio_fake_s3::S3Operation;
@@ -151,7 +151,7 @@ async fn s11_a_marker_with_metadata_is_one_put() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s16_an_upload_displaces_earlier_ones_that_were_read_once() {
+async fn a_write_displaces_earlier_ones_that_were_read_once() {
     for (memory_mib, disk_mib) in [(28, 0), (0, 28)] {
         let s3 = Fixture::start_with(|config| {
             config.block.memory.capacity = Some(ByteSize::mib(memory_mib));
@@ -161,9 +161,9 @@ async fn s16_an_upload_displaces_earlier_ones_that_were_read_once() {
         let data = pattern(16 * MIB);
         for n in 0..3 {
             let path = format!("/bucket/{n}");
-            s3.put(&path, data.clone()).await.success();
+            s3.fs.write(&path, data.clone()).await.unwrap();
             eventually_cached(&s3, &path).await;
-            assert!(s3.get(&path).await.body == data);
+            assert!(s3.fs.read(&path).await.unwrap() == data);
         }
     }
 }
