@@ -42,8 +42,7 @@ pub use self::files::ReadDir;
 use crate::block::BlockSelector;
 use crate::cache::BlockCache;
 use crate::client::usage_reporter::UsageReporter;
-use crate::effects::EffectRunner;
-use crate::effects::pending::RecoveryScanState;
+use crate::effects::{Effects, RecoveryScanState, abandoned, pending};
 use crate::error::{FsError, Result};
 use crate::fs::identity::CallerIdentity;
 use crate::fs::{
@@ -111,7 +110,7 @@ pub(crate) struct Services {
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
+    pub(crate) effects: Effects,
     pub(crate) usage: Arc<UsageCounters>,
     pub(crate) reporter: Arc<UsageReporter>,
     pub(crate) tasks: ClientTasks,
@@ -182,7 +181,7 @@ impl Client {
     ) -> Result<PendingReport> {
         let mut state = std::mem::take(rounds);
         let scan = |it: Arc<Services>| async move {
-            let report = it.effects.run_pending(&mut state, limit).await;
+            let report = state.scan(&it.effects.recovery, |_| true, limit).await;
             Ok((state, report))
         };
         let (state, report) = self.call(scan).await?;
@@ -335,7 +334,7 @@ impl FileSystem for Client {
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         let created = self.change(path, |it, path| async move {
             let mkdir = || it.namespace.creator.mkdir(&path, options.clone());
-            it.effects.store_retry().run(mkdir).await
+            it.effects.waits.store_retry().run(mkdir).await
         });
         let created = created.instrument(timing::operation("mkdir", path)).await;
         created.map_err(|error| error.at(path).during("create directory"))
@@ -357,7 +356,7 @@ impl FileSystem for Client {
                     .renamer
                     .rename(&old, &new, options.clone())
             };
-            services.effects.store_retry().run(rename).await
+            services.effects.waits.store_retry().run(rename).await
         };
         let moved = self.tasks().change(&paths, Box::pin(rename));
         let moved = moved.instrument(timing::operation("rename", from)).await;
@@ -375,7 +374,7 @@ impl FileSystem for Client {
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         let removed = self.change(path, |it, path| async move {
             let delete = || it.namespace.deleter.delete(&path, options.clone());
-            it.effects.store_retry().run(delete).await
+            it.effects.waits.store_retry().run(delete).await
         });
         let removed = removed.instrument(timing::operation("delete", path)).await;
         removed.map_err(|error| error.at(path).during("remove"))
@@ -565,7 +564,7 @@ impl CacheControl for Client {
 impl RecoveryControl for Client {
     async fn pending(&self) -> Result<Vec<PendingItem>> {
         let items = self
-            .call(|it| async move { it.effects.pending_items_with_paths().await })
+            .call(|it| async move { pending::list_with_paths(&it.metadata).await })
             .await;
         let items = items.map_err(|error| error.during("list pending operations"))?;
         Ok(items
@@ -575,16 +574,17 @@ impl RecoveryControl for Client {
     }
 
     async fn settle_pending(&self) -> Result<PendingReport> {
-        let report = self.call(|it| async move { it.effects.settle_pending().await });
+        let report = self.call(|it| async move { it.effects.recovery.settle_pending().await });
         report
             .await
             .map_err(|error| error.during("complete pending operations"))
     }
 
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport> {
-        let report = self.query(path, |it, path| async move {
-            it.effects.undo_pending(&path).await
-        });
+        let report = self.query(
+            path,
+            |it, path| async move { it.effects.undo.run(&path).await },
+        );
         report
             .await
             .map_err(|error| error.during("undo the changes under"))
@@ -592,7 +592,7 @@ impl RecoveryControl for Client {
 
     async fn decide_held(&self, path: &FsPath, decision: HeldDecision) -> Result<PendingReport> {
         let report = self.query(path, move |it, path| async move {
-            it.effects.decide_held(&path, decision).await
+            it.effects.held.decide(&path, decision).await
         });
         report
             .await
@@ -601,7 +601,8 @@ impl RecoveryControl for Client {
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
         let lost = lost.to_vec();
-        let dismissed = self.call(|it| async move { it.effects.dismiss_lost_files(&lost).await });
+        let dismissed =
+            self.call(|it| async move { it.effects.recovery.dismiss_lost_files(&lost).await });
         dismissed
             .await
             .map_err(|error| error.during("dismiss the reports of lost files"))
@@ -612,7 +613,9 @@ impl RecoveryControl for Client {
     }
 
     async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>> {
-        let revoked = self.call(|it| async move { it.effects.revoke_sessions(exited).await });
+        let revoked = self.call(|it| async move {
+            abandoned::revoke_sessions(&it.effects.scheduler, exited).await
+        });
         revoked
             .await
             .map_err(|error| error.during("end the sessions of an exited client"))

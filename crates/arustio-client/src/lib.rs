@@ -117,8 +117,7 @@ pub use client::builder::{Builder, connect};
 pub use client::{Client, ReadDir};
 pub use config::client_kind::ClientKind;
 pub use config::{ClientConfig, Verify};
-pub use effects::WaitNotifier;
-pub use effects::pending::RecoveryScanState;
+pub use effects::{RecoveryScanState, WaitNotifier};
 pub use error::{FsError, Result};
 pub use fs::identity::CallerIdentity;
 pub use fs::s3_keys::{

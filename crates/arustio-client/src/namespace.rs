@@ -36,7 +36,7 @@ use self::prune::DirPruner;
 use self::rename::Renamer;
 use self::scan::TreeScanner;
 use crate::cache::BlockCache;
-use crate::effects::EffectRunner;
+use crate::effects::{BackgroundMoves, EffectScheduler, WaitPolicy};
 use crate::metadata::MetadataClient;
 use crate::metadata::status_cache::StatusCache;
 use crate::mounts::MountTable;
@@ -52,7 +52,9 @@ pub(crate) struct NamespaceDependencies {
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
+    pub(crate) effects: Arc<EffectScheduler>,
+    pub(crate) moves: Arc<BackgroundMoves>,
+    pub(crate) waits: Arc<WaitPolicy>,
     pub(crate) statuses: Arc<StatusCache>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,

@@ -32,7 +32,6 @@ use std::sync::atomic::AtomicU64;
 
 use crate::cache::BlockCache;
 use crate::config::ReadConfig;
-use crate::effects::EffectRunner;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
 use crate::namespace::lookup::PathLookup;
@@ -53,7 +52,6 @@ pub(crate) enum LinkPolicy {
 #[derive(Debug)]
 pub(crate) struct ReadPath {
     lookup: Arc<PathLookup>,
-    effects: Arc<EffectRunner>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) ufs_sync: Arc<UfsSync>,
     mounts: Arc<MountTable>,
@@ -69,7 +67,6 @@ pub(crate) struct ReadPath {
 /// The services that a [`ReadPath`] uses.
 pub(crate) struct ReadDependencies {
     pub(crate) lookup: Arc<PathLookup>,
-    pub(crate) effects: Arc<EffectRunner>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) ufs_sync: Arc<UfsSync>,
     pub(crate) mounts: Arc<MountTable>,
@@ -82,7 +79,6 @@ impl ReadPath {
     pub(crate) fn new(services: ReadDependencies, config: ReadConfig) -> Self {
         Self {
             lookup: services.lookup,
-            effects: services.effects,
             metadata: services.metadata,
             ufs_sync: services.ufs_sync,
             mounts: services.mounts,

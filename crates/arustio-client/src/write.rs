@@ -38,7 +38,10 @@ use tokio::time::Instant;
 use crate::cache::BlockCache;
 use crate::config::{ClientConfig, WriteConfig};
 use crate::effects::abandoned::IntentGuard;
-use crate::effects::{EffectRunner, SentRequest};
+use crate::effects::{
+    EffectScheduler, Effects, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
+    query_uploads,
+};
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter, Precondition};
 use crate::metadata::MetadataClient;
@@ -121,9 +124,9 @@ impl PendingWrite {
     /// Records that the request `sent` got no response, and waits until the store can no longer
     /// execute it.
     pub(crate) async fn wait_until_expired(&self, sent: SentRequest) -> Result<()> {
-        let effects = &self.write_path.effects;
+        let pending = &self.write_path.pending;
         let location = self.location();
-        effects
+        pending
             .wait_for_request_expiry(self.session, self.pending_op(), sent, &location)
             .await
     }
@@ -163,7 +166,11 @@ pub(crate) struct WritePath {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    scheduler: Arc<EffectScheduler>,
+    running: InFlightOps,
+    pending: PendingCommands,
+    uploads: UploadCleaner,
+    waits: Arc<WaitPolicy>,
     clock: Arc<dyn WallClock>,
     entropy: Arc<Entropy>,
     tasks: ClientTasks,
@@ -182,7 +189,6 @@ pub(crate) struct WriteDependencies {
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) ufs_sync: Arc<UfsSync>,
-    pub(crate) effects: Arc<EffectRunner>,
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,
@@ -190,7 +196,11 @@ pub(crate) struct WriteDependencies {
 
 impl WritePath {
     /// Creates the write path of a client.
-    pub(crate) fn new(services: WriteDependencies, config: &ClientConfig) -> Self {
+    pub(crate) fn new(
+        services: WriteDependencies,
+        effects: &Effects,
+        config: &ClientConfig,
+    ) -> Self {
         Self {
             lookup: services.lookup,
             commands: services.commands,
@@ -200,7 +210,11 @@ impl WritePath {
             mounts: services.mounts,
             cache: services.cache,
             ufs_sync: services.ufs_sync,
-            effects: services.effects,
+            scheduler: Arc::clone(&effects.scheduler),
+            running: effects.running.clone(),
+            pending: effects.commands.clone(),
+            uploads: effects.uploads.clone(),
+            waits: Arc::clone(&effects.waits),
             clock: services.clock,
             entropy: services.entropy,
             tasks: services.tasks,
@@ -256,7 +270,7 @@ impl WritePath {
         let owned_path = path.clone();
         let begin = async move {
             let attempt = || write_path.open(&owned_path, options.clone(), target.clone());
-            write_path.effects.store_retry().run(attempt).await
+            write_path.waits.store_retry().run(attempt).await
         };
         let writer = self.tasks.change(from_ref(path), Box::pin(begin)).await;
         writer.map_err(commit::not_committed)
@@ -291,10 +305,7 @@ impl WritePath {
 
     /// Returns `true` if `path` is known to have no claim and no effect.
     async fn is_idle(&self, path: &FsPath) -> bool {
-        let found = self
-            .effects
-            .query_uploads(UploadQuery::OnPath(path.clone()))
-            .await;
+        let found = query_uploads(&self.metadata, UploadQuery::OnPath(path.clone())).await;
         found.is_ok_and(|found| !found.has_pending_op)
     }
 }

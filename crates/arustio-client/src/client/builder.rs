@@ -26,7 +26,7 @@ use crate::client::usage_reporter::UsageReporter;
 use crate::client::{Client, Services};
 use crate::config::client_kind::ClientKind;
 use crate::config::{ClientConfig, Verify, env_var};
-use crate::effects::{EffectRunner, RunnerServices, WaitNotifier, WaitPolicy};
+use crate::effects::{EffectDependencies, Effects, WaitNotifier, WaitPolicy};
 use crate::error::Result;
 use crate::metadata::session::{SessionConfig, Sessions};
 use crate::metadata::status_cache::StatusCache;
@@ -420,18 +420,15 @@ impl Builder {
             .for_client(self.kind)
             .for_reads(&config.read),
         );
-        let effects = EffectRunner::start(
-            RunnerServices {
-                metadata: Arc::clone(&metadata),
-                sessions: sessions.clone(),
-                mounts: Arc::clone(&mounts),
-                ufs_sync: Arc::clone(&ufs_sync),
-                cache: Arc::clone(&cache),
-            },
-            tasks.clone(),
-            Arc::clone(&entropy),
-            WaitPolicy::new(&config, self.notice),
-        );
+        let effects = Effects::start(EffectDependencies {
+            metadata: Arc::clone(&metadata),
+            sessions: sessions.clone(),
+            mounts: Arc::clone(&mounts),
+            ufs_sync: Arc::clone(&ufs_sync),
+            cache: Arc::clone(&cache),
+            waits: Arc::new(WaitPolicy::new(&config, Arc::clone(&entropy), self.notice)),
+            tasks: tasks.clone(),
+        });
         let lookup = Arc::new(PathLookup {
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
@@ -442,7 +439,7 @@ impl Builder {
             sessions.clone(),
             Arc::clone(&lookup),
             Arc::clone(&ufs_sync),
-            Arc::clone(&effects),
+            Arc::clone(&effects.scheduler),
             Arc::clone(&mounts),
         ));
         let namespace = NamespaceServices::new(&NamespaceDependencies {
@@ -452,7 +449,9 @@ impl Builder {
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
             ufs_sync: Arc::clone(&ufs_sync),
-            effects: Arc::clone(&effects),
+            effects: Arc::clone(&effects.scheduler),
+            moves: Arc::clone(&effects.moves),
+            waits: Arc::clone(&effects.waits),
             statuses,
             entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
@@ -460,7 +459,6 @@ impl Builder {
         let read = ReadPath::new(
             ReadDependencies {
                 lookup: Arc::clone(&lookup),
-                effects: Arc::clone(&effects),
                 metadata: Arc::clone(&metadata),
                 ufs_sync: Arc::clone(&ufs_sync),
                 mounts: Arc::clone(&mounts),
@@ -478,7 +476,6 @@ impl Builder {
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
             ufs_sync: Arc::clone(&ufs_sync),
-            effects: Arc::clone(&effects),
             clock: self.clock,
             entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
@@ -487,7 +484,7 @@ impl Builder {
             lookup,
             namespace,
             read: Arc::new(read),
-            write: Arc::new(WritePath::new(dependencies, &config)),
+            write: Arc::new(WritePath::new(dependencies, &effects, &config)),
             metadata,
             sessions,
             mounts,

@@ -21,7 +21,7 @@ impl FuseSupport for Client {
 
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()> {
         let moved = self.query(directory, |it, directory| async move {
-            it.effects.wait_for_moves(&directory).await
+            it.effects.moves.wait_for(&directory).await
         });
         moved
             .await

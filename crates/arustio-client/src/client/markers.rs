@@ -53,7 +53,7 @@ impl Client {
     pub async fn write_marker(&self, path: &FsPath, mode: CreateMode) -> Result<FileStatus> {
         let written = self.change(path, |it, path| async move {
             let write = || it.namespace.creator.write_marker(&path, mode, &[]);
-            it.effects.store_retry().run(write).await
+            it.effects.waits.store_retry().run(write).await
         });
         written
             .await
@@ -147,7 +147,7 @@ impl Client {
     pub async fn delete_marker(&self, path: &FsPath) -> Result<()> {
         let deleted = self.change(path, |it, path| async move {
             let delete = || it.namespace.deleter.delete_marker(&path);
-            it.effects.store_retry().run(delete).await
+            it.effects.waits.store_retry().run(delete).await
         });
         deleted
             .await

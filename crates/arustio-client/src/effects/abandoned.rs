@@ -19,9 +19,11 @@ use arustio_types::{IntentId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::commands::Abandoned;
+use super::executor::EffectContext;
 use super::in_flight::RunningGuard;
-use super::runner::{Abandoned, EffectRunner};
-use super::schedule::CLEANUP_BACKOFF;
+use super::pending;
+use super::schedule::{CLEANUP_BACKOFF, EffectScheduler};
 use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
 use crate::metadata::session::SentRequest;
@@ -36,7 +38,7 @@ const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 /// background cleanup of the intent, so no failure path can leave the file's path blocked.
 #[derive(Debug)]
 pub(crate) struct IntentGuard {
-    runner: Arc<EffectRunner>,
+    scheduler: Arc<EffectScheduler>,
     pending_op: PendingOp,
     session: SessionId,
     running: Option<RunningGuard>,
@@ -46,11 +48,15 @@ pub(crate) struct IntentGuard {
 
 impl IntentGuard {
     /// Takes ownership of an intent that `session` has just recorded.
-    pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
+    pub(crate) fn new(
+        scheduler: &Arc<EffectScheduler>,
+        intent: IntentId,
+        session: SessionId,
+    ) -> Self {
         let pending_op = PendingOp::Intent(intent);
-        let running = runner.running.try_begin(pending_op);
+        let running = scheduler.running.try_begin(pending_op);
         Self {
-            runner: Arc::clone(runner),
+            scheduler: Arc::clone(scheduler),
             pending_op,
             session,
             running: running.inspect(|running| running.set_writer(true)),
@@ -81,16 +87,14 @@ impl IntentGuard {
     /// Lets other clients claim the intent once its request in doubt has expired. The writer must
     /// send no further store request.
     pub(crate) async fn release(&self) {
-        self.runner.release(&self.abandoned(None)).await;
+        let commands = &self.scheduler.context.commands;
+        commands.release(&self.abandoned(None)).await;
     }
 
     fn abandoned(&self, running: Option<RunningGuard>) -> Abandoned {
         Abandoned {
-            pending_op: self.pending_op,
-            session: self.session,
-            running,
             in_doubt: self.in_doubt(),
-            reason: String::new(),
+            ..Abandoned::new(self.pending_op, self.session, running)
         }
     }
 
@@ -114,96 +118,96 @@ impl Drop for IntentGuard {
         }
         self.set_aborting();
         let running = self.running.take();
-        self.runner.abandon(self.abandoned(running));
+        self.scheduler.abandon(self.abandoned(running));
     }
 }
 
-impl EffectRunner {
-    /// Ends the sessions of an exited client, and returns those of its intents and effects that block
-    /// a path. This client finishes all of them in the background.
-    pub(crate) async fn revoke_sessions(
-        self: &Arc<Self>,
-        exited: LeaseHolder,
-    ) -> Result<Vec<PendingItem>> {
-        // Its connections are closed. If its `late_request` is longer than ours, add the difference.
-        let late_request = exited.late_request.min(MAX_LATE_REQUEST);
-        let extra = late_request.saturating_sub(self.sessions.holder().late_request);
-        let last_request = SentRequest::now(clock_skew::extend_for_skew(extra));
-        let revoke = Command::RevokeSessions {
-            client: exited.client,
-            in_doubt_for: self.sessions.time_until_expiry(last_request),
-        };
-        let revoked = match self.sessions.propose(revoke).await?.0 {
-            Outcome::SessionsRevoked(sessions) => sessions,
-            other => return Err(unexpected("revoking sessions", &other)),
-        };
-        let mut inherited = Vec::new();
-        for work in self.pending_items().await? {
-            if revoked.contains(&work.holder) {
-                self.finish_in_background(Abandoned {
-                    pending_op: work.pending_op,
-                    session: work.holder,
-                    // Operations on the path then wait for it as for this client's own work.
-                    running: self.running.try_begin(work.pending_op),
-                    in_doubt: Some(last_request),
-                    reason: String::new(),
-                });
-                if !work.is_unclaimed {
-                    inherited.push(work.item);
-                }
+/// Ends the sessions of an exited client, and returns those of its intents and effects that block
+/// a path. This client finishes all of them in the background.
+pub(crate) async fn revoke_sessions(
+    scheduler: &Arc<EffectScheduler>,
+    exited: LeaseHolder,
+) -> Result<Vec<PendingItem>> {
+    let EffectContext {
+        metadata, sessions, ..
+    } = &*scheduler.context;
+    // Its connections are closed. If its `late_request` is longer than ours, add the difference.
+    let late_request = exited.late_request.min(MAX_LATE_REQUEST);
+    let extra = late_request.saturating_sub(sessions.holder().late_request);
+    let last_request = SentRequest::now(clock_skew::extend_for_skew(extra));
+    let revoke = Command::RevokeSessions {
+        client: exited.client,
+        in_doubt_for: sessions.time_until_expiry(last_request),
+    };
+    let revoked = match sessions.propose(revoke).await?.0 {
+        Outcome::SessionsRevoked(sessions) => sessions,
+        other => return Err(unexpected("revoking sessions", &other)),
+    };
+    let mut inherited = Vec::new();
+    for work in pending::list(metadata).await? {
+        if revoked.contains(&work.holder) {
+            scheduler.finish_in_background(Abandoned {
+                pending_op: work.pending_op,
+                session: work.holder,
+                // Operations on the path then wait for it as for this client's own work.
+                running: scheduler.running.try_begin(work.pending_op),
+                in_doubt: Some(last_request),
+                reason: String::new(),
+            });
+            if !work.is_unclaimed {
+                inherited.push(work.item);
             }
         }
-        Ok(inherited)
     }
+    Ok(inherited)
+}
 
-    /// Starts the cleanup of every intent or effect that the current session holds but no task is
-    /// working on.
-    async fn abandon_orphans(self: &Arc<Self>) -> Result<()> {
-        let Some(session) = self.sessions.fence().await? else {
-            return Ok(());
-        };
-        let mut held = Vec::new();
-        let mut after = None;
-        loop {
-            let (items, next) = self.pending_page(after).await?;
-            let items = items.into_iter().filter(|item| item.holder == session);
-            held.extend(items.map(|item| item.pending_op));
-            after = next;
-            if after.is_none() {
-                break;
-            }
+/// Starts the cleanup of every intent or effect that the current session holds but no task is
+/// working on.
+async fn abandon_orphans(scheduler: &Arc<EffectScheduler>) -> Result<()> {
+    let EffectContext {
+        metadata, sessions, ..
+    } = &*scheduler.context;
+    let Some(session) = sessions.fence().await? else {
+        return Ok(());
+    };
+    let mut held = Vec::new();
+    pending::for_each(metadata, |work| {
+        if work.holder == session {
+            held.push(work.pending_op);
         }
-        // The listing can include work whose task is still waiting for its command's response.
-        self.sessions.fence().await?;
-        for pending_op in held {
-            if let Some(running) = self.running.try_begin(pending_op) {
-                self.abandon(Abandoned {
-                    pending_op,
-                    session,
-                    running: Some(running),
-                    in_doubt: None,
-                    reason: "the client lost contact with the metadata service".to_owned(),
-                });
-            }
+    })
+    .await?;
+    // The listing can include work whose task is still waiting for its command's response.
+    sessions.fence().await?;
+    for pending_op in held {
+        if let Some(running) = scheduler.running.try_begin(pending_op) {
+            scheduler.abandon(Abandoned {
+                pending_op,
+                session,
+                running: Some(running),
+                in_doubt: None,
+                reason: "the client lost contact with the metadata service".to_owned(),
+            });
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Cleans up intents and effects that this client's session owns but that no task is working on.
 /// The search runs after each command that failed with an unknown outcome, because the command may
 /// have recorded or claimed work whose ID this client never received.
-pub(crate) async fn sweep_orphans(
-    runner: Weak<EffectRunner>,
+pub(super) async fn sweep_orphans(
+    scheduler: Weak<EffectScheduler>,
     mut failed_commands: watch::Receiver<()>,
 ) {
     while failed_commands.changed().await.is_ok() {
         for attempt in 0..u32::MAX {
             tokio::time::sleep(CLEANUP_BACKOFF.delay(attempt)).await;
-            let Some(runner) = runner.upgrade() else {
+            let Some(scheduler) = scheduler.upgrade() else {
                 return;
             };
-            match runner.abandon_orphans().await {
+            match abandon_orphans(&scheduler).await {
                 Ok(()) => break,
                 Err(error) => tracing::debug!(%error, "cannot search for orphaned work yet"),
             }

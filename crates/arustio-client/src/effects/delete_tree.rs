@@ -133,7 +133,7 @@ impl EffectExecutor {
                 self.delete_all_with_retry(&same_depth, &mut rejected)
                     .await?;
             }
-            self.runner.cache.mark_blocks_obsolete(cached);
+            self.context.cache.mark_blocks_obsolete(cached);
             self.delete_empty_dirs(dirs, &mut rejected).await?;
             // The service frees the last batch lazily, but that restores nothing.
             let rejected_keys = std::mem::take(&mut rejected.batch_keys);
@@ -152,7 +152,7 @@ impl EffectExecutor {
     /// An error would invite a retry, which would delete them.
     fn report_changed(&self, rejected: &RejectedDeletes) {
         if let Some(key) = &rejected.first_changed {
-            (self.runner.waits.notice)(&format!(
+            self.context.waits.notify(&format!(
                 "kept the objects that another program changed during the delete ({} in total), \
                  such as {}",
                 rejected.changed,
@@ -243,7 +243,7 @@ impl EffectExecutor {
                 after,
                 limit: TREE_PAGE_SIZE,
             };
-            let metadata = &self.runner.metadata;
+            let metadata = &self.context.metadata;
             let response = metadata
                 .checked_query(query, Consistency::Linearizable)
                 .await?;

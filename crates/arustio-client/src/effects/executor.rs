@@ -18,23 +18,26 @@ use arustio_ufs::{
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 
+use super::commands::{Abandoned, LARGE_REQUEST_DEADLINE, PendingCommands, has_attempt_in_doubt};
 use super::in_flight::RunningGuard;
 use super::origin::EffectOrigin;
-use super::runner::{
-    Abandoned, EffectRunner, LARGE_REQUEST_DEADLINE, UncertainPaths, has_attempt_in_doubt,
-};
 use super::step::delete::{self, DeleteSteps, ObjectDelete};
 use super::step::end::{End, Lost, Undo, rejected_error};
 use super::step::marker::{self, MarkerSteps};
 use super::step::rename::{self, ObjectMove, RenameSteps};
+use super::undo_log::{UncertainPaths, UndoLog};
+use super::uploads::UploadCleaner;
+use super::wait_policy::WaitPolicy;
+use crate::cache::BlockCache;
 use crate::error::{FsError, Result};
-use crate::metadata::session::SentRequest;
-use crate::metadata::unexpected;
+use crate::metadata::session::{SentRequest, Sessions};
+use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::copy_route::CopyRoute;
-use crate::mounts::{OpenedMount, path_of};
+use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy, kept_class};
+use crate::ufs_sync::UfsSync;
 
 /// Why the execution of an effect stopped early.
 #[derive(Debug, derive_more::From)]
@@ -94,9 +97,23 @@ impl MarkerAttributes {
     }
 }
 
+/// The services that the execution of an effect uses.
+#[derive(Debug)]
+pub(super) struct EffectContext {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) sessions: Sessions,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) cache: Arc<BlockCache>,
+    pub(super) commands: PendingCommands,
+    pub(super) uploads: UploadCleaner,
+    pub(super) waits: Arc<WaitPolicy>,
+    pub(super) undo_log: Arc<UndoLog>,
+}
+
 /// The execution of one effect.
 pub(super) struct EffectExecutor {
-    pub(super) runner: Arc<EffectRunner>,
+    pub(super) context: Arc<EffectContext>,
     pub(super) mounted: Arc<OpenedMount>,
     pub(super) assignment: Assignment,
     pub(super) effect: EffectId,
@@ -110,14 +127,14 @@ pub(super) struct EffectExecutor {
 
 impl EffectExecutor {
     pub(super) fn new(
-        runner: Arc<EffectRunner>,
+        context: Arc<EffectContext>,
         mounted: Arc<OpenedMount>,
         assignment: Assignment,
         effect: EffectId,
         running: RunningGuard,
     ) -> Self {
         Self {
-            runner,
+            context,
             mounted,
             assignment,
             effect,
@@ -180,7 +197,7 @@ impl EffectExecutor {
         let retry = if self.assignment.retry.is_enabled() {
             self.assignment.retry.clone()
         } else {
-            self.runner.store_retry()
+            self.context.waits.store_retry()
         };
         let copy = StoreCopy::new(Arc::clone(&self.mounted), request, retry);
         let end = self.run_rename(object, &copy, progress, effect.recorded_time);
@@ -235,9 +252,10 @@ impl EffectExecutor {
         progress: &MoveProgress,
         recorded_at: u64,
     ) -> Result<()> {
-        let max_age = self.runner.max_upload_age(recorded_at).await?;
+        let uploads = &self.context.uploads;
+        let max_age = uploads.max_upload_age(recorded_at).await?;
         let known = progress.upload_id.as_slice();
-        self.runner
+        uploads
             .abort_uploads(&self.mounted, key, known, max_age, self.assignment.session)
             .await
     }
@@ -254,7 +272,7 @@ impl EffectExecutor {
         let mut staged = Ok(());
         if !is_atomic {
             let report = |progress| self.record_progress(progress).boxed();
-            let sessions = &self.runner.sessions;
+            let sessions = &self.context.sessions;
             let staging = sessions.run_under_lease(self.assignment.session, copy.stage(&report));
             staged = staging.await?;
         }
@@ -412,7 +430,9 @@ impl EffectExecutor {
                     return Err(cause.into());
                 }
                 let cause = cause.message();
-                (self.runner.waits.notice)(&format!("canceled a directory marker: {cause}"));
+                self.context
+                    .waits
+                    .notify(&format!("canceled a directory marker: {cause}"));
             }
             End::Undo(undo) => self.undo(undo).await?,
             End::Drop(lost) => self.drop_lost(lost).await?,
@@ -449,13 +469,15 @@ impl EffectExecutor {
             }
             undone => undone?,
         };
-        self.assignment.uncertain.lock().extend(undo.uncertain);
+        self.assignment.uncertain.extend(undo.uncertain);
         if let Some(error) = undo.error {
             return Err(error.into());
         }
         if let Some(path) = undo.restored {
-            (self.runner.waits.notice)(&format!("restored {path}: {}", undo.cause.message()));
-            self.runner.undo_log.restored.lock().push(path);
+            self.context
+                .waits
+                .notify(&format!("restored {path}: {}", undo.cause.message()));
+            self.context.undo_log.restored.lock().push(path);
         }
         Ok(())
     }
@@ -471,7 +493,7 @@ impl EffectExecutor {
         let Some((path, error)) = lost.file else {
             return Ok(());
         };
-        self.runner.ufs_sync.sync_restored(&path).await;
+        self.context.ufs_sync.sync_restored(&path).await;
         if self.assignment.origin == EffectOrigin::Caller {
             return Err(error.into());
         }
@@ -488,7 +510,12 @@ impl EffectExecutor {
 
     pub(super) async fn record(&self, command: Command) -> StepResult<Outcome> {
         let session = self.assignment.session;
-        match self.runner.retry_until_quiesced(session, command).await? {
+        match self
+            .context
+            .commands
+            .retry_until_quiesced(session, command)
+            .await?
+        {
             Outcome::Superseded => Err(StopReason::Superseded),
             Outcome::Pending(blocker) => Err(StopReason::Blocked(blocker)),
             Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection).into()),
@@ -513,7 +540,7 @@ impl EffectExecutor {
     /// Returns the deadline for a store request sent now: at most `max_deadline`, and within the
     /// session's lease.
     pub(super) async fn deadline(&self, max_deadline: Duration) -> Result<Duration> {
-        let sessions = &self.runner.sessions;
+        let sessions = &self.context.sessions;
         sessions
             .deadline(self.assignment.session, max_deadline)
             .await
@@ -533,7 +560,8 @@ impl EffectExecutor {
         let pending_op = PendingOp::Effect(self.effect);
         let location = self.mounted.ufs.describe().location(key).to_string();
         let waited = self
-            .runner
+            .context
+            .commands
             .wait_for_request_expiry(self.assignment.session, pending_op, sent, &location)
             .await;
         *self.in_doubt.lock() = None;
@@ -546,7 +574,7 @@ impl EffectExecutor {
     }
 
     pub(super) fn store_error(&self, error: UfsError) -> FsError {
-        self.runner.mounts.store_failed(&self.mounted, error)
+        self.context.mounts.store_failed(&self.mounted, error)
     }
 
     /// Ends this execution, and returns what is needed to release the effect.
@@ -554,7 +582,11 @@ impl EffectExecutor {
         let running = self.running.lock().take();
         Abandoned {
             in_doubt: *self.in_doubt.lock(),
-            ..Abandoned::effect(self.effect, self.assignment.session, running)
+            ..Abandoned::new(
+                PendingOp::Effect(self.effect),
+                self.assignment.session,
+                running,
+            )
         }
     }
 }

@@ -10,17 +10,29 @@ use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, Source, UfsKey, WriteId};
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::pending::{PendingOpEntry, TAKEOVER_CONCURRENCY};
-use super::runner::EffectRunner;
+use super::pending::{self, PendingOpEntry};
+use super::recovery::{Recovery, TAKEOVER_CONCURRENCY};
 use super::wait::busy_error;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
+use crate::metadata::MetadataClient;
+use crate::metadata::session::Sessions;
 use crate::mounts::OpenedMount;
+use crate::ufs_sync::UfsSync;
 
-impl EffectRunner {
+/// Applies an operator's decision to held effects.
+#[derive(Debug)]
+pub(crate) struct HeldEffects {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) sessions: Sessions,
+    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) recovery: Arc<Recovery>,
+}
+
+impl HeldEffects {
     /// Applies `decision` to the held effects that have a path at or under `scope`.
-    pub(crate) async fn decide_held(
-        self: &Arc<Self>,
+    pub(crate) async fn decide(
+        &self,
         scope: &FsPath,
         decision: HeldDecision,
     ) -> Result<PendingReport> {
@@ -36,37 +48,14 @@ impl EffectRunner {
         }
     }
 
-    /// Returns the copy that a held move has made of `missing`, the object of `file`, if there is
-    /// one. The lost cluster may have finished the move after the backup was taken.
-    pub(crate) async fn find_held_copy(
-        &self,
-        mounted: &OpenedMount,
-        file: &FileStatus,
-        missing: &Source,
-    ) -> Option<Source> {
-        let key = mounted.file_key(&file.path).ok()?;
-        if key == missing.key {
-            return None;
-        }
-        let object = mounted.ufs.head(&key).await.ok()??;
-        let write_id = object.write_id.filter(|_| object.size == file.size)?;
-        let items = self.pending_items().await.ok()?;
-        let mut held = (items.iter())
-            .filter(|work| work.is_held() && work.mount == mounted.id())
-            .filter_map(|work| work.effect.as_ref());
-        let version = object.version;
-        held.any(|effect| is_copy_by(effect, &missing.key, &key, write_id))
-            .then_some(Source { key, version })
-    }
-
-    async fn confirm(self: &Arc<Self>, held: Vec<PendingOpEntry>) -> Result<PendingReport> {
+    async fn confirm(&self, held: Vec<PendingOpEntry>) -> Result<PendingReport> {
         self.propose_all(&held, HeldDecision::Confirm).await?;
         let confirmed: HashSet<_> = held.iter().map(|work| work.pending_op).collect();
-        let mut items = self.pending_items().await?;
+        let mut items = pending::list(&self.metadata).await?;
         items.retain(|work| confirmed.contains(&work.pending_op));
         // A server's recovery may have completed some of them already.
         let completed = held.len().saturating_sub(items.len());
-        let mut report = self.settle(items).await;
+        let mut report = self.recovery.settle(items).await;
         report.seen += completed;
         report.finished += completed;
         Ok(report)
@@ -124,12 +113,35 @@ impl EffectRunner {
     }
 
     async fn held_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
-        let mut items = self.pending_items_with_paths().await?;
+        let mut items = pending::list_with_paths(&self.metadata).await?;
         items.retain(|work| {
             work.is_held() && paths_of(work).iter().any(|path| path.starts_with(scope))
         });
         Ok(items)
     }
+}
+
+/// Returns the copy that a held move has made of `missing`, the object of `file`, if there is
+/// one. The lost cluster may have finished the move after the backup was taken.
+pub(crate) async fn find_held_copy(
+    metadata: &Arc<dyn MetadataClient>,
+    mounted: &OpenedMount,
+    file: &FileStatus,
+    missing: &Source,
+) -> Option<Source> {
+    let key = mounted.file_key(&file.path).ok()?;
+    if key == missing.key {
+        return None;
+    }
+    let object = mounted.ufs.head(&key).await.ok()??;
+    let write_id = object.write_id.filter(|_| object.size == file.size)?;
+    let items = pending::list(metadata).await.ok()?;
+    let mut held = (items.iter())
+        .filter(|work| work.is_held() && work.mount == mounted.id())
+        .filter_map(|work| work.effect.as_ref());
+    let version = object.version;
+    held.any(|effect| is_copy_by(effect, &missing.key, &key, write_id))
+        .then_some(Source { key, version })
 }
 
 fn is_queued(work: &PendingOpEntry) -> bool {

@@ -10,7 +10,7 @@ use crate::error::{FsError, Result};
 
 /// The renames whose objects may still be moving, by the ID of their first effect.
 #[derive(Debug, Default)]
-pub(crate) struct Moves(Mutex<BTreeMap<EffectId, Move>>);
+pub(super) struct Moves(Mutex<BTreeMap<EffectId, Move>>);
 
 #[derive(Debug)]
 struct Move {
@@ -30,7 +30,7 @@ struct Move {
 
 impl Moves {
     /// Records the `effects` of a rename to `to` that returns before they are executed.
-    pub(crate) fn add(&self, to: &FsPath, effects: &[Effect]) {
+    pub(super) fn add(&self, to: &FsPath, effects: &[Effect]) {
         let Some(first) = effects.first() else { return };
         let tree = effects.iter().find_map(|effect| match &effect.kind {
             EffectKind::RenameTree(tree) => Some((effect.id, tree.clone())),
@@ -49,7 +49,7 @@ impl Moves {
     }
 
     /// Returns the number of renames that are not known to have reached the store.
-    pub(crate) fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.0.lock().len()
     }
 

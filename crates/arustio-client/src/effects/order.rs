@@ -5,9 +5,16 @@ use std::collections::BTreeMap;
 
 use arustio_types::UfsKey;
 use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::mount::MountSpec;
 
 /// The depth of a file, which is processed before all directories.
 pub(super) const FILE_DEPTH: usize = usize::MAX;
+
+/// Returns whether the mount's store must process a directory after its entries. A store that lists
+/// by directory, such as SeaweedFS, also keeps one that still has entries.
+pub(super) fn needs_depth_order(spec: &MountSpec) -> bool {
+    spec.has_real_directories() || spec.capabilities.sorts_listings
+}
 
 /// Groups `items` by depth, deepest first. The items of one group can be processed concurrently.
 pub(super) fn deepest_first<T>(

@@ -20,15 +20,19 @@ use arustio_ufs::{DeleteRequest, DeleteResult, VersionCheck, delete_many};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::executor::{Assignment, EffectExecutor, MarkerAttributes, StepResult, StopReason};
-use super::in_flight::RunningGuard;
-use super::order::{FILE_DEPTH, deepest_first, depth_of};
+use super::commands::Abandoned;
+use super::executor::{
+    Assignment, EffectContext, EffectExecutor, MarkerAttributes, StepResult, StopReason,
+};
+use super::in_flight::{InFlightOps, RunningGuard};
+use super::intent_recovery::IntentRecovery;
+use super::order::{FILE_DEPTH, deepest_first, depth_of, needs_depth_order};
 use super::origin::EffectOrigin;
-use super::runner::{Abandoned, EffectRunner};
 use super::step::end::End;
+use super::undo_log::UncertainPaths;
 use super::wait::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::SentRequest;
@@ -36,6 +40,7 @@ use crate::metadata::{clock_skew, unexpected};
 use crate::mounts::OpenedMount;
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+use crate::runtime::tasks::ClientTasks;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes
 /// concurrently.
@@ -59,6 +64,11 @@ pub(super) const CLEANUP_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(5),
 };
+
+/// The maximum number of abandoned intents and effects that this client retries in the background
+/// during an outage. Work beyond this is only released, and is finished by a server or by the next
+/// client that uses the path.
+const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
 /// An effect with the guard that marks it as running in this client.
 type RunningEffect = (Effect, RunningGuard);
@@ -101,9 +111,36 @@ pub(crate) enum ObjectDeletion {
     Spared,
 }
 
+/// Decides when and in which task this client works on an intent or effect.
+#[derive(derive_more::Debug)]
+#[debug("EffectScheduler {{ running: {running:?}, .. }}")]
+pub(crate) struct EffectScheduler {
+    pub(super) context: Arc<EffectContext>,
+    pub(super) running: InFlightOps,
+    intents: IntentRecovery,
+    tasks: ClientTasks,
+    /// Limits background cleanup: one permit per abandoned intent or effect that is being retried.
+    cleanup_permits: Arc<Semaphore>,
+}
+
 // ---- executing ----
 
-impl EffectRunner {
+impl EffectScheduler {
+    pub(super) fn new(
+        context: EffectContext,
+        running: InFlightOps,
+        intents: IntentRecovery,
+        tasks: ClientTasks,
+    ) -> Self {
+        Self {
+            context: Arc::new(context),
+            running,
+            intents,
+            tasks,
+            cleanup_permits: Arc::new(Semaphore::new(MAX_BACKGROUND_CLEANUPS)),
+        }
+    }
+
     /// Executes the effects of one command, which `session` holds. Tries all of them and returns the
     /// first error.
     pub(crate) async fn execute(
@@ -127,7 +164,7 @@ impl EffectRunner {
         assignment.marker = marker;
         let executed = self.execute_in_order(assignment.clone(), started).await;
         if executed.is_err() {
-            self.sync_uncertain(&assignment.uncertain).await;
+            assignment.uncertain.sync(&self.context.ufs_sync).await;
         }
         executed.map_err(FsError::after_change_applied)
     }
@@ -168,7 +205,7 @@ impl EffectRunner {
         let assignment = self.assignment(session, EffectOrigin::Caller);
         let to_pending = |delete: StartedDelete| PendingDelete {
             executor: EffectExecutor::new(
-                Arc::clone(self),
+                Arc::clone(&self.context),
                 Arc::clone(mounted),
                 assignment.clone(),
                 delete.effect,
@@ -180,27 +217,27 @@ impl EffectRunner {
         };
         let deletes = Vec::from_iter(started.into_iter().map(to_pending));
         cancellation::set_decided();
-        let runner = Arc::clone(self);
+        let scheduler = Arc::clone(self);
         let mounted = Arc::clone(mounted);
-        let work = async move { runner.delete_batch(&mounted, deletes).await }.boxed();
+        let work = async move { scheduler.delete_batch(&mounted, deletes).await }.boxed();
         let results = self.tasks.run_to_completion(work).await;
-        self.sync_uncertain(&assignment.uncertain).await;
+        assignment.uncertain.sync(&self.context.ufs_sync).await;
         results
     }
 
     /// Executes a rename's effects in the background, after the rename has returned success. An
     /// effect that fails stays pending and records its error.
-    pub(crate) fn execute_in_background(
+    pub(super) fn execute_in_background(
         self: &Arc<Self>,
         effects: Vec<Effect>,
         session: SessionId,
     ) {
         // Mark the effects as running before another task of this client can encounter them.
-        let runner = Arc::clone(self);
+        let scheduler = Arc::clone(self);
         let started = self.mark_running(effects);
         let assignment = self.assignment(session, EffectOrigin::Acknowledged);
         self.tasks.required(async move {
-            if let Err(error) = runner.execute_in_order(assignment, started).await {
+            if let Err(error) = scheduler.execute_in_order(assignment, started).await {
                 tracing::warn!(%error, "failed to move the objects of a rename in the background");
             }
         });
@@ -210,15 +247,15 @@ impl EffectRunner {
         let is_resumed = origin.is_taken_over();
         // After a takeover, the caller retries. Until then the effect is released for others.
         let retry = if is_resumed {
-            StoreRetry::new(Duration::ZERO, Arc::clone(&self.entropy))
+            StoreRetry::new(Duration::ZERO, Arc::clone(&self.context.waits.entropy))
         } else {
-            self.store_retry()
+            self.context.waits.store_retry()
         };
         // An operator's request takes over each of its effects separately.
         let uncertain = if origin == EffectOrigin::Operator {
-            Arc::clone(&self.undo_log.uncertain)
+            self.context.undo_log.uncertain.clone()
         } else {
-            Arc::default()
+            UncertainPaths::default()
         };
         Assignment {
             session,
@@ -256,11 +293,12 @@ impl EffectRunner {
             let Some((first, _)) = started.first() else {
                 return Ok(());
             };
-            let mounted = match self.mounts.mounted_for_write(first.mount).await {
+            let mounted = match self.context.mounts.mounted_for_write(first.mount).await {
                 Ok(mounted) => mounted,
                 Err(error) => {
                     for (effect, running) in started {
-                        let work = Abandoned::effect(effect.id, assignment.session, Some(running));
+                        let effect = PendingOp::Effect(effect.id);
+                        let work = Abandoned::new(effect, assignment.session, Some(running));
                         self.effect_failed(work, &assignment, &error).await;
                     }
                     return Err(error);
@@ -268,14 +306,12 @@ impl EffectRunner {
             };
             // Execution continues if the future is dropped, so that requests in flight complete.
             let run_group = |group| {
-                let runner = Arc::clone(self);
-                let work = runner.execute_group(Arc::clone(&mounted), assignment.clone(), group);
+                let scheduler = Arc::clone(self);
+                let work = scheduler.execute_group(Arc::clone(&mounted), assignment.clone(), group);
                 self.tasks.run_to_completion(work)
             };
             let depth = |(effect, _): &RunningEffect| depth_of(&effect.kind);
-            // A store that lists by directory, such as SeaweedFS, keeps one that still has entries.
-            let spec = &mounted.entry.spec;
-            if !spec.has_real_directories() && !spec.capabilities.sorts_listings {
+            if !needs_depth_order(&mounted.entry.spec) {
                 let is_file = |effect: &RunningEffect| depth(effect) == FILE_DEPTH;
                 let (files, markers) = started.into_iter().partition(is_file);
                 let (markers, files) = tokio::join!(run_group(markers), run_group(files));
@@ -299,7 +335,7 @@ impl EffectRunner {
     ) -> Result<()> {
         let execute = |(effect, running): RunningEffect| {
             let executor = EffectExecutor::new(
-                Arc::clone(&self),
+                Arc::clone(&self.context),
                 Arc::clone(&mounted),
                 assignment.clone(),
                 effect.id,
@@ -393,8 +429,7 @@ impl EffectRunner {
     /// overlap in a store that is only slow, where they would delay all other requests.
     async fn move_tree(self: &Arc<Self>, executor: &EffectExecutor) -> StepResult {
         let assignment = &executor.assignment;
-        let spec = &executor.mounted.entry.spec;
-        let may_overlap = !spec.has_real_directories() && !spec.capabilities.sorts_listings;
+        let may_overlap = !needs_depth_order(&executor.mounted.entry.spec);
         // After an outage, every further batch would wait for the whole timeout again. Any error
         // may affect every object, so avoid recording it on a million effects in the background.
         let ends_move = |error: &FsError| {
@@ -429,7 +464,7 @@ impl EffectRunner {
             continues = effects.pop_if(|last| last.id == executor.effect).is_some();
             let for_children = Assignment {
                 is_resumed: false,
-                retry: self.store_retry(),
+                retry: self.context.waits.store_retry(),
                 executed: Arc::clone(&executed),
                 ..assignment.clone()
             };
@@ -613,7 +648,7 @@ impl EffectRunner {
             }
             return;
         }
-        self.release(&work).await;
+        self.context.commands.release(&work).await;
         if retry_later {
             self.finish_in_background(work);
         }
@@ -622,7 +657,7 @@ impl EffectRunner {
 
 // ---- taking over ----
 
-impl EffectRunner {
+impl EffectScheduler {
     /// Completes `blocker` if it has no live owner, and otherwise waits briefly. The caller then
     /// retries its command. Fails with a busy error once the timeout of `wait` has elapsed.
     pub(crate) async fn wait_or_take_over(
@@ -630,8 +665,8 @@ impl EffectRunner {
         wait: &mut PendingWait,
         blocker: &PendingOn,
     ) -> Result<()> {
-        wait.check_progress(self, blocker).boxed().await?;
-        let round = wait.begin_round(self, blocker)?;
+        wait.check_progress(&self.context, blocker).boxed().await?;
+        let round = wait.begin_round(&self.context, &self.running, blocker)?;
         let _phase = crate::telemetry::timing::waiting();
         if self.running.wait(blocker.pending_op, round.max_wait).await {
             return Ok(());
@@ -649,7 +684,7 @@ impl EffectRunner {
                 Err(error) => return Err(error),
             }
         }
-        wait.sleep(self, blocker, round).await;
+        wait.sleep(&self.context.waits, blocker, round).await;
         Ok(())
     }
 
@@ -676,10 +711,13 @@ impl EffectRunner {
         pending_op: PendingOp,
     ) -> BoxFuture<'static, Result<ClaimResult>> {
         Box::pin(async move {
-            let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
+            let claim = Command::Claim { pending_op };
+            let (outcome, session) = self.context.sessions.propose(claim).await?;
             match outcome {
                 // This must precede the next arm, because a write is starting before it is running.
-                Outcome::IntentClaimed(intent) if self.is_starting_write(intent.content) => {
+                Outcome::IntentClaimed(intent)
+                    if self.running.is_starting_write(intent.content) =>
+                {
                     Ok(ClaimResult::RetryAfter(Duration::ZERO))
                 }
                 // Another task of this client is working on it, or has just released it.
@@ -695,7 +733,9 @@ impl EffectRunner {
                     Ok(ClaimResult::Completed)
                 }
                 Outcome::IntentClaimed(intent) => {
-                    self.recover(intent, session).await?;
+                    if let Some(running) = self.running.try_begin(pending_op) {
+                        self.intents.recover(intent, session, running).await?;
+                    }
                     Ok(ClaimResult::Completed)
                 }
                 // The operation has completed in the meantime.
@@ -710,14 +750,14 @@ impl EffectRunner {
 
 // ---- retrying in the background ----
 
-impl EffectRunner {
+impl EffectScheduler {
     /// Lets other clients claim an intent or effect, and also retries it in this client. Both
     /// happen in the background.
     pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
-        let runner = Arc::clone(self);
+        let scheduler = Arc::clone(self);
         self.tasks.lingering(async move {
-            runner.release(&work).await;
-            runner.finish_in_background(work);
+            scheduler.context.commands.release(&work).await;
+            scheduler.finish_in_background(work);
         });
     }
 
@@ -731,9 +771,9 @@ impl EffectRunner {
         // time has passed by its clock, this client's operations would mistake the work for
         // another client's.
         let in_doubt_for =
-            |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
+            |sent| clock_skew::extend_for_skew(self.context.sessions.time_until_expiry(sent));
         let in_doubt_for = work.in_doubt.map(in_doubt_for);
-        let runner = Arc::downgrade(self);
+        let scheduler = Arc::downgrade(self);
         let pending_op = work.pending_op;
         let running = work.running;
         // Dropped here unless it is needed, so that the caller's next operation does not wait.
@@ -744,19 +784,22 @@ impl EffectRunner {
             }
             drop(running);
             if let Ok(_permit) = permit {
-                claim_until_ended(runner, pending_op).await;
+                claim_until_ended(scheduler, pending_op).await;
             }
         });
     }
 }
 
-async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
+async fn claim_until_ended(scheduler: Weak<EffectScheduler>, pending_op: PendingOp) {
     for attempt in 0..u32::MAX {
         tokio::time::sleep(CLEANUP_BACKOFF.delay(attempt)).await;
-        let Some(runner) = runner.upgrade() else {
+        let Some(scheduler) = scheduler.upgrade() else {
             return;
         };
-        match runner.take_over(EffectOrigin::Background, pending_op).await {
+        match scheduler
+            .take_over(EffectOrigin::Background, pending_op)
+            .await
+        {
             Ok(ClaimResult::Completed | ClaimResult::Rejected) => return,
             Ok(ClaimResult::RetryAfter(_)) => {}
             Err(error) if error.is_outage() => {

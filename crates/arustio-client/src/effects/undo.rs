@@ -9,17 +9,33 @@ use arustio_types::{ErrorKind, FsPath};
 use tokio::time::Instant;
 
 use super::origin::EffectOrigin;
-use super::pending::PendingOpEntry;
-use super::runner::EffectRunner;
+use super::pending::{self, PendingOpEntry};
+use super::recovery::{Recovery, add_result};
+use super::undo_log::UndoLog;
 use super::wait::POLL_BACKOFF;
+use super::wait_policy::WaitPolicy;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
+use crate::metadata::MetadataClient;
+use crate::ufs_sync::UfsSync;
 
-impl EffectRunner {
+/// Runs an operator's undo requests, one at a time.
+#[derive(Debug)]
+pub(crate) struct UndoRequests {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) recovery: Arc<Recovery>,
+    pub(super) waits: Arc<WaitPolicy>,
+    pub(super) undo_log: Arc<UndoLog>,
+    /// Held by a request, so that `undo_log` does not mix the paths of concurrent requests.
+    pub(super) request: tokio::sync::Mutex<()>,
+}
+
+impl UndoRequests {
     /// Retries the pending renames and deletes at or under `scope`, and undoes those that the store
     /// still rejects. Waits up to `pending_wait` for those that another client is executing.
-    pub(crate) async fn undo_pending(self: &Arc<Self>, scope: &FsPath) -> Result<PendingReport> {
-        let _request = self.undo_log.request.lock().await;
+    pub(crate) async fn run(&self, scope: &FsPath) -> Result<PendingReport> {
+        let _request = self.request.lock().await;
         // A canceled request leaves its paths behind.
         self.undo_log.restored.lock().clear();
         let mut items = self.pending_under(scope).await?;
@@ -30,7 +46,7 @@ impl EffectRunner {
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
-        self.sync_uncertain(&self.undo_log.uncertain).await;
+        self.undo_log.uncertain.sync(&self.ufs_sync).await;
         let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,
@@ -39,7 +55,7 @@ impl EffectRunner {
     }
 
     async fn undo_items(
-        self: &Arc<Self>,
+        &self,
         scope: &FsPath,
         mut items: Vec<PendingOpEntry>,
     ) -> Result<PendingReport> {
@@ -48,14 +64,15 @@ impl EffectRunner {
         let mut waiting_since = None;
         for round in 0.. {
             let mut in_progress = 0;
-            self.take_over_all(EffectOrigin::Operator, items, |work, result| {
-                let failures = report.failed.len();
-                in_progress += usize::from(work.add_result(result, &mut report).is_some());
-                if report.failed.len() > failures {
-                    failed.insert(work.pending_op);
-                }
-            })
-            .await;
+            self.recovery
+                .take_over_all(EffectOrigin::Operator, items, |work, result| {
+                    let failures = report.failed.len();
+                    in_progress += usize::from(add_result(&work, result, &mut report).is_some());
+                    if report.failed.len() > failures {
+                        failed.insert(work.pending_op);
+                    }
+                })
+                .await;
             report.seen = report.finished + report.failed.len() + in_progress;
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             if in_progress == 0 || waited >= self.waits.pending_wait {
@@ -63,7 +80,7 @@ impl EffectRunner {
             }
             if round == 0 {
                 let seconds = self.waits.pending_wait.as_secs();
-                (self.waits.notice)(&format!(
+                self.waits.notify(&format!(
                     "waiting for operations that another client is executing, at most {seconds} s"
                 ));
             }
@@ -72,8 +89,7 @@ impl EffectRunner {
             items = self.pending_under(scope).await?;
             items.retain(|work| work.is_work() && !failed.contains(&work.pending_op));
         }
-        let lost = self.pending_under(scope).await?.into_iter();
-        report.lost = (lost.filter(|lost| !lost.is_work()).map(|lost| lost.item)).collect();
+        report.lost = pending::lost_files(self.pending_under(scope).await?);
         Ok(report)
     }
 
@@ -83,7 +99,7 @@ impl EffectRunner {
     async fn pending_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
         let covers = |path: &FsPath| path.starts_with(scope);
         let mut found = Vec::new();
-        for work in self.pending_items_with_paths().await? {
+        for work in pending::list_with_paths(&self.metadata).await? {
             let is_covered = match &work.effect {
                 Some(
                     EffectKind::Rename {
@@ -122,7 +138,7 @@ impl EffectRunner {
         let mut restored = Vec::new();
         for path in paths {
             match self.metadata.query_stat(&path).await {
-                Ok(QueryResponse::Absent(_)) => (self.waits.notice)(&format!(
+                Ok(QueryResponse::Absent(_)) => self.waits.notify(&format!(
                     "{path} is still missing: its object was deleted in the store, or the pending \
                      move of a directory above it hides it"
                 )),

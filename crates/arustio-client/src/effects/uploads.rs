@@ -16,32 +16,50 @@ use arustio_types::{ErrorKind, MountId, SessionId, UfsKey};
 use arustio_ufs::{AbortOptions, UfsError, UploadId};
 use futures::StreamExt as _;
 
-use super::runner::EffectRunner;
+use super::pending;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
-use crate::metadata::unexpected;
-use crate::mounts::OpenedMount;
+use crate::metadata::session::Sessions;
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
 /// The margin added to the age of an unfinished write or rename when deciding whether a multipart
 /// upload belongs to it. The computed age can be too low, because the metadata service's clock does
 /// not advance while there is no leader.
-pub(super) const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(15 * 60);
+const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(15 * 60);
 /// How often cleanup checks whether an upload that is being started has received its ID.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of those checks. Starting an upload takes one store request, and the key stays blocked
 /// during the wait.
 const MAX_START_POLLS: u32 = 20;
 
-impl EffectRunner {
-    /// Returns the upload records that `query` selects.
-    pub(crate) async fn query_uploads(&self, query: UploadQuery) -> Result<UploadList> {
-        let query = Query::Uploads(query);
-        let consistency = Consistency::Linearizable;
-        match self.metadata.checked_query(query, consistency).await? {
-            QueryResponse::Uploads(found) => Ok(found),
-            other => Err(unexpected("querying multipart uploads", &other)),
-        }
+/// Returns the upload records that `query` selects.
+pub(crate) async fn query_uploads(
+    metadata: &Arc<dyn MetadataClient>,
+    query: UploadQuery,
+) -> Result<UploadList> {
+    let query = Query::Uploads(query);
+    let consistency = Consistency::Linearizable;
+    match metadata.checked_query(query, consistency).await? {
+        QueryResponse::Uploads(found) => Ok(found),
+        other => Err(unexpected("querying multipart uploads", &other)),
+    }
+}
+
+/// Aborts the multipart uploads that no writer will complete.
+#[derive(Debug, Clone)]
+pub(crate) struct UploadCleaner {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) sessions: Sessions,
+    pub(super) mounts: Arc<MountTable>,
+}
+
+impl UploadCleaner {
+    /// Returns the maximum age that a multipart upload can have if it belongs to an operation that
+    /// was recorded at `recorded_at`. That time is in milliseconds on the metadata service's clock.
+    pub(super) async fn max_upload_age(&self, recorded_at: u64) -> Result<Duration> {
+        Ok(pending::age(&self.metadata, recorded_at).await? + UPLOAD_AGE_MARGIN)
     }
 
     /// Aborts the multipart uploads in `known`, and every other upload to exactly this key that is
@@ -61,7 +79,7 @@ impl EffectRunner {
         if let Ok(path) = mounted.entry.spec.path.join_relative(key.as_str())
             && !ids.is_empty()
         {
-            let query = || self.query_uploads(UploadQuery::OnPath(path.clone()));
+            let query = || query_uploads(&self.metadata, UploadQuery::OnPath(path.clone()));
             let mut records = query().await?;
             for _ in 0..MAX_START_POLLS {
                 if !has_starting_upload(&records) {
@@ -101,7 +119,9 @@ impl EffectRunner {
         limit: usize,
         report: &mut PendingReport,
     ) -> Result<()> {
-        let expired = self.query_uploads(UploadQuery::Expired).await?.uploads;
+        let expired = query_uploads(&self.metadata, UploadQuery::Expired)
+            .await?
+            .uploads;
         let mut skipped_mount = None;
         for upload in expired.iter().filter(|upload| includes_mount(upload.mount)) {
             report.seen += 1;
@@ -146,7 +166,7 @@ impl EffectRunner {
             let max_age = self.max_upload_age(upload.recorded_time).await?;
             ids = self.recent_uploads(&mounted, &key, max_age).await?;
             let on_path = UploadQuery::OnPath(upload.path.clone());
-            let records = self.query_uploads(on_path).await?;
+            let records = query_uploads(&self.metadata, on_path).await?;
             ids.retain(|id| !has_record(&records, id));
             if !ids.is_empty() && (operation_count(&records) > 0 || has_starting_upload(&records)) {
                 return Ok(false);

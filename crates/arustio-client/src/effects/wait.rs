@@ -6,9 +6,12 @@ use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::{Backoff, EffectId};
 use tokio::time::Instant;
 
+use super::executor::EffectContext;
+use super::in_flight::InFlightOps;
 use super::origin::EffectOrigin;
+use super::pending;
 use super::progress::EffectProgress;
-use super::runner::EffectRunner;
+use super::wait_policy::WaitPolicy;
 use crate::error::{FsError, Result};
 
 pub(super) const POLL_BACKOFF: Backoff = Backoff {
@@ -75,7 +78,7 @@ impl PendingWait {
     /// work in front of it has advanced.
     pub(super) async fn check_progress(
         &mut self,
-        runner: &EffectRunner,
+        context: &EffectContext,
         blocker: &PendingOn,
     ) -> Result<()> {
         let PendingOp::Effect(effect) = blocker.pending_op else {
@@ -87,19 +90,19 @@ impl PendingWait {
             .is_some_and(|last| last != effect)
         {
             self.restart_timeout();
-            runner.mounts.record_progress(None);
+            context.mounts.record_progress(None);
         }
-        let timeout = runner.waits.pending_wait;
+        let timeout = context.waits.pending_wait;
         let is_due = self.progress_checked_at.elapsed() >= timeout / CHECKS_PER_TIMEOUT
             || self.started.elapsed() >= timeout;
         if is_due && self.origin.is_awaited() {
-            let pending = runner.pending_effects().await?;
+            let pending = pending::effects(&context.metadata).await?;
             let before = self.progress.progressed_at(effect);
             self.progress_checked_at = Instant::now();
             self.progress.observe(&pending, self.progress_checked_at);
             if before.is_some() && before != self.progress.progressed_at(effect) {
                 self.restart_timeout();
-                runner.mounts.record_progress(None);
+                context.mounts.record_progress(None);
             }
         }
         Ok(())
@@ -109,17 +112,18 @@ impl PendingWait {
     /// operation in the last round.
     pub(super) fn begin_round(
         &mut self,
-        runner: &EffectRunner,
+        context: &EffectContext,
+        running: &InFlightOps,
         blocker: &PendingOn,
     ) -> Result<Round> {
         let pending_op = blocker.pending_op;
         if let Some((_, error)) = self.denied.take_if(|(denied, _)| *denied == pending_op) {
             return Err(error);
         }
-        let is_foreign = !runner.running.contains(pending_op);
+        let is_foreign = !running.contains(pending_op);
         let awaits_lease = is_foreign && !blocker.claimable_in.is_zero();
         let is_other_writer = awaits_lease && matches!(pending_op, PendingOp::Intent(_));
-        let waits = &runner.waits;
+        let waits = &context.waits;
         let (timeout, waited) = if is_other_writer {
             (waits.busy_timeout, self.blocked_by_writers)
         } else if is_foreign {
@@ -137,7 +141,7 @@ impl PendingWait {
         }
         if awaits_lease {
             // This wait has its own timeout, which a caller's timeout for outages must not cut short.
-            runner.mounts.record_progress(None);
+            context.mounts.record_progress(None);
         }
         Ok(Round {
             started: Instant::now(),
@@ -152,18 +156,18 @@ impl PendingWait {
     }
 
     /// Reports the wait for `blocker`, and sleeps until the command should be retried.
-    pub(super) async fn sleep(&mut self, runner: &EffectRunner, blocker: &PendingOn, round: Round) {
+    pub(super) async fn sleep(&mut self, waits: &WaitPolicy, blocker: &PendingOn, round: Round) {
         if self.last_reported.replace(blocker.pending_op) != Some(blocker.pending_op) {
             let seconds = round.time_left.as_secs() + 1;
             let line = format!(
                 "waiting for {} on {}, at most {seconds} s",
                 blocker.what, blocker.on
             );
-            (runner.waits.notice)(&line);
+            waits.notify(&line);
         }
         let delay = POLL_BACKOFF.delay(self.waits).min(round.time_left);
         self.waits = self.waits.saturating_add(1);
-        tokio::time::sleep(runner.entropy.jitter(delay)).await;
+        tokio::time::sleep(waits.entropy.jitter(delay)).await;
         if round.is_other_writer {
             self.blocked_by_writers += round.started.elapsed();
             self.restart_timeout();

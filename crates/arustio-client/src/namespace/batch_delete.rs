@@ -23,7 +23,7 @@ use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
 use crate::cache::BlockCache;
-use crate::effects::{EffectRunner, ObjectDeletion, StartedDelete};
+use crate::effects::{EffectScheduler, ObjectDeletion, StartedDelete};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOutcome, DeleteTarget};
 use crate::metadata::{MetadataClient, unexpected};
@@ -110,7 +110,7 @@ pub(crate) struct BatchDeleter {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
     checks: Arc<PreflightChecks>,
     pruner: Arc<DirPruner>,
 }

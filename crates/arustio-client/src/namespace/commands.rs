@@ -16,7 +16,7 @@ use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 
 use super::lookup::PathLookup;
-use crate::effects::EffectRunner;
+use crate::effects::EffectScheduler;
 use crate::effects::wait::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
@@ -38,7 +38,7 @@ pub(crate) struct CommandRunner {
     sessions: Sessions,
     lookup: Arc<PathLookup>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
     mounts: Arc<MountTable>,
 }
 
@@ -60,7 +60,7 @@ impl CommandRunner {
         sessions: Sessions,
         lookup: Arc<PathLookup>,
         ufs_sync: Arc<UfsSync>,
-        effects: Arc<EffectRunner>,
+        effects: Arc<EffectScheduler>,
         mounts: Arc<MountTable>,
     ) -> Self {
         Self {

@@ -11,7 +11,7 @@ use super::commands::{CommandRunner, guard_of};
 use super::lookup::{PathLookup, SyncPolicy};
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::cache::BlockCache;
-use crate::effects::EffectRunner;
+use crate::effects::EffectScheduler;
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, DeleteSummary};
 use crate::metadata::unexpected;
@@ -33,7 +33,7 @@ pub(crate) struct Deleter {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
     entropy: Arc<Entropy>,
     checks: Arc<PreflightChecks>,
 }

@@ -8,7 +8,7 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::effects::{EffectRunner, MarkerAttributes};
+use crate::effects::{EffectScheduler, MarkerAttributes};
 use crate::error::Result;
 use crate::fs::MkdirOptions;
 use crate::metadata::unexpected;
@@ -21,7 +21,7 @@ use crate::ufs_sync::{SyncOutcome, UfsSync};
 pub(crate) struct DirCreator {
     commands: Arc<CommandRunner>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
     entropy: Arc<Entropy>,
 }
 

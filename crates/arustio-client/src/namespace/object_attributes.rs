@@ -17,7 +17,7 @@ use super::lookup::{PathLookup, SyncPolicy};
 use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
-use crate::effects::{EffectRunner, MarkerAttributes};
+use crate::effects::{MarkerAttributes, WaitPolicy};
 use crate::error::{FsError, Result, not_found};
 use crate::fs::CreateOptions;
 use crate::metadata::MetadataClient;
@@ -32,7 +32,7 @@ pub(crate) struct ObjectAttributes {
     lookup: Arc<PathLookup>,
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
-    effects: Arc<EffectRunner>,
+    waits: Arc<WaitPolicy>,
     statuses: Arc<StatusCache>,
     entropy: Arc<Entropy>,
     checks: Arc<PreflightChecks>,
@@ -51,7 +51,7 @@ impl ObjectAttributes {
             lookup: Arc::clone(&services.lookup),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
-            effects: Arc::clone(&services.effects),
+            waits: Arc::clone(&services.waits),
             statuses: Arc::clone(&services.statuses),
             entropy: Arc::clone(&services.entropy),
             checks: Arc::clone(checks),
@@ -102,7 +102,7 @@ impl ObjectAttributes {
             && (options.storage.class.as_ref()).is_none_or(|class| class == "STANDARD");
         if is_plain || !self.holds_marker_metadata(path, options).await? {
             let write = || self.creator.write_marker(path, mode, &[]);
-            let before = self.effects.store_retry().run(write).await?;
+            let before = self.waits.store_retry().run(write).await?;
             if self.has_plain_marker(&before).await? {
                 return Ok(before);
             }
@@ -135,7 +135,7 @@ impl ObjectAttributes {
             self.creator
                 .create_marker(path, mode, &[], Some(Arc::clone(attributes)))
         };
-        match self.effects.store_retry().run(write).await {
+        match self.waits.store_retry().run(write).await {
             Ok(mut status) => Ok(attributes.written.get().map(|written| {
                 status.headers.clone_from(&written.headers);
                 status

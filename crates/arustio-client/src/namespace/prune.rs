@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand, guard_of};
 use super::mkdir::DirCreator;
-use crate::effects::EffectRunner;
+use crate::effects::EffectScheduler;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
@@ -36,7 +36,7 @@ pub(crate) struct DirPruner {
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
     creator: Arc<DirCreator>,
 }
 

@@ -12,7 +12,7 @@ use super::lookup::PathLookup;
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::cache::BlockCache;
-use crate::effects::EffectRunner;
+use crate::effects::{BackgroundMoves, EffectScheduler};
 use crate::error::{FsError, Result};
 use crate::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
 use crate::metadata::{MetadataClient, unexpected};
@@ -31,7 +31,8 @@ pub(crate) struct Renamer {
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
     ufs_sync: Arc<UfsSync>,
-    effects: Arc<EffectRunner>,
+    effects: Arc<EffectScheduler>,
+    moves: Arc<BackgroundMoves>,
     entropy: Arc<Entropy>,
     checks: Arc<PreflightChecks>,
     creator: Arc<DirCreator>,
@@ -51,6 +52,7 @@ impl Renamer {
             cache: Arc::clone(&services.cache),
             ufs_sync: Arc::clone(&services.ufs_sync),
             effects: Arc::clone(&services.effects),
+            moves: Arc::clone(&services.moves),
             entropy: Arc::clone(&services.entropy),
             checks: Arc::clone(checks),
             creator: Arc::clone(creator),
@@ -163,11 +165,10 @@ impl Renamer {
                 let to_execute = match options.objects {
                     ObjectsMove::BeforeReturn => effects,
                     ObjectsMove::ByServer => {
-                        self.effects.hand_over_to_server(effects, session).await?
+                        self.moves.hand_over_to_server(effects, session).await?
                     }
                     ObjectsMove::ByClient => {
-                        self.effects.moves.add(to, &effects);
-                        self.effects.execute_in_background(effects, session);
+                        self.moves.start(to, effects, session);
                         return Ok(RenameSummary::default());
                     }
                 };

@@ -19,6 +19,7 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::cache::fill_demand::FillDemand;
+use crate::effects::find_held_copy;
 use crate::error::{FsError, Result};
 use crate::fs::ReadStats;
 use crate::mounts::OpenedMount;
@@ -240,8 +241,8 @@ impl OpenContent {
                 break;
             };
             if source == missing.source {
-                let effects = &read_path.effects;
-                let copy = effects.find_held_copy(&self.mounted, &file, &missing.source);
+                let copy =
+                    find_held_copy(&read_path.metadata, &self.mounted, &file, &missing.source);
                 source = copy.await.unwrap_or(source);
             }
             if source != missing.source {

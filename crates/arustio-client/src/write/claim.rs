@@ -239,10 +239,10 @@ impl WritePlan {
         Box::pin(async move {
             let write_path = Arc::clone(&self.write_path);
             let started = Instant::now();
-            let starting = write_path.effects.start_write(self.begin.content);
+            let starting = write_path.running.start_write(self.begin.content);
             self.begin.unclaimed = !claims;
             let (grant, session) = self.propose().await?;
-            let intent = IntentGuard::new(&write_path.effects, grant.intent, session);
+            let intent = IntentGuard::new(&write_path.scheduler, grant.intent, session);
             drop(starting);
             let mounted = write_path.mounts.mounted_for_write(grant.mount).await?;
             let path = self.begin.path.clone();
@@ -348,7 +348,7 @@ impl WritePlan {
         let write_path = &self.write_path;
         let no_wait = self.options.no_wait && self.begin.resumes.is_none();
         let has_live_writer = |blocker: &PendingOn| {
-            no_wait && blocker.on == path.as_str() && write_path.effects.is_live_write(blocker)
+            no_wait && blocker.on == path.as_str() && write_path.running.is_live_write(blocker)
         };
         match write_path
             .commands
@@ -373,7 +373,7 @@ impl PendingWrite {
         if !self.start_claim_change(ClaimState::Held)? {
             return Ok(());
         }
-        let mut retry = self.write_path.effects.store_retry();
+        let mut retry = self.write_path.waits.store_retry();
         let (grant, session) = Box::pin(retry.run(|| self.plan.propose())).await?;
         if session != self.session {
             return Err(intent_lost(&self.path));
@@ -395,8 +395,8 @@ impl PendingWrite {
             intent: self.grant.intent,
             reserve: options.no_wait,
         };
-        let effects = &self.write_path.effects;
-        match Box::pin(effects.retry_until_quiesced(self.session, release)).await? {
+        let pending = &self.write_path.pending;
+        match Box::pin(pending.retry_until_quiesced(self.session, release)).await? {
             Outcome::Done => {
                 *self.claim.lock() = ClaimState::Released;
                 Ok(())

@@ -75,7 +75,7 @@ impl PendingWrite {
     where
         F: Future<Output = arustio_ufs::Result<Written>>,
     {
-        let mut retry = self.write_path.effects.store_retry();
+        let mut retry = self.write_path.waits.store_retry();
         // A short deadline detects a lost response sooner, which only helps if there is a retry.
         let max_deadline = match payload_bytes.filter(|_| retry.is_enabled()) {
             Some(bytes) => SMALL_REQUEST_DEADLINE + Duration::from_secs(bytes / MIN_UPLOAD_RATE),
@@ -120,7 +120,7 @@ impl PendingWrite {
             && error.is_retryable_store_error()
             && bytes > MAX_RESENT_PUT_BYTES
             && is_as_safe
-            && self.write_path.effects.store_retry().is_enabled()
+            && self.write_path.waits.store_retry().is_enabled()
             && cancellation::check_not_canceled().is_ok()
     }
 
@@ -251,21 +251,12 @@ impl PendingWrite {
 
     /// Removes the intent, once no request of this write can still change the store.
     pub(crate) async fn clear_intent(&self) -> Result<()> {
-        let abort = Command::AbortWrite {
-            intent: self.grant.intent,
-        };
-        match self
-            .write_path
-            .effects
-            .retry_until_quiesced(self.session, abort)
-            .await?
-        {
-            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
-            _ => {
-                self.intent.set_ended();
-                Ok(())
-            }
-        }
+        let pending = &self.write_path.pending;
+        pending
+            .clear_intent(self.grant.intent, self.session)
+            .await?;
+        self.intent.set_ended();
+        Ok(())
     }
 
     async fn stored_object(&self) -> Result<StoredObject> {

@@ -72,7 +72,7 @@ impl WriteCopy {
             tags: source.tags,
             storage: write.storage.clone(),
         };
-        let retry = write.write_path.effects.store_retry();
+        let retry = write.write_path.waits.store_retry();
         Self {
             write: Arc::clone(write),
             copy: StoreCopy::new(Arc::clone(&write.mounted), request, retry.clone()),

@@ -24,7 +24,7 @@ use futures::stream::BoxStream;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::{PendingWrite, WritePath, checked_headers};
-use crate::effects::SMALL_REQUEST_DEADLINE;
+use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, CreateOptions, UploadOptions};
 use crate::metadata::unexpected;
@@ -223,7 +223,7 @@ impl WritePath {
                 after,
                 limit: page_size,
             };
-            let page = self.effects.query_uploads(query).await?.uploads;
+            let page = query_uploads(&self.metadata, query).await?.uploads;
             after = page.last().map(|last| (last.path.to_string(), last.id));
             let is_last_page = page.len() < page_size;
             found.extend(page);
@@ -243,7 +243,7 @@ impl WritePath {
         }
         let abort = UploadChange::of(&upload, UploadStep::Abort);
         self.change_upload(&abort).await?;
-        if let Err(error) = self.effects.free_upload(&upload).await {
+        if let Err(error) = self.uploads.free_upload(&upload).await {
             tracing::debug!(%path, %error, "cannot free the parts of an aborted upload yet");
         }
         Ok(())
@@ -306,7 +306,7 @@ impl WritePath {
             let plan = self.plan(path, options.clone(), None, Some(upload.id));
             async { plan.await?.record(true).await }
         };
-        let write = self.effects.store_retry().run(attempt).await;
+        let write = self.waits.store_retry().run(attempt).await;
         let write = Arc::new(write.map_err(not_committed)?);
         let Some(length) = length else {
             return Err(write.give_up_completion(no_such_upload(path)).await);
@@ -366,7 +366,7 @@ impl WritePath {
             path: path.clone(),
             id,
         };
-        let mut found = self.effects.query_uploads(query).await?;
+        let mut found = query_uploads(&self.metadata, query).await?;
         let upload = found.uploads.pop().ok_or_else(|| no_such_upload(path))?;
         let is_open = upload.is_open(found.now);
         Ok((upload, is_open))

@@ -148,7 +148,7 @@ impl PendingWrite {
         &self,
         orphan_request: &mut Option<SentRequest>,
     ) -> Result<Box<dyn Upload>> {
-        let mut retry = self.write_path.effects.store_retry();
+        let mut retry = self.write_path.waits.store_retry();
         loop {
             let sessions = &self.write_path.sessions;
             let deadline = sessions
@@ -190,7 +190,7 @@ impl PendingWrite {
             let write_path = &self.write_path;
             let pending_op = self.pending_op();
             write_path
-                .effects
+                .pending
                 .record_in_doubt(self.session, pending_op, sent)
                 .await?;
             retry.run(|| self.abort_uploads(&[])).await?;
@@ -221,7 +221,7 @@ impl PendingWrite {
         let max_age = self.started.elapsed() + UPLOAD_AGE_MARGIN;
         let key = &self.grant.key;
         self.write_path
-            .effects
+            .uploads
             .abort_uploads(&self.mounted, key, recorded, max_age, self.session)
             .await
     }

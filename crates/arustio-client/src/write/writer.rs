@@ -85,7 +85,7 @@ impl WriteStage {
         if let Self::Deferred(deferred) = self {
             let plan = deferred.plan.clone();
             let write_path = Arc::clone(&plan.write_path);
-            let mut retry = write_path.effects.store_retry();
+            let mut retry = write_path.waits.store_retry();
             let record = async move { retry.run(|| plan.clone().record(claims)).await };
             // An intent whose response is dropped would last as long as the session. A commit is a
             // change, which already waits for that response.

@@ -7,57 +7,59 @@
 //! and the requests of the dead holder have expired (P5).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::{Intent, PathHold};
-use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
+use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, SessionId};
 
-use super::runner::{Abandoned, EffectRunner};
-use super::uploads::UPLOAD_AGE_MARGIN;
+use super::commands::{Abandoned, PendingCommands};
+use super::in_flight::RunningGuard;
+use super::uploads::UploadCleaner;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
+use crate::mounts::MountTable;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use crate::ufs_sync::probe::link_target;
 
-impl EffectRunner {
+/// Completes the intents that this client has taken over.
+#[derive(Debug)]
+pub(super) struct IntentRecovery {
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) commands: PendingCommands,
+    pub(super) uploads: UploadCleaner,
+}
+
+impl IntentRecovery {
     /// Completes an intent that `session` has taken over: publishes the file if the store has it,
     /// and otherwise clears the intent. If that fails, lets other sessions claim the intent again.
-    pub(crate) async fn recover(
-        self: &Arc<Self>,
+    pub(super) async fn recover(
+        &self,
         intent: Intent,
         session: SessionId,
+        running: RunningGuard,
     ) -> Result<()> {
         let pending_op = PendingOp::Intent(intent.id);
-        let Some(running) = self.running.try_begin(pending_op) else {
-            return Ok(());
-        };
         let recovered = self.publish_or_clear(intent, session).await;
         if recovered
             .as_ref()
             .is_err_and(|error| error.kind() != ErrorKind::Unknown)
         {
-            let work = Abandoned {
-                pending_op,
-                session,
-                running: Some(running),
-                in_doubt: None,
-                reason: String::new(),
-            };
-            self.release(&work).await;
+            let work = Abandoned::new(pending_op, session, Some(running));
+            self.commands.release(&work).await;
         }
         recovered
     }
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted_for_write(intent.mount).await?;
-        let max_age = self.max_upload_age(intent.recorded_time).await?;
-        self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
+        let max_age = self.uploads.max_upload_age(intent.recorded_time).await?;
+        self.uploads
+            .abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
             .await?;
         // Without a claim, the writer cannot have sent its final request.
         if intent.hold != PathHold::Claimed {
-            return self.clear_intent(&intent, session).await;
+            return self.commands.clear_intent(intent.id, session).await;
         }
         let found = mounted.ufs.head(&intent.key).await;
         let found = found.map_err(|error| self.mounts.ufs_failed(&mounted, &intent.path, error))?;
@@ -77,12 +79,13 @@ impl EffectRunner {
                 attributes: AttributeChange::default(),
                 headers: object.headers,
             });
-            match self.retry_until_quiesced(session, commit).await? {
+            match self.commands.retry_until_quiesced(session, commit).await? {
                 Outcome::Committed(_) => {
                     // A local store can keep the parts of a recorded upload after a crash in its completion.
                     if mounted.ufs.capabilities().atomic_rename {
                         for id in &intent.upload_ids {
-                            self.abort_in_store(&mounted, &intent.key, id, SMALL_REQUEST_DEADLINE)
+                            self.uploads
+                                .abort_in_store(&mounted, &intent.key, id, SMALL_REQUEST_DEADLINE)
                                 .await?;
                         }
                     }
@@ -96,33 +99,6 @@ impl EffectRunner {
                 other => return Err(unexpected("publishing a write", &other)),
             }
         }
-        self.clear_intent(&intent, session).await
-    }
-
-    pub(crate) async fn clear_intent(&self, intent: &Intent, session: SessionId) -> Result<()> {
-        let abort = Command::AbortWrite { intent: intent.id };
-        match self.retry_until_quiesced(session, abort).await? {
-            Outcome::Done | Outcome::Superseded => Ok(()),
-            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
-            other => Err(unexpected("clearing an intent", &other)),
-        }
-    }
-
-    /// Returns the maximum age that a multipart upload can have if it belongs to an operation that
-    /// was recorded at `recorded_at`. That time is in milliseconds on the metadata service's clock.
-    pub(crate) async fn max_upload_age(&self, recorded_at: u64) -> Result<Duration> {
-        let query = Query::Pending {
-            after: None,
-            limit: 1,
-        };
-        let now = match self
-            .metadata
-            .checked_query(query, Consistency::Linearizable)
-            .await?
-        {
-            QueryResponse::Pending { now, .. } => now,
-            other => return Err(unexpected("querying the replicated time", &other)),
-        };
-        Ok(Duration::from_millis(now.saturating_sub(recorded_at)) + UPLOAD_AGE_MARGIN)
+        self.commands.clear_intent(intent.id, session).await
     }
 }

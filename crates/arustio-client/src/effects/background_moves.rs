@@ -1,4 +1,4 @@
-//! Waits until the renames that this client has acknowledged have reached the store (M18).
+//! Moves the objects of acknowledged renames, and waits until they have reached the store (M18).
 //!
 //! A move is finished when the metadata service no longer lists its effects. The result of the local
 //! executor proves less, because another client or a server may have taken the move over.
@@ -9,18 +9,26 @@ use std::time::Duration;
 
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
-use arustio_types::{EffectId, ErrorKind, FsPath};
+use arustio_types::meta::{Command, Outcome};
+use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::in_flight::InFlightOps;
+use super::moves::Moves;
 use super::origin::EffectOrigin;
+use super::pending;
 use super::progress::EffectProgress;
-use super::runner::EffectRunner;
-use super::schedule::ClaimResult;
+use super::schedule::{ClaimResult, EffectScheduler};
 use super::wait::POLL_BACKOFF;
+use super::wait_policy::WaitPolicy;
 use crate::error::{FsError, Result};
+use crate::metadata::MetadataClient;
+use crate::metadata::session::Sessions;
+use crate::mounts::MountTable;
+use crate::runtime::tasks::ClientTasks;
 
 /// How often the finished moves are dropped from memory if no caller waits for them.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,13 +70,65 @@ impl Retries {
     }
 }
 
-impl EffectRunner {
+/// The renames that this client acknowledges before their objects have moved.
+#[derive(Debug)]
+pub(crate) struct BackgroundMoves {
+    pub(super) moves: Moves,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) sessions: Sessions,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) scheduler: Arc<EffectScheduler>,
+    pub(super) running: InFlightOps,
+    pub(super) waits: Arc<WaitPolicy>,
+    pub(super) tasks: ClientTasks,
+}
+
+impl BackgroundMoves {
+    /// Starts the `effects` of a rename to `to`, which `session` holds, and tracks them.
+    pub(crate) fn start(&self, to: &FsPath, effects: Vec<Effect>, session: SessionId) {
+        self.moves.add(to, &effects);
+        self.scheduler.execute_in_background(effects, session);
+    }
+
+    /// Releases `effects` from `session`, so that a server takes them over immediately. Returns
+    /// those that were not released, which the caller must execute itself.
+    pub(crate) async fn hand_over_to_server(
+        &self,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) -> Result<Vec<Effect>> {
+        let Some(first) = effects.first() else {
+            return Ok(effects);
+        };
+        let mounted = self.mounts.mounted_for_write(first.mount).await?;
+        if !mounted.suits_server_moves() {
+            return Ok(effects);
+        }
+        let releases = effects.into_iter().map(|effect| async move {
+            let release = Command::EffectFailed {
+                effect: effect.id,
+                error: String::new(),
+            };
+            match self.sessions.propose_in(session, release).await {
+                Ok(Outcome::Done) => None,
+                _ => Some(effect),
+            }
+        });
+        let retained = futures::future::join_all(releases).await;
+        Ok(retained.into_iter().flatten().collect())
+    }
+
+    /// Returns the number of renames that are not known to have reached the store.
+    pub(crate) fn count(&self) -> usize {
+        self.moves.count()
+    }
+
     /// Waits until the store reflects the renames into or below `directory` that this client has
     /// acknowledged so far. Retries those that have failed.
     ///
     /// Fails if the store rejects one, if one has lost a file or was undone, or with `Timeout` if one
     /// has stalled.
-    pub(crate) async fn wait_for_moves(self: &Arc<Self>, directory: &FsPath) -> Result<()> {
+    pub(crate) async fn wait_for(&self, directory: &FsPath) -> Result<()> {
         let awaited = self.moves.affecting(directory);
         let stall_timeout = self.stall_timeout();
         let mut progress = EffectProgress::default();
@@ -122,13 +182,13 @@ impl EffectRunner {
     }
 
     /// Adds attempts to `retries` that take over some of the `effects` that have no executor.
-    fn retry_released(self: &Arc<Self>, effects: &[Effect], retries: &Retries) {
+    fn retry_released(&self, effects: &[Effect], retries: &Retries) {
         let released = effects.iter().filter(|effect| effect.executor.get() == 0);
         for id in released.map(|effect| effect.id).take(RETRY_CONCURRENCY) {
-            let runner = Arc::clone(self);
+            let scheduler = Arc::clone(&self.scheduler);
             let effect = PendingOp::Effect(id);
             // Unlike an awaited one, this takeover stops a directory move at its first error.
-            let work = async move { runner.take_over(EffectOrigin::Background, effect).await };
+            let work = async move { scheduler.take_over(EffectOrigin::Background, effect).await };
             let work = self.tasks.run_to_completion(work);
             retries
                 .running
@@ -140,7 +200,7 @@ impl EffectRunner {
     /// listing.
     async fn update_moves(&self) -> Result<Vec<Effect>> {
         let known = self.moves.all_effects();
-        let pending = self.pending_effects().await?;
+        let pending = pending::effects(&self.metadata).await?;
         // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.
         for mount in self.moves.mounts() {
             match self.mounts.confirm_write_access(mount).await {
@@ -171,16 +231,16 @@ fn stalled(effect: &Effect, timeout: Duration) -> FsError {
     FsError::new(ErrorKind::Timeout, message)
 }
 
-/// Periodically drops the finished moves, which bounds their memory. Ends when `runner` is dropped.
-pub(super) async fn drop_finished_moves(runner: Weak<EffectRunner>) {
+/// Periodically drops the finished moves, which bounds their memory. Ends with the client.
+pub(super) async fn drop_finished_moves(background: Weak<BackgroundMoves>) {
     loop {
         sleep(CLEANUP_INTERVAL).await;
-        let Some(runner) = runner.upgrade() else {
+        let Some(background) = background.upgrade() else {
             return;
         };
-        if runner.moves.all_effects().is_empty() {
-            runner.moves.update(&BTreeSet::new(), &[]);
-        } else if let Err(error) = runner.update_moves().await {
+        if background.moves.all_effects().is_empty() {
+            background.moves.update(&BTreeSet::new(), &[]);
+        } else if let Err(error) = background.update_moves().await {
             tracing::debug!(%error, "failed to check which moves have finished");
         }
     }
