@@ -20,12 +20,10 @@ pub(super) struct ModuleTree<'a> {
 
 #[derive(Default)]
 pub(super) struct Module<'a> {
-    /// Whether the module contains anything but declarations of other modules.
-    pub(super) has_items: bool,
     pub(super) references: Vec<Reference<'a>>,
 }
 
-/// A path that starts with `crate`, `super` or `self`, or any path that the crate root imports.
+/// A path that starts with `crate`, `super` or `self`, or any path that a module imports.
 pub(super) struct Reference<'a> {
     pub(super) target: ModulePath,
     /// The name under which an import makes the target available.
@@ -103,15 +101,13 @@ impl<'a> Reader<'a, '_> {
                 self.read_child(source, &[module, &[name.to_string()]].concat(), body);
                 rest
             }
-            [Ident(word), rest @ ..] if word == "use" && module.is_empty() => {
-                self.read_path(source, module, Vec::new(), rest)
+            [Ident(word), rest @ ..] if word == "use" => {
+                self.read_path(source, module, module.to_vec(), rest)
             }
             [Ident(word), ..] if word == "crate" || word == "super" || word == "self" => {
-                self.module(module).has_items = true;
                 self.read_path(source, module, module.to_vec(), tokens)
             }
             [token, rest @ ..] => {
-                self.module(module).has_items = true;
                 if let Group(group) = token {
                     self.read_tokens(source, module, group.stream());
                 }

@@ -2,8 +2,7 @@
 //! public type names.
 //!
 //! Without cycles, each module can be read and tested with only its dependencies. The check covers
-//! the top-level modules of each crate, and the members of each group, which is a module that only
-//! declares other modules. Among its siblings, a module stands for everything in its directory.
+//! sibling modules at every depth. Among its siblings, a module includes everything in its directory.
 //! Unique type names ensure that a search finds exactly one type.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +45,7 @@ fn cycles(tree: &ModuleTree<'_>) -> Vec<Finding> {
     let mut edges = BTreeMap::new();
     for (path, module) in &tree.modules {
         for reference in &module.references {
-            if let Some(edge) = sibling_edge(tree, path, resolve(tree, reference)) {
+            if let Some(edge) = sibling_edge(tree, path, resolve(tree, path, reference)) {
                 edges.entry(edge).or_insert(reference);
             }
         }
@@ -65,34 +64,41 @@ fn cycles(tree: &ModuleTree<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Returns the target of a reference, following a re-export in the crate root.
-fn resolve<'t>(tree: &'t ModuleTree<'_>, reference: &'t Reference<'_>) -> &'t [String] {
+/// Returns the target of a reference in `module`, following an import in one of its ancestors.
+fn resolve<'t>(
+    tree: &'t ModuleTree<'_>,
+    module: &[String],
+    reference: &'t Reference<'_>,
+) -> &'t [String] {
     let target = &reference.target[..];
-    let Some(first) = target.first() else {
+    let Some(depth) = first_difference(module, target) else {
         return target;
     };
-    if tree.modules.contains_key(&target[..1]) {
+    if tree.modules.contains_key(&target[..=depth]) {
         return target;
     }
-    let mut exports = tree.modules[&Vec::new()].references.iter();
-    let export = exports.find(|export| export.name == *first && export.target.len() > 1);
-    export.map_or(target, |export| &export.target)
+    let mut imports = tree.modules[&target[..depth]].references.iter();
+    let import = imports.find(|it| it.name == target[depth] && it.target.len() > depth + 1);
+    import.map_or(target, |import| &import.target)
 }
 
-/// Returns the two siblings that contain `module` and `target`, if they are top-level modules or
-/// members of a group.
+/// Returns the index of the first segment that differs, or `None` if one path contains the other.
+fn first_difference(a: &[String], b: &[String]) -> Option<usize> {
+    a.iter().zip(b).position(|(a, b)| a != b)
+}
+
+/// Returns the two siblings that contain `module` and `target`.
 fn sibling_edge<'t>(
     tree: &ModuleTree<'_>,
     module: &'t [String],
     target: &'t [String],
 ) -> Option<Edge<'t>> {
-    let depth = module.iter().zip(target).position(|(a, b)| a != b)?;
+    let depth = first_difference(module, target)?;
     let edge = Edge {
         from: &module[..=depth],
         to: &target[..=depth],
     };
-    let is_checked = depth == 0 || !tree.modules[&module[..depth]].has_items;
-    (is_checked && tree.modules.contains_key(edge.to)).then_some(edge)
+    tree.modules.contains_key(edge.to).then_some(edge)
 }
 
 /// Returns the modules that `start` depends on, directly or indirectly.

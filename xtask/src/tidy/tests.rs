@@ -335,22 +335,21 @@ fn a_group_is_one_module_among_its_siblings() {
 }
 
 #[test]
-fn only_the_members_of_a_group_are_checked_below_the_top_level() {
-    let check_parent = |text, expected: &[(&str, usize)]| {
+fn siblings_are_checked_at_every_depth_and_through_the_imports_of_their_parent() {
+    let check_a = |text, expected: &[(&str, usize)]| {
         let files = [
             ("x/src/lib.rs", "mod g;"),
-            ("x/src/g.rs", text),
-            ("x/src/g/a.rs", "use super::b::B;"),
+            ("x/src/g.rs", "mod a; mod b; pub use b::B; struct G;"),
+            ("x/src/g/a.rs", text),
             ("x/src/g/b.rs", "mod deep;"),
             ("x/src/g/b/deep.rs", "use crate::g::a::A;"),
         ];
         check(modules::structure, &files, expected);
     };
-    check_parent(
-        "//! Group.\npub mod a;\n#[cfg(unix)]\npub(crate) mod b;",
-        &[("x/src/g/a.rs", 1), ("x/src/g/b/deep.rs", 1)],
-    );
-    check_parent("mod a;\nmod b;\nstruct G;", &[]);
+    let cycle = [("x/src/g/a.rs", 1), ("x/src/g/b/deep.rs", 1)];
+    check_a("use super::b::B;", &cycle);
+    check_a("use super::B;", &cycle);
+    check_a("use super::G;", &[]);
 }
 
 #[test]
