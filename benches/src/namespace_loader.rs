@@ -228,6 +228,7 @@ impl NamespaceLoader {
                 entries,
                 restamp: false,
                 ticket: None,
+                lookup: None,
                 leaves: Vec::new(),
             });
             match session.propose(&merge).await? {

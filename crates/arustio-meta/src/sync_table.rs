@@ -236,6 +236,16 @@ impl SyncTable {
         }
     }
 
+    /// Records that the sync of `ticket` has also checked `target`, which is under its own.
+    pub fn record_entry(&self, ticket: u64, target: &SyncTarget, applied: LogIndex, now: SyncTime) {
+        let locks = &mut self.inner.lock().locks;
+        let dir = locks.target_of(ticket).map(|own| own.dir);
+        if let Some(lock) = dir.and_then(|dir| locks.held_in(dir, ticket)) {
+            let record = Record::new(lock, applied, now);
+            locks.entry(target).record_sync(record);
+        }
+    }
+
     /// Expires the listings and missing names at and below `dir`, including those of syncs in flight
     /// other than `ticket`. Call it before proposing a merge that adds a name to `dir`, so that no
     /// client can see the name first.

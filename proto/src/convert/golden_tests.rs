@@ -192,6 +192,7 @@ fn merge() -> Merge {
         seen: LogIndex::new(40),
         restamp: false,
         ticket: None,
+        lookup: None,
         leaves: Vec::new(),
         range: KeyRange {
             from: "a".to_owned(),

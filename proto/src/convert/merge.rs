@@ -4,6 +4,7 @@
 use arustio_types::content::WriteId;
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind, MergeReport,
+    MergedLookup,
 };
 use arustio_types::{InodeId, LogIndex, MountId};
 
@@ -28,6 +29,7 @@ impl From<&Merge> for wire::Merge {
             leaves: messages(&merge.leaves),
             restamp: merge.restamp,
             ticket: merge.ticket,
+            lookup: merge.lookup.as_ref().map(Into::into),
         }
     }
 }
@@ -48,6 +50,26 @@ impl TryFrom<wire::Merge> for Merge {
             leaves: list(merge.leaves, MAX_MERGE_ENTRIES, "merge.leaves")?,
             restamp: merge.restamp,
             ticket: merge.ticket,
+            lookup: optional(merge.lookup)?,
+        })
+    }
+}
+
+impl From<&MergedLookup> for wire::MergedLookup {
+    fn from(lookup: &MergedLookup) -> Self {
+        Self {
+            path: lookup.path.as_str().to_owned(),
+            ticket: lookup.ticket,
+        }
+    }
+}
+
+impl TryFrom<wire::MergedLookup> for MergedLookup {
+    type Error = ConvertError;
+    fn try_from(lookup: wire::MergedLookup) -> Result<Self, ConvertError> {
+        Ok(Self {
+            path: path(&lookup.path, "merge.lookup.path")?,
+            ticket: lookup.ticket,
         })
     }
 }
@@ -140,6 +162,7 @@ impl From<&MergeReport> for wire::MergeReport {
             stale: report.stale,
             reached: report.reached.clone(),
             loaded_leaves: report.loaded_leaves.clone(),
+            status: report.status.as_deref().map(Into::into),
         }
     }
 }
@@ -157,6 +180,7 @@ impl TryFrom<wire::MergeReport> for MergeReport {
             full: texts(report.full, MAX_LIST_LEN, "merged.full")?,
             reached: optional_text(report.reached, "merged.reached")?,
             loaded_leaves: report.loaded_leaves,
+            status: optional(report.status)?.map(Box::new),
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Proptest strategies for merges.
 
 use arustio_types::meta::merge::{
-    KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind, MergeReport,
+    KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind, MergeReport, MergedLookup,
 };
 use proptest::collection::vec;
 use proptest::option::of;
@@ -38,6 +38,10 @@ pub(super) fn merge() -> impl Strategy<Value = Merge> {
         .prop_map(|(first, second, restamp)| Merge {
             restamp,
             ticket: restamp.then_some(u64::MAX),
+            lookup: restamp.then(|| MergedLookup {
+                path: first.0.clone(),
+                ticket: Some(1),
+            }),
             leaves: vec![LeafDirectory {
                 name: second.0.clone(),
                 files: second.2.clone(),
@@ -65,6 +69,7 @@ pub(super) fn merge_report() -> impl Strategy<Value = MergeReport> {
         reached: names.2,
         stale: !moved_on,
         loaded_leaves: counts.to_vec(),
+        status: None,
         moved_on,
     })
 }

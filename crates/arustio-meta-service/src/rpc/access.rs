@@ -14,11 +14,11 @@ use arustio_service::error::failure;
 use arustio_types::InodeId;
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
-use arustio_types::meta::merge::Merge;
+use arustio_types::meta::merge::{Merge, MergedLookup};
 use arustio_types::meta::sync::{
-    LookupKind, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest,
+    LookupKind, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
 };
-use arustio_types::meta::{Consistency, FileKind, Query, QueryResponse, Rejection};
+use arustio_types::meta::{Consistency, FileKind, FileStatus, Query, QueryResponse, Rejection};
 
 use super::map_store_result;
 use crate::node::MetadataNode;
@@ -121,6 +121,47 @@ impl MetadataNode {
             .with_state(|state| state.applied().position.index);
         self.syncs.finish(ticket, completion, applied, now);
         done(false)
+    }
+
+    /// Releases the lock of a lookup whose merge was applied, and returns the status of its path.
+    /// With `None`, the client does both with separate requests, which report any error.
+    pub(crate) fn finish_lookup(
+        &self,
+        principal: &Principal,
+        lookup: MergedLookup,
+        now: SyncTime,
+    ) -> Option<FileStatus> {
+        let ticket = lookup.ticket?;
+        let query = Query::Stat {
+            path: lookup.path,
+            guards: Vec::new(),
+            headers: true,
+        };
+        let response = self
+            .store
+            .with_state(|state| state.query_as(principal, &query));
+        let Ok(QueryResponse::Status(status)) = response else {
+            return None;
+        };
+        let dir = status.freshness.filter(|_| !status.mount_point)?.dir?;
+        let target = SyncTarget::entry(dir, status.path.name()?);
+        let applied = self
+            .store
+            .with_state(|state| state.applied().position.index);
+        self.syncs.record_entry(ticket, &target, applied, now);
+        let completion = SyncCompletion {
+            complete: true,
+            found_directory: status.is_dir(),
+            ..SyncCompletion::default()
+        };
+        self.release_sync_lock(principal, ticket, &completion, now)
+            .ok()?;
+        let mut response = QueryResponse::Status(status);
+        self.syncs.add_ages(&mut response, now.elapsed, now.elapsed);
+        match response {
+            QueryResponse::Status(status) => Some(status),
+            _ => None,
+        }
     }
 
     /// Returns the sync table, after notifying it of the current Raft term.

@@ -309,8 +309,13 @@ impl MetadataNode {
         {
             check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
+        let mut lookup = None;
         if let Command::Merge(merge) = &command {
             self.expire_listings(&context.principal, merge, self.monotonic.now())?;
+            lookup = merge
+                .lookup
+                .clone()
+                .map(|it| (context.principal.clone(), it));
         }
         let session = context.id.session;
         let locked_file = match &command {
@@ -326,7 +331,14 @@ impl MetadataNode {
             let proposed = self.store.propose(context, command).await;
             proposed.map(|proposed| (proposed.outcome, proposed.position.index))
         };
-        let proposed = map_store_result(&self.store, proposed)?;
+        let mut proposed = map_store_result(&self.store, proposed)?;
+        if let (Some((principal, lookup)), Outcome::Merged(report)) = (lookup, &mut proposed.0)
+            && report.is_applied()
+        {
+            report.status = self
+                .finish_lookup(&principal, lookup, self.now())
+                .map(Box::new);
+        }
         match (locked_file, &proposed.0) {
             (Some(key), Outcome::Locked(_)) => self.lock_queues.record_change(key, Some(session)),
             (Some(key), Outcome::Done) => self.lock_queues.record_change(key, None),

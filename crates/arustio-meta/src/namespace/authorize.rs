@@ -126,6 +126,7 @@ fn only_adds_headers(command: &Command) -> bool {
     };
     let mut kinds = merge.entries.iter().map(|entry| &entry.kind);
     merge.range == KeyRange::none()
+        && merge.lookup.is_none()
         && kinds.all(|kind| matches!(kind, MergeKind::File { target: None, .. }))
 }
 

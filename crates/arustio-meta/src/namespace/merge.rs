@@ -9,7 +9,8 @@
 //! A directory that a merge adds dates from the start of the sync that found it. If anything under
 //! its path had been removed since, the path itself would have a tombstone and would not be added.
 //! The same sync may therefore load the directory's contents, but an older sync may not.
-//! For a [`LeafDirectory`], the same command does so, as a second merge right after it would.
+//! For a [`LeafDirectory`], the same command does so, as a second merge right after it would. The
+//! merge of a lookup likewise equals one merge for each component of its path.
 //!
 //! Ranges are in key order, and a directory's key is `name/`, so `a.txt` sorts before `a/`.
 
@@ -19,7 +20,8 @@ use std::sync::Arc;
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::merge::{
-    KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind, MergeReport,
+    KeyRange, LeafDirectory, MAX_LOOKUP_COMPONENTS, MAX_MERGE_ENTRIES, Merge, MergeEntry,
+    MergeKind, MergeReport,
 };
 use arustio_types::path::{MAX_NAME, MAX_TARGET, name_fault};
 use arustio_types::{
@@ -122,18 +124,72 @@ struct MergeState<'m> {
 
 /// Merges one page of a store's listing into a directory, and reports what was changed or skipped.
 pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<Outcome> {
+    let report = match &request.lookup {
+        Some(lookup) => merge_lookup(txn, ctx, request, &lookup.path)?,
+        None => merge_page(txn, ctx, request)?,
+    };
+    Ok(Outcome::Merged(report))
+}
+
+/// Merges the directories from that of `request` down to `path`, and then the entry of `path`.
+fn merge_lookup(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    request: &Merge,
+    path: &FsPath,
+) -> Step<MergeReport> {
+    let components = path.depth().saturating_sub(request.dir.depth());
+    if !path.starts_with(&request.dir) || !(1..=MAX_LOOKUP_COMPONENTS).contains(&components) {
+        let message = format!(
+            "a lookup must be 1 to {MAX_LOOKUP_COMPONENTS} levels below the directory of its merge"
+        );
+        return Err(Rejection::on(ErrorKind::InvalidArgument, path, message).into());
+    }
+    let mut last = request.clone();
+    for name in path
+        .components()
+        .skip(request.dir.depth())
+        .take(components - 1)
+    {
+        let parent = Merge {
+            dir: last.dir.clone(),
+            range: KeyRange::only(&child_key(name, FileKind::Directory)),
+            entries: vec![MergeEntry {
+                name: name.to_owned(),
+                kind: MergeKind::Directory { marker: None },
+            }],
+            leaves: Vec::new(),
+            lookup: None,
+            ..last
+        };
+        let mut report = merge_page(txn, ctx, &parent)?;
+        if !report.is_applied() {
+            return Ok(report);
+        }
+        // A directory that was moved here since the request to the store has other contents.
+        let entry = txn.dentry(last.dir_inode, name)?;
+        let Some(entry) = entry.filter(|it| it.changed_at <= request.seen) else {
+            report.moved_on = true;
+            return Ok(report);
+        };
+        last.dir = resolve::path_in(&last.dir, name)?;
+        last.dir_inode = entry.child;
+    }
+    merge_page(txn, ctx, &last)
+}
+
+fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeReport> {
     let heads_only = request.range == KeyRange::none();
     validate(request, heads_only)?;
     let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
-        let moved_on = MergeReport {
+        return Ok(MergeReport {
             moved_on: true,
             ..MergeReport::default()
-        };
-        return Ok(Outcome::Merged(moved_on));
+        });
     };
     if heads_only {
         record_heads(txn, &dir, &request.entries)?;
-        return Ok(Outcome::Merged(MergeReport::default()));
+        return Ok(MergeReport::default());
     }
     let (known, range) =
         entries_in_range(txn, &dir, &request.range, ctx.limits.max_merged_entries)?;
@@ -181,7 +237,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<O
     if work.entries_changed {
         dentry::entries_changed(txn, ctx, work.dir.id)?;
     }
-    Ok(Outcome::Merged(work.report))
+    Ok(work.report)
 }
 
 /// Returns whether `request` has a name that its directory lacks, and that no pending operation
@@ -190,6 +246,13 @@ pub(super) fn has_new_name(txn: &Txn<'_>, request: &Merge) -> Read<bool> {
     let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
         return Ok(false);
     };
+    if let Some(lookup) = request
+        .lookup
+        .as_ref()
+        .filter(|it| it.path.starts_with(&dir.path))
+    {
+        return Ok(pending_ops::covering_path(txn, &mount_ctx, &lookup.path)?.is_none());
+    }
     for (name, found) in group_by_name(&dir.path, &request.entries, &request.range, false) {
         let known = txn.dentry(dir.id, &name)?;
         if known.is_some_and(|it| it.kind == FileKind::Directory || found.dir.is_none()) {

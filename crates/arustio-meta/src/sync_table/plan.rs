@@ -4,8 +4,7 @@
 //!
 //! 1. A range that is in demand is listed again.
 //! 2. The range or gap around the key is listed if a walk is about to read it, or if many single
-//!    checks were needed nearby. This does not apply to a known entry in a full range. For a missing
-//!    name, a walk is a run of requests that may just be starting, so its listing starts at the name.
+//!    checks were needed nearby. This does not apply to a known entry in a full range.
 //! 3. The entry's directory is listed if many of its entries were probed.
 //! 4. Only the requested entry or directory is synced.
 
@@ -141,13 +140,7 @@ impl MountState {
             && self
                 .ranges
                 .is_in_demand(&key, self.working_set.window_start(now));
-        let walk_root = walk_root(lookup);
-        let busy_root = match walk_root {
-            Some(_) if lookup.kind != LookupKind::Missing => None,
-            _ => self.misses.busy_ancestor(&lookup.path, now),
-        };
-        let starts_at_key = lookup.kind == LookupKind::Missing && busy_root.is_none();
-        let root = busy_root.or(walk_root);
+        let root = walk_root(lookup).or_else(|| self.misses.busy_ancestor(&lookup.path, now));
         if !is_in_demand {
             let is_known = matches!(lookup.kind, LookupKind::File | LookupKind::Directory);
             if root.is_none() || is_full && is_known {
@@ -160,13 +153,7 @@ impl MountState {
         }
         let range = match root {
             // Small neighboring ranges are replaced by full ones.
-            Some(root) if !is_full => {
-                let mut gap = self.ranges.gap_around(&key, &root, is_fresh);
-                if starts_at_key {
-                    gap.from.clone_from(&key);
-                }
-                gap
-            }
+            Some(root) if !is_full => self.ranges.gap_around(&key, &root, is_fresh),
             _ => self.ranges.renewal_of(&key)?,
         };
         Some(SyncPlan::Range { range, key })

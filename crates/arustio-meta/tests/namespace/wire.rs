@@ -232,6 +232,7 @@ fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
         seen: world.position(),
         restamp: false,
         ticket: None,
+        lookup: None,
         leaves: Vec::new(),
         range: KeyRange::all(),
         entries: ["a".to_owned(), "z".repeat(250)]
@@ -267,6 +268,7 @@ fn a_merge_with_an_oversized_key_range_is_handled() {
         seen: LogIndex::new(u64::MAX),
         restamp: false,
         ticket: None,
+        lookup: None,
         leaves: Vec::new(),
         range: KeyRange {
             from: "d".repeat(60_000),

@@ -623,6 +623,7 @@ impl World {
             seen,
             restamp: false,
             ticket: None,
+            lookup: None,
             leaves: args
                 .pairs
                 .iter()

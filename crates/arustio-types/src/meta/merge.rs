@@ -6,12 +6,15 @@ use std::sync::Arc;
 use crate::content::{ObjectVersion, WriteId};
 use crate::headers::ObjectHeaders;
 use crate::id::{InodeId, LogIndex, MountId};
+use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
 /// The maximum number of directory entries in one merge, the command that applies a store listing
 /// to the namespace.
 pub const MAX_MERGE_ENTRIES: usize = 1_000;
+/// The maximum number of components that a [`MergedLookup`] adds, which bounds the work of its command.
+pub const MAX_LOOKUP_COMPONENTS: usize = 32;
 
 /// A command that updates one directory in the namespace from a listing of the object store. The
 /// listing covers one key range, and was requested after the metadata log had reached index `seen`.
@@ -42,6 +45,18 @@ pub struct Merge {
     pub leaves: Vec<LeafDirectory>,
     /// The ticket of the sync lock whose results stay valid if this merge finds a new name, because
     /// none of them under `dir` was fetched before that name existed (guarantee R3).
+    pub ticket: Option<u64>,
+    /// The lookup that this merge completes. `range` and `entries` then apply to the parent of its
+    /// path, and the directories between `dir` and that path are added too.
+    pub lookup: Option<MergedLookup>,
+}
+
+/// A lookup that has found an unknown path in the store.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MergedLookup {
+    /// The path, at most [`MAX_LOOKUP_COMPONENTS`] levels below [`Merge::dir`].
+    pub path: FsPath,
+    /// The ticket of the lookup's sync lock, if it holds one.
     pub ticket: Option<u64>,
 }
 
@@ -78,6 +93,14 @@ impl KeyRange {
         Self {
             from: String::new(),
             to: Some(String::new()),
+        }
+    }
+
+    /// Returns the range that contains only `child_key`.
+    pub fn only(child_key: &str) -> Self {
+        Self {
+            from: child_key.to_owned(),
+            to: Some(format!("{child_key}\0")),
         }
     }
 
@@ -127,7 +150,7 @@ pub enum MergeKind {
 }
 
 /// The changes that resulted from applying a store listing (a [`Merge`]) to the namespace.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct MergeReport {
     /// The number of files and directories that the store listing added to the namespace.
     pub added: u64,
@@ -157,4 +180,14 @@ pub struct MergeReport {
     /// The indexes of the [`Merge::leaves`] that were added with their files. Each of the others needs
     /// a merge of its own.
     pub loaded_leaves: Vec<u32>,
+    /// The status of the path of [`Merge::lookup`], with its headers. The leader adds it to its
+    /// response when it releases the lookup's lock.
+    pub status: Option<Box<FileStatus>>,
+}
+
+impl MergeReport {
+    /// Returns whether no newer change or pending operation has kept an entry from being added.
+    pub fn is_applied(&self) -> bool {
+        self.skipped.is_empty() && !self.moved_on && !self.stale
+    }
 }

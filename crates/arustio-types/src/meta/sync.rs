@@ -93,8 +93,7 @@ pub struct SyncLookup {
     pub unloaded_since: Option<LogIndex>,
     /// What the client can list in place of the target, or `None` if it syncs only the target.
     pub unit: Option<SyncUnit>,
-    /// For a listing that is part of a walk of a whole tree, the depth of that tree's root. For a
-    /// missing name, the depth of the directory under which further lookups are expected.
+    /// For a listing that is part of a walk of a whole tree, the depth of that tree's root.
     pub walk_depth: Option<usize>,
     /// The time since the read started. It can use any sync that has started since then, even one
     /// that has expired early.

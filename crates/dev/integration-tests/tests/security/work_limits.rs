@@ -154,6 +154,7 @@ async fn n13_a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
             entries: (0..100).map(entry).collect(),
             restamp: false,
             ticket: None,
+            lookup: None,
             leaves: Vec::new(),
         });
         let session = client.open_session().await.unwrap();

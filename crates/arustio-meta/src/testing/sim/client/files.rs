@@ -532,6 +532,7 @@ impl Client {
             entries,
             restamp: false,
             ticket: None,
+            lookup: None,
             leaves: Vec::new(),
         });
         let session = self.session().await;
