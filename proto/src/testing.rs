@@ -28,7 +28,7 @@ use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
-use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
+use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo, Persistence};
 use arustio_types::meta::{Command, Guard, Outcome, RequestContext};
 use arustio_types::{
     BlockSize, ClusterId, ContentId, ContentMd5, EffectId, ErrorKind, FileId, FsPath, Incarnation,
@@ -316,9 +316,9 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         .boxed()
 }
 
-/// Generates a `Freshness` (the age of cached metadata and its caching settings) with durations of
+/// Generates a `FreshnessInfo` (the age of cached metadata and its caching settings) with durations of
 /// whole milliseconds, as on the wire.
-pub fn freshness() -> impl Strategy<Value = Freshness> {
+pub fn freshness() -> impl Strategy<Value = FreshnessInfo> {
     let millis = || any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()));
     let interval = prop_oneof![
         Just(SyncInterval::Never),
@@ -329,7 +329,7 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     (interval, ages, of(inode()), settings).prop_map(|(interval, ages, dir, settings)| {
         let (age, listing_age, extended_interval, refresh_ahead) = ages;
         let (names_ttl, append_delay, read_only) = settings;
-        Freshness {
+        FreshnessInfo {
             interval,
             extended_interval,
             refresh_ahead,

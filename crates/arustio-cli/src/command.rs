@@ -25,7 +25,7 @@ pub(crate) mod s3;
 mod sync;
 mod usage;
 
-use arustio_client::{DeleteOptions, FsError, HeldDecision, ObjectsMove, RenameOptions};
+use arustio_client::{DeleteOptions, Freshness, FsError, HeldDecision, ObjectsMove, RenameOptions};
 
 use self::copy::Direction;
 use crate::args::{FsCommand, Global};
@@ -180,4 +180,13 @@ pub(crate) async fn fs(
     let flushed = out.flush();
     let code = result?;
     flushed.map(|()| code)
+}
+
+/// Returns the freshness that the flag `--stale-ok` selects.
+fn freshness(stale_ok: bool) -> Freshness {
+    if stale_ok {
+        Freshness::StaleOk
+    } else {
+        Freshness::Normal
+    }
 }

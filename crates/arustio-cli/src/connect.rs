@@ -77,7 +77,11 @@ async fn connect(kind: ClientKind, config: ClientConfig, quiet: bool) -> Result<
         .config(config)
         .runtime(tokio::runtime::Handle::current())
         .principal(principal())
+        .without_status_cache()
         .kind(kind);
+    if kind == ClientKind::Fuse {
+        builder = builder.retry_first_contact();
+    }
     if !quiet {
         builder = builder.notice(Arc::new(|line| eprintln!("{}", printable(line))));
     }

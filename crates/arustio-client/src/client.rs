@@ -47,25 +47,25 @@ use crate::error::{FsError, Result};
 use crate::fs::identity::CallerIdentity;
 use crate::fs::{
     CacheControl, Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
-    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, LeaseHolder,
-    ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck, MountControl, MountOutcome,
-    MountRequest, OpenOptions, PathConfView, PendingItem, PendingReport, PinOptions,
-    RecoveryControl, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
-    SyncSummary, UnmountSummary, Usage, UsageOptions,
+    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
+    Freshness, LeaseHolder, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck,
+    MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView, PendingItem,
+    PendingReport, PinOptions, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
+    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
 use crate::load;
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceServices;
-use crate::namespace::lookup::{PathLookup, SyncPolicy};
 use crate::read::ReadPath;
 use crate::runtime::cancellation::Reach;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
+use crate::sync::SyncServices;
+use crate::sync::found::{FoundEntry, Wanted};
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::UsageCounters;
-use crate::ufs_sync::UfsSync;
 use crate::write::WritePath;
 
 /// The maximum number of files per cache usage query to the block nodes, when `free` evicts files
@@ -100,7 +100,6 @@ pub struct Client {
 /// The services that a [`Client`] delegates to.
 #[derive(Debug)]
 pub(crate) struct Services {
-    pub(crate) lookup: Arc<PathLookup>,
     pub(crate) namespace: NamespaceServices,
     pub(crate) read: Arc<ReadPath>,
     pub(crate) write: Arc<WritePath>,
@@ -109,7 +108,7 @@ pub(crate) struct Services {
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) cache: Arc<BlockCache>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) sync: SyncServices,
     pub(crate) effects: Effects,
     pub(crate) usage: Arc<UsageCounters>,
     pub(crate) reporter: Arc<UsageReporter>,
@@ -156,11 +155,53 @@ impl Client {
             .await
     }
 
+    /// Looks up a file whose status the caller examines before it reads `first_read`, for example to
+    /// evaluate a condition. With [`open_found`](Self::open_found), it sends the same requests as
+    /// [`FileSystem::open_with`]. The result can be a directory.
+    ///
+    /// # Errors
+    /// Fails like [`FileSystem::stat`].
+    pub async fn find_file(
+        &self,
+        path: &FsPath,
+        options: StatOptions,
+        first_read: FirstRead,
+    ) -> Result<FoundEntry> {
+        let found = self.query(path, move |it, path| async move {
+            it.sync
+                .lookup
+                .find(&path, &options, Wanted::File(first_read))
+                .await
+        });
+        let found = found.instrument(timing::operation("stat", path)).await;
+        found.map_err(|error| error.at(path).during("stat"))
+    }
+
+    /// Opens exactly the version that [`find_file`](Self::find_file) has returned, as
+    /// [`OpenOptions::version`] does.
+    ///
+    /// # Errors
+    /// Fails like [`FileSystem::open_with`].
+    pub async fn open_found(
+        &self,
+        found: FoundEntry,
+        options: OpenOptions,
+    ) -> Result<Box<dyn FileReader>> {
+        let path = found.status.path.clone();
+        let reader = self.query(&path, |it, _| async move {
+            it.read.open_version(found, &options).await
+        });
+        let reader = reader.instrument(timing::operation("open", &path)).await;
+        Ok(Box::new(
+            reader.map_err(|error| error.at(&path).during("open"))?,
+        ))
+    }
+
     /// Makes this client's later lookups and listings reflect all changes that the store has now at
     /// or under `path`, or fail. It sends no request: each entry is checked when it is next used.
     pub fn invalidate_metadata(&self, path: &FsPath) {
-        self.services.ufs_sync.invalidations.add(path);
-        self.services.lookup.statuses.invalidate_tree(path);
+        self.services.sync.invalidations.add(path);
+        self.services.sync.lookup.statuses.invalidate_tree(path);
     }
 
     /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
@@ -197,7 +238,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn refresh_for_reader(&self, request: &RefreshRequest) -> Result<RefreshReport> {
         let request = request.clone();
-        self.call(|it| async move { it.read.refresh_for_reader(request).await })
+        self.call(|it| async move { it.sync.reader_sync.refresh_for_reader(&request).await })
             .await
     }
 
@@ -207,7 +248,7 @@ impl Client {
     /// Fails if the metadata service does.
     #[doc(hidden)]
     pub async fn record_regular_files(&self, files: Vec<RegularFile>) -> Result<()> {
-        self.call(|it| async move { it.ufs_sync.record_regular_files(files).await })
+        self.call(|it| async move { it.sync.read_headers.record_regular_files(files).await })
             .await
     }
 
@@ -292,13 +333,14 @@ impl FileSystem for Client {
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
         let status = self.query(path, |it, path| async move {
-            let found = if options.follow_links {
-                let options = options.resolve_link(true);
-                it.lookup.stat_following(&path, &options).await
-            } else {
-                it.lookup.stat_with(&path, &options).await
-            };
-            Ok(found?.status)
+            let resolves_link = options.resolve_link || options.follow_links;
+            let options = options.resolve_link(resolves_link);
+            Ok(it
+                .sync
+                .lookup
+                .find(&path, &options, Wanted::Any)
+                .await?
+                .status)
         });
         let status = status.instrument(timing::operation("stat", path)).await;
         status.map_err(|error| error.at(path).during("stat"))
@@ -307,10 +349,9 @@ impl FileSystem for Client {
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
         // The directory can be anywhere.
         let root = FsPath::root();
-        let status = self.query(
-            &root,
-            |it, _| async move { it.lookup.locate(directory).await },
-        );
+        let status = self.query(&root, |it, _| async move {
+            it.sync.lookup.locate(directory).await
+        });
         status
             .await
             .map_err(|error| error.during("locate a directory"))
@@ -478,7 +519,7 @@ impl MountControl for Client {
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let synced = self.query(path, |it, path| async move {
             let synced = it.namespace.scanner.sync(&path, options).await;
-            it.lookup.statuses.invalidate_tree(&path);
+            it.sync.lookup.statuses.invalidate_tree(&path);
             synced
         });
         synced.await.map_err(|error| error.at(path).during("sync"))
@@ -486,7 +527,7 @@ impl MountControl for Client {
 
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
         let root = path.clone();
-        let mut findings = Arc::clone(&self.services.ufs_sync).sync_report(path.clone());
+        let mut findings = Arc::clone(&self.services.sync.dir_sync).sync_report(path.clone());
         let forward = |sender: mpsc::Sender<_>| async move {
             while let Some(finding) = findings.try_next().await? {
                 // If the receiver was dropped, this task is about to be aborted.
@@ -551,7 +592,7 @@ impl CacheControl for Client {
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
         let location = self.query(path, |it, path| async move {
-            let status = it.lookup.stat(&path, SyncPolicy::IfExpired).await?;
+            let status = it.sync.lookup.stat(&path, Freshness::Normal).await?;
             it.cache.location(status).await
         });
         location
@@ -659,7 +700,7 @@ impl Client {
 
 impl Services {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
-        let status = self.lookup.stat(path, SyncPolicy::IfExpired).await?;
+        let status = self.sync.lookup.stat(path, Freshness::Normal).await?;
         let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()

@@ -315,6 +315,12 @@ pub(crate) fn not_found(path: &FsPath) -> FsError {
     FsError::on(ErrorKind::NotFound, path, "no such file or directory")
 }
 
+/// Returns `true` if `error` means that the path does not exist, which includes a file in place of
+/// one of its directories.
+pub fn is_not_found(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

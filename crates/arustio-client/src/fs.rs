@@ -38,11 +38,11 @@ pub use explanation::{CachedRange, Explanation, ReadCost};
 pub use location::{FileLocation, NodeShare};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, KeyRequest, LeaseHolder, ListOptions,
-    LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest,
-    ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions,
-    Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions,
-    SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
+    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness, LeaseHolder,
+    ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome,
+    MountRequest, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport,
+    PinOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding,
+    SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };
 pub use shard::Shard;
 

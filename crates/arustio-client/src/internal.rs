@@ -7,10 +7,10 @@ pub mod mount_table;
 
 pub use crate::client::loader::NodeLoader;
 pub use crate::effects::progress::EffectProgress;
+pub use crate::error::is_not_found;
 pub use crate::fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
 pub use crate::load::repair::{CacheRepair, LostBlocks};
 pub use crate::setters;
-pub use crate::ufs_sync::tree::is_not_found;
 
 pub mod block {
     pub use crate::block::*;

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::{FsError, Result};
-use crate::fs::{FileSystem as _, ListOptions, StatOptions};
+use crate::fs::{FileSystem as _, Freshness, ListOptions, StatOptions};
 use crate::runtime::tasks::CallTask;
 
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
@@ -467,7 +467,9 @@ fn name_before(name: &str) -> Option<String> {
 async fn stat_top_directory(client: &Client, path: &FsPath) -> Result<Option<FileStatus>> {
     let mut found = client.stat(path, StatOptions::new()).await;
     if found.as_ref().is_ok_and(|status| !status.is_dir()) {
-        found = client.stat(path, StatOptions::new().refresh(true)).await;
+        found = client
+            .stat(path, StatOptions::new().freshness(Freshness::Refresh))
+            .await;
     }
     if_directory(found)
 }

@@ -97,8 +97,8 @@ pub mod object_store;
 mod read;
 mod runtime;
 mod store_copy;
+mod sync;
 mod telemetry;
-mod ufs_sync;
 mod write;
 
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
@@ -125,9 +125,9 @@ pub use fs::s3_keys::{
 };
 pub use fs::{
     CacheControl, Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary,
-    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FreeSummary, KeyRequest,
-    LeaseHolder, ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck,
-    MountControl, MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove,
+    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
+    Freshness, LeaseHolder, ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions,
+    MountCheck, MountControl, MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove,
     OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
     ReadStats, RecoveryControl, RenameOptions, RenameSummary, Shard, StatOptions, SyncFinding,
     SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage, UsageOptions,
@@ -135,6 +135,7 @@ pub use fs::{
 };
 pub use fs::{CachedRange, DeleteCondition, DeleteOutcome, DeleteTarget, Explanation, ReadCost};
 pub use read::sequential::SequentialReader;
+pub use sync::found::FoundEntry;
 pub use write::sequential::SequentialWriter;
 
 /// Runs the examples of the README as doc tests.

@@ -109,7 +109,7 @@ async fn run(
                 // This renews a block token that is older than the grant.
                 job.read_path.cache.may_read(mount).await;
             }
-            job.read_path.ufs_sync.limit_queued_headers().await;
+            job.read_path.read_headers.limit_queued_headers().await;
             job.load_and_report(file).await
         }));
         async move { work.await.map_err(|_| task_panicked_error()) }
@@ -129,7 +129,7 @@ async fn run(
             }
         })
         .await?;
-    job.read_path.ufs_sync.flush_read_headers().await;
+    job.read_path.read_headers.flush_read_headers().await;
     if let Some(limiter) = &job.limiter {
         // The last run also counts, so that a series of small loads stays within the limit.
         limiter.acquire(0).await;

@@ -9,7 +9,6 @@ pub(crate) mod commands;
 mod delete;
 pub(crate) mod entry_attributes;
 pub(crate) mod list;
-pub(crate) mod lookup;
 mod mkdir;
 mod mount;
 mod object_attributes;
@@ -26,7 +25,6 @@ use self::commands::CommandRunner;
 use self::delete::Deleter;
 use self::entry_attributes::EntryAttributes;
 use self::list::DirLister;
-use self::lookup::PathLookup;
 use self::mkdir::DirCreator;
 use self::mount::MountManager;
 use self::object_attributes::ObjectAttributes;
@@ -42,16 +40,15 @@ use crate::metadata::status_cache::StatusCache;
 use crate::mounts::MountTable;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
-use crate::ufs_sync::UfsSync;
+use crate::sync::SyncServices;
 
 /// The services from which each part of a [`NamespaceServices`] takes those that it uses.
 pub(crate) struct NamespaceDependencies {
-    pub(crate) lookup: Arc<PathLookup>,
     pub(crate) commands: Arc<CommandRunner>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) sync: SyncServices,
     pub(crate) effects: Arc<EffectScheduler>,
     pub(crate) moves: Arc<BackgroundMoves>,
     pub(crate) waits: Arc<WaitPolicy>,

@@ -31,8 +31,8 @@ use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{
-    Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, ListOptions,
-    Precondition, RenameOptions, StatOptions,
+    Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, Freshness,
+    ListOptions, Precondition, RenameOptions, StatOptions,
 };
 
 /// How many times an operation looks up a file that other clients keep replacing before it fails.
@@ -118,9 +118,12 @@ impl ArustioStore {
         change: impl Fn(Vec<Guard>) -> F,
     ) -> Result<()> {
         for _ in 0..MAX_LOOKUPS {
-            let status = match self.stat_file(path, StatOptions::new().current(true)).await {
+            let status = match self
+                .stat_file(path, StatOptions::new().freshness(Freshness::Strict))
+                .await
+            {
                 Err(error) if is_absent(&error) => {
-                    self.stat_file(path, StatOptions::new().refresh(true))
+                    self.stat_file(path, StatOptions::new().freshness(Freshness::Refresh))
                         .await?
                 }
                 status => status?,

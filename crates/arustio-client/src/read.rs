@@ -19,7 +19,6 @@ mod batch;
 pub(crate) mod cold;
 mod delegated;
 pub(crate) mod fetch;
-mod for_reader;
 pub(crate) mod on_demand;
 pub(crate) mod open_content;
 pub(crate) mod plan;
@@ -34,10 +33,11 @@ use crate::cache::BlockCache;
 use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
-use crate::namespace::lookup::PathLookup;
-use crate::runtime::budget::Budget;
 use crate::runtime::tasks::ClientTasks;
-use crate::ufs_sync::UfsSync;
+use crate::sync::SyncServices;
+use crate::sync::entry::EntrySync;
+use crate::sync::lookup::PathLookup;
+use crate::sync::read_headers::ReadHeaders;
 
 /// What a read does with a symbolic link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,22 +53,20 @@ pub(crate) enum LinkPolicy {
 pub(crate) struct ReadPath {
     lookup: Arc<PathLookup>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) entry_sync: Arc<EntrySync>,
+    pub(crate) read_headers: Arc<ReadHeaders>,
     mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) tasks: ClientTasks,
     pub(crate) config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
     consecutive_misses: AtomicU64,
-    /// Limits the bytes that a server is fetching for the lookups of readers.
-    reader_fills: Budget,
 }
 
 /// The services that a [`ReadPath`] uses.
 pub(crate) struct ReadDependencies {
-    pub(crate) lookup: Arc<PathLookup>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) sync: SyncServices,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) tasks: ClientTasks,
@@ -78,15 +76,15 @@ impl ReadPath {
     /// Creates the read path of a client.
     pub(crate) fn new(services: ReadDependencies, config: ReadConfig) -> Self {
         Self {
-            lookup: services.lookup,
+            lookup: services.sync.lookup,
             metadata: services.metadata,
-            ufs_sync: services.ufs_sync,
+            entry_sync: services.sync.entry_sync,
+            read_headers: services.sync.read_headers,
             mounts: services.mounts,
             cache: services.cache,
             tasks: services.tasks,
             config,
             consecutive_misses: AtomicU64::new(0),
-            reader_fills: Budget::new(for_reader::MAX_FILL_BYTES),
         }
     }
 

@@ -49,10 +49,12 @@ use crate::metadata::session::Sessions;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::entry_attributes::EntryAttributes;
-use crate::namespace::lookup::PathLookup;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
-use crate::ufs_sync::UfsSync;
+use crate::sync::SyncServices;
+use crate::sync::entry::EntrySync;
+use crate::sync::lookup::PathLookup;
+use crate::sync::proof::AbsenceProver;
 use claim::{ClaimState, WritePlan};
 use rewrite::Rewrite;
 use writer::Writer;
@@ -165,7 +167,8 @@ pub(crate) struct WritePath {
     sessions: Sessions,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
+    entry_sync: Arc<EntrySync>,
+    prover: Arc<AbsenceProver>,
     scheduler: Arc<EffectScheduler>,
     running: InFlightOps,
     pending: PendingCommands,
@@ -181,14 +184,13 @@ pub(crate) struct WritePath {
 
 /// The services that a [`WritePath`] uses.
 pub(crate) struct WriteDependencies {
-    pub(crate) lookup: Arc<PathLookup>,
     pub(crate) commands: Arc<CommandRunner>,
     pub(crate) entry_attributes: Arc<EntryAttributes>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) sync: SyncServices,
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) tasks: ClientTasks,
@@ -202,14 +204,15 @@ impl WritePath {
         config: &ClientConfig,
     ) -> Self {
         Self {
-            lookup: services.lookup,
+            lookup: services.sync.lookup,
             commands: services.commands,
             entry_attributes: services.entry_attributes,
             metadata: services.metadata,
             sessions: services.sessions,
             mounts: services.mounts,
             cache: services.cache,
-            ufs_sync: services.ufs_sync,
+            entry_sync: services.sync.entry_sync,
+            prover: services.sync.prover,
             scheduler: Arc::clone(&effects.scheduler),
             running: effects.running.clone(),
             pending: effects.commands.clone(),

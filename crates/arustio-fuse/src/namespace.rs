@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::internal::FuseSupport;
-use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions};
+use arustio_client::{ErrorKind, FileSystem, Freshness, FsError, StatOptions};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{FileId, FsPath, WallClock};
@@ -146,10 +146,15 @@ impl Namespace {
         refresh: bool,
         check: LinkCheck,
     ) -> Result<Option<FileStatus>, FsError> {
+        let freshness = if refresh {
+            Freshness::Refresh
+        } else {
+            Freshness::Normal
+        };
         let stat = |path, guards| async move {
             let options = StatOptions::new()
                 .guards(guards)
-                .refresh(refresh)
+                .freshness(freshness)
                 .resolve_link(check != LinkCheck::Skip)
                 .defer_to_read(check == LinkCheck::Sampled);
             self.fs.stat(&path, options).await

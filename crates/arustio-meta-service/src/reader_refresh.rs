@@ -179,7 +179,7 @@ impl ReaderRefresher {
             RefreshScope::ExpiredEntry
             | RefreshScope::Entry
             | RefreshScope::Link(_)
-            | RefreshScope::Key(_)
+            | RefreshScope::File
             | RefreshScope::Headers => &self.lookups,
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => &self.listings,
         };
@@ -236,7 +236,10 @@ impl ReaderRefresher {
     async fn client(&self) -> Result<&Client, FsError> {
         let connect = || {
             let config = ClientConfig::new().store_timeout(STORE_TIMEOUT);
-            let builder = Builder::new().config(config).kind(ClientKind::Server);
+            let builder = Builder::new()
+                .config(config)
+                .kind(ClientKind::Server)
+                .without_status_cache();
             let builder = builder.runtime(tokio::runtime::Handle::current());
             let builder = builder.credentials(self.credentials.clone());
             let builder = builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());

@@ -11,8 +11,8 @@ use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::settings::from_table;
 use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, DeleteOptions, DeleteOutcome,
-    DeleteTarget, ErrorKind, FileSystem as _, FsError, FsPath, KeyRequest, ListOptions, LoadEvent,
-    LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
+    DeleteTarget, ErrorKind, FileSystem as _, FirstRead, Freshness, FsError, FsPath, ListOptions,
+    LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
     RenameOptions, StatOptions, SyncOptions, UsageOptions,
 };
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -243,7 +243,9 @@ impl Connection {
 
     fn download(&self, py: Python<'_>, path: &str) -> PyResult<(u64, Rows)> {
         let runtime = self.runtime;
-        let options = read_options(KeyRequest::Get).current(true).revalidate(true);
+        let options = read_options(FirstRead::Whole)
+            .freshness(Freshness::Strict)
+            .revalidate(true);
         let (range, chunks) = self.call(py, path, |fs, path| async move {
             let file = fs.open_with(&path, options).await?;
             read_range(&*file, 0, None).await
@@ -325,7 +327,7 @@ impl Connection {
                         let client = client.clone();
                         let path = path.clone();
                         async move {
-                            let options = read_options(crate::read::key_request(offset, length));
+                            let options = read_options(crate::read::first_read(offset, length));
                             let file = client.open_with(&FsPath::new(&path)?, options).await;
                             file.map(Arc::new)
                         }
@@ -405,13 +407,7 @@ impl Connection {
             .resolve_link(true)
             .follow_links(follow_links);
         self.call(py, path, |fs, path| async move {
-            // One `HEAD` finds a file at any depth, but no directory.
-            let by_key = options.clone().key_request(KeyRequest::Head);
-            let status = match fs.stat(&path, by_key).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => fs.stat(&path, options).await,
-                status => status,
-            };
-            Ok(info(&status?))
+            Ok(info(&fs.stat(&path, options).await?))
         })
     }
 
@@ -432,7 +428,9 @@ impl Connection {
             if with_entries {
                 return fs.sync(&path, SyncOptions::new()).await.map(drop);
             }
-            let status = fs.stat(&path, StatOptions::new().refresh(true)).await;
+            let status = fs
+                .stat(&path, StatOptions::new().freshness(Freshness::Refresh))
+                .await;
             status.map(drop)
         })
     }

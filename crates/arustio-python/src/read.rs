@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use arustio_client::{
-    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FsError, FsPath, KeyRequest,
+    Bytes, Client, ErrorKind, FileReader, FileStatus, FileSystem as _, FirstRead, FsError, FsPath,
     OpenOptions,
 };
 use futures::stream::{self, BoxStream};
@@ -150,25 +150,25 @@ pub(crate) async fn open_for_range(
     length: Option<u64>,
 ) -> Result<Box<dyn FileReader>, FsError> {
     let is_whole = offset == 0 && length.is_none();
-    let options = read_options(key_request(offset, length)).revalidate(is_whole);
+    let options = read_options(first_read(offset, length)).revalidate(is_whole);
     client.open_with(path, options).await
 }
 
-/// Returns the request that finds an unknown file, and reads a range of it.
-pub(crate) fn key_request(offset: i64, length: Option<u64>) -> KeyRequest {
+/// Returns the bytes of a read. A negative `offset` counts from the end.
+pub(crate) fn first_read(offset: i64, length: Option<u64>) -> FirstRead {
     match u64::try_from(offset) {
-        Ok(0) if length.is_none() => KeyRequest::Get,
-        Ok(start) => KeyRequest::GetRange {
+        Ok(0) if length.is_none() => FirstRead::Whole,
+        Ok(start) => FirstRead::Range {
             start,
             end: length.map_or(u64::MAX, |length| start.saturating_add(length)),
         },
-        Err(_) => KeyRequest::GetSuffix(offset.unsigned_abs()),
+        Err(_) => FirstRead::Suffix(offset.unsigned_abs()),
     }
 }
 
-/// Returns the options of every read. It follows links, and finds an unknown file with `request`.
-pub(crate) fn read_options(request: KeyRequest) -> OpenOptions {
-    OpenOptions::new().follow_links(true).key_request(request)
+/// Returns the options of every read. It follows links.
+pub(crate) fn read_options(read: FirstRead) -> OpenOptions {
+    OpenOptions::new().follow_links(true).first_read(read)
 }
 
 /// Starts to read a range, and returns its offsets and its chunks, of which the first has arrived.
@@ -285,7 +285,7 @@ impl Reader {
     ) -> PyResult<Self> {
         let parsed = parse(path)?;
         let is_final = version.is_some();
-        let options = read_options(KeyRequest::Head)
+        let options = read_options(FirstRead::Unknown)
             .version(version)
             .revalidate(!is_final);
         let (status, file) = runtime.run(py, Some(path), async move {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arustio_client::types::headers::STANDARD_HEADERS;
 use arustio_client::{
     Bytes, Client, CreateOptions, Encryption, ErrorKind, FileCopyOptions, FileSystem as _,
-    FileWriter, FsError, FsPath, ObjectHeaders, ObjectTags, OpenOptions, Precondition,
+    FileWriter, Freshness, FsError, FsPath, ObjectHeaders, ObjectTags, OpenOptions, Precondition,
     StorageOptions,
 };
 use futures::TryStreamExt as _;
@@ -110,7 +110,7 @@ pub(crate) async fn append(
 ) -> Result<(Box<dyn FileWriter>, u64), FsError> {
     let mut options = object.for_create();
     let current = OpenOptions::new()
-        .current(true)
+        .freshness(Freshness::Strict)
         .revalidate(true)
         .follow_links(true)
         .resolve_headers(object.sets_headers());

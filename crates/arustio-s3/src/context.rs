@@ -1,7 +1,6 @@
 //! The state of one request, which the endpoint, the access check and the operation share.
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicU8;
 use std::sync::{Arc, OnceLock};
 
 use arustio_client::{Client, FileReader};
@@ -49,8 +48,6 @@ pub struct S3Peer {
 pub(crate) struct Resources {
     pub(crate) limits: PortLimits,
     pub(crate) cached_reads: CachedReads,
-    /// The number of further conditional reads that are expected to need their object's data.
-    pub(crate) expected_conditional_gets: AtomicU8,
     /// The tasks that abort the uploads of failed and canceled requests.
     pub(crate) cleanup: TaskTracker,
 }

@@ -77,7 +77,6 @@ impl Endpoint {
         }
         let resources = Resources {
             cached_reads: CachedReads::default(),
-            expected_conditional_gets: 0.into(),
             limits,
             cleanup: TaskTracker::new(),
         };

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use arustio_client::internal::setters;
 use arustio_client::{
-    CopyCallback, CreateOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FsError,
-    MkdirOptions, OpenOptions, Precondition, ReadStats, RenameOptions, Result, StatOptions,
+    CopyCallback, CreateOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, Freshness,
+    FsError, MkdirOptions, OpenOptions, Precondition, ReadStats, RenameOptions, Result,
+    StatOptions,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::path::MAX_TARGET;
@@ -115,7 +116,10 @@ impl TreeRunner<'_> {
                 .stat(path, StatOptions::new())
                 .await
                 .is_ok_and(|it| it.is_dir())
-            && let Err(error) = self.fs.stat(path, StatOptions::new().refresh(true)).await
+            && let Err(error) = self
+                .fs
+                .stat(path, StatOptions::new().freshness(Freshness::Refresh))
+                .await
             && error.kind() != ErrorKind::NotFound
         {
             return Err(error.as_part_of("move to"));
@@ -222,7 +226,9 @@ impl TreeRunner<'_> {
             }
         } else if matches!(planned.to, TreePath::Local(_)) {
             // A copy within the namespace checks its source itself.
-            let options = OpenOptions::new().current(true).revalidate(true);
+            let options = OpenOptions::new()
+                .freshness(Freshness::Strict)
+                .revalidate(true);
             self.fs
                 .open_with(path, options)
                 .await?
@@ -302,7 +308,7 @@ impl TreeRunner<'_> {
             TreePath::Namespace(path) => {
                 let reader = self
                     .fs
-                    .open_with(path, OpenOptions::new().current(true))
+                    .open_with(path, OpenOptions::new().freshness(Freshness::Strict))
                     .await?;
                 let bytes = reader.stream(0..u64::MAX);
                 CopySource::Namespace { reader, bytes }

@@ -3,7 +3,7 @@
 //! A mirror finds the extra entries by path, and deletes them by path much later. If either side
 //! has become something else in between, those paths say nothing about what should be deleted.
 
-use arustio_client::{FileSystem, MountControl, Result, StatOptions};
+use arustio_client::{FileSystem, Freshness, MountControl, Result, StatOptions};
 use arustio_types::{ErrorKind, FileId, MountId};
 use futures::{TryStreamExt as _, stream};
 
@@ -51,7 +51,10 @@ impl SideIdentity {
         let TreePath::Namespace(top) = place else {
             return Ok(identity);
         };
-        identity.top = match fs.stat(top, StatOptions::new().current(true)).await {
+        identity.top = match fs
+            .stat(top, StatOptions::new().freshness(Freshness::Strict))
+            .await
+        {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             status => Some(status?.id),
         };

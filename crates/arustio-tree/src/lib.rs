@@ -30,8 +30,8 @@ pub mod plan;
 use std::num::NonZeroUsize;
 
 use arustio_client::{
-    DeleteOptions, DeleteSummary, DeleteTarget, FileSystem, FsError, InvalidPath, ListOptions,
-    MountControl, ReadStats, Result, StatOptions, SyncFinding,
+    DeleteOptions, DeleteSummary, DeleteTarget, FileSystem, Freshness, FsError, InvalidPath,
+    ListOptions, MountControl, ReadStats, Result, StatOptions, SyncFinding,
 };
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
@@ -415,7 +415,10 @@ impl<'a> TreeRunner<'a> {
 
     /// Returns whether `path` is a directory inside a mount.
     async fn is_stored_directory(&self, path: &FsPath) -> bool {
-        let status = self.fs.stat(path, StatOptions::new().current(true)).await;
+        let status = self
+            .fs
+            .stat(path, StatOptions::new().freshness(Freshness::Strict))
+            .await;
         status.is_ok_and(|status| status.is_dir() && status.mount.is_some())
     }
 

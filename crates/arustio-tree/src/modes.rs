@@ -11,7 +11,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use arustio_client::{Result, StatOptions};
+use arustio_client::{Freshness, Result, StatOptions};
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 use futures::stream;
@@ -159,7 +159,7 @@ async fn set_mode(runner: &TreeRunner<'_>, place: &TreePath, mode: u32) -> Resul
     };
     let status = runner
         .fs
-        .stat(path, StatOptions::new().current(true))
+        .stat(path, StatOptions::new().freshness(Freshness::Strict))
         .await?;
     if !status.is_dir() || status.mount_point || status.mode != DEFAULT_MODE {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Glob patterns for paths. `*` matches any text within a path component, `?` matches one character
 //! of a component, and `**` matches any text including slashes.
 
-use arustio_client::{FileSystem, FsError, ListOptions, Result, StatOptions};
+use arustio_client::{FileSystem, Freshness, FsError, ListOptions, Result, StatOptions};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use glob::{MatchOptions, Pattern};
@@ -266,7 +266,10 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
     if !only_directories && !input.contains(['*', '?']) {
         return Ok(vec![literal]);
     }
-    match fs.stat(&literal, StatOptions::new().current(true)).await {
+    match fs
+        .stat(&literal, StatOptions::new().freshness(Freshness::Strict))
+        .await
+    {
         Ok(status) if only_directories && !status.is_dir() => {
             let message = "it is a file, but the trailing slash requires a directory";
             return Err(FsError::on(ErrorKind::NotADirectory, &literal, message));
@@ -323,10 +326,14 @@ async fn existing(
 ) -> Result<Vec<FsPath>> {
     let mut matches = Vec::new();
     for path in paths {
-        let mut found = fs.stat(&path, StatOptions::new().current(true)).await;
+        let mut found = fs
+            .stat(&path, StatOptions::new().freshness(Freshness::Strict))
+            .await;
         if found.as_ref().is_err_and(is_missing) {
             // A name that is only cached as missing would be omitted without an error.
-            found = fs.stat(&path, StatOptions::new().refresh(true)).await;
+            found = fs
+                .stat(&path, StatOptions::new().freshness(Freshness::Refresh))
+                .await;
         }
         match found {
             Ok(status) if only_directories && !status.is_dir() => {}
@@ -347,7 +354,7 @@ async fn matching(
     let pattern = NamePattern::new(pattern)?;
     let mut matches = Vec::new();
     for directory in directories {
-        let mut entries = fs.list(directory, ListOptions::new().current(true));
+        let mut entries = fs.list(directory, ListOptions::new().freshness(Freshness::Strict));
         while let Some(entry) = entries.try_next().await? {
             let name = entry.path.name().unwrap_or_default();
             // Listing a file returns the file itself, which is not a child entry.
@@ -373,7 +380,9 @@ async fn matching_recursively(
     let matcher = NamePattern::new(&pattern)?;
     let mut matches = Vec::new();
     for directory in &directories {
-        let options = ListOptions::new().recursive(true).current(true);
+        let options = ListOptions::new()
+            .recursive(true)
+            .freshness(Freshness::Strict);
         let mut entries = fs.list(directory, options);
         while let Some(entry) = entries.try_next().await? {
             let relative = entry.path.relative_to(directory).unwrap_or_default();

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use arustio_client::{FileSystem, FsError, ListOptions, MountControl, Result, StatOptions};
+use arustio_client::{
+    FileSystem, Freshness, FsError, ListOptions, MountControl, Result, StatOptions,
+};
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
@@ -52,7 +54,10 @@ impl TreePath {
                 Err(error) if is_missing(&error) => Ok(None),
                 Err(error) => Err(local::local_error("stat", path, &error)),
             },
-            Self::Namespace(path) => match fs.stat(path, StatOptions::new().current(true)).await {
+            Self::Namespace(path) => match fs
+                .stat(path, StatOptions::new().freshness(Freshness::Strict))
+                .await
+            {
                 Ok(status) => Ok(Some(TreeEntry::from_status(String::new(), &status))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(error),

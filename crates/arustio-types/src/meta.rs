@@ -28,4 +28,4 @@ pub use command::{Command, Outcome, Rejection, RequestContext};
 pub use guard::Guard;
 pub use lock::{LockKey, LockMode};
 pub use query::{Consistency, Query, QueryResponse};
-pub use status::{FileKind, FileStatus, Freshness, mode_without_privileges};
+pub use status::{FileKind, FileStatus, FreshnessInfo, mode_without_privileges};

@@ -6,7 +6,7 @@ use arustio_types::content::{Identity, MAX_IDENTITY};
 use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::Rejection;
-use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
+use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo, Persistence};
 use arustio_types::{
     ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source, Timestamp, WriteStamp,
 };
@@ -163,8 +163,8 @@ impl TryFrom<wire::FileStatus> for FileStatus {
     }
 }
 
-impl From<&Freshness> for wire::Freshness {
-    fn from(freshness: &Freshness) -> Self {
+impl From<&FreshnessInfo> for wire::FreshnessInfo {
+    fn from(freshness: &FreshnessInfo) -> Self {
         Self {
             interval: Some((&freshness.interval).into()),
             // Round up, so that cached metadata never appears fresher than it is.
@@ -180,9 +180,9 @@ impl From<&Freshness> for wire::Freshness {
     }
 }
 
-impl TryFrom<wire::Freshness> for Freshness {
+impl TryFrom<wire::FreshnessInfo> for FreshnessInfo {
     type Error = ConvertError;
-    fn try_from(freshness: wire::Freshness) -> Result<Self, ConvertError> {
+    fn try_from(freshness: wire::FreshnessInfo) -> Result<Self, ConvertError> {
         Ok(Self {
             interval: message(freshness.interval, "freshness.interval")?,
             age: freshness.age_micros.map(Duration::from_micros),

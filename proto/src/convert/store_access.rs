@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{
-    IssuedCredential, KeyRequest, ListingHint, PresignedRead, RefreshReport, RefreshRequest,
-    RefreshScope, StoreAccessMode, WriteAccess,
+    IssuedCredential, ListingHint, PresignedRead, RefreshReport, RefreshRequest, RefreshScope,
+    StoreAccessMode, WriteAccess,
 };
 use arustio_types::path::MAX_NAME;
 use arustio_types::{MountId, Source};
 
 use super::field::{
-    check_length, enum_from_code, limit, message, path, required, text, whole_micros, whole_millis,
-    wire_limit,
+    check_length, enum_from_code, limit, message, optional, path, required, text, whole_micros,
+    whole_millis, wire_limit,
 };
 use super::{ConvertError, MAX_REQUESTS_PER_BATCH};
 use crate::meta::v1 as wire;
@@ -102,36 +102,6 @@ impl TryFrom<wire::SignReadResult> for Result<PresignedRead, Rejection> {
     }
 }
 
-impl From<KeyRequest> for wire::KeyLookup {
-    fn from(request: KeyRequest) -> Self {
-        let mut lookup = Self::default();
-        match request {
-            KeyRequest::Head => {}
-            KeyRequest::Get => lookup.end = u64::MAX,
-            KeyRequest::GetRange { start, end } => {
-                lookup.start = start;
-                lookup.end = end;
-            }
-            KeyRequest::GetSuffix(length) => lookup.suffix = length,
-        }
-        lookup
-    }
-}
-
-impl From<wire::KeyLookup> for KeyRequest {
-    fn from(wire::KeyLookup { start, end, suffix }: wire::KeyLookup) -> Self {
-        if suffix > 0 {
-            Self::GetSuffix(suffix)
-        } else if start >= end {
-            Self::Head
-        } else if start == 0 && end == u64::MAX {
-            Self::Get
-        } else {
-            Self::GetRange { start, end }
-        }
-    }
-}
-
 impl From<&RefreshRequest> for wire::RefreshRequest {
     fn from(request: &RefreshRequest) -> Self {
         use wire::refresh_request::Scope;
@@ -140,7 +110,7 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
             RefreshScope::Entry => Scope::ForceEntry(true),
             RefreshScope::Link(following) => Scope::FollowingLinks(following),
             RefreshScope::Headers => Scope::Headers(true),
-            RefreshScope::Key(request) => Scope::Key(request.into()),
+            RefreshScope::File => Scope::File(true),
             RefreshScope::Directory(age) => Scope::DirectoryMaxAgeMillis(whole_millis(age)),
             RefreshScope::Tree(age) => Scope::TreeMaxAgeMillis(whole_millis(age)),
         };
@@ -148,7 +118,6 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
             id: request.id,
             walk_depth: request.hint.walk_depth.map(wire_limit),
             name_prefix: request.hint.name_prefix.clone(),
-            skips_neighbors: request.hint.skips_neighbors,
             elapsed_micros: whole_micros(request.hint.elapsed),
             mount: request.mount.get(),
             path: request.path.as_str().to_owned(),
@@ -167,7 +136,7 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
             Scope::ForceEntry(true) => RefreshScope::Entry,
             Scope::FollowingLinks(following) => RefreshScope::Link(following),
             Scope::Headers(_) => RefreshScope::Headers,
-            Scope::Key(lookup) => RefreshScope::Key(lookup.into()),
+            Scope::File(_) => RefreshScope::File,
             Scope::DirectoryMaxAgeMillis(millis) => RefreshScope::Directory(age(millis)),
             Scope::TreeMaxAgeMillis(millis) => RefreshScope::Tree(age(millis)),
         };
@@ -176,7 +145,6 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
             hint: ListingHint {
                 walk_depth: request.walk_depth.map(limit),
                 name_prefix: text(request.name_prefix, MAX_NAME, "refresh.name_prefix")?,
-                skips_neighbors: request.skips_neighbors,
                 elapsed: Duration::from_micros(request.elapsed_micros),
             },
             mount: MountId::new(request.mount),
@@ -197,8 +165,7 @@ impl From<Option<Result<RefreshReport, Rejection>>> for wire::RefreshResponse {
                 removed: report.removed,
                 directories: report.directories,
                 unusable: report.unusable,
-                listed_neighbors: report.listed_neighbors,
-                cached_bytes: report.cached_bytes,
+                status: report.status.as_deref().map(Into::into),
             }),
             Err(rejection) => Kind::Rejected((&rejection).into()),
         });
@@ -223,8 +190,7 @@ pub fn decode_refresh_result(
             removed: report.removed,
             directories: report.directories,
             unusable: report.unusable,
-            listed_neighbors: report.listed_neighbors,
-            cached_bytes: report.cached_bytes,
+            status: optional(report.status)?.map(Box::new),
         })),
         Some(Kind::Rejected(rejection)) => Some(Err(rejection.try_into()?)),
     })

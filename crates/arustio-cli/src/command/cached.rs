@@ -6,6 +6,7 @@ use arustio_types::meta::status::FileStatus;
 use futures::StreamExt;
 use serde_json::{Value, json};
 
+use super::freshness;
 use crate::output::{percent, size};
 
 /// The maximum number of files per query to the block nodes.
@@ -60,7 +61,9 @@ pub(crate) async fn shard_cache_usage(
     let is_counted = |entry: &FileStatus| {
         !entry.is_dir() && shard.is_none_or(|shard| shard.contains(&entry.path))
     };
-    let options = ListOptions::new().recursive(true).stale_ok(stale_ok);
+    let options = ListOptions::new()
+        .recursive(true)
+        .freshness(freshness(stale_ok));
     let mut batches = fs.list(path, options).ready_chunks(MAX_FILES_PER_BATCH);
     let mut total = CacheUsage {
         size: 0,

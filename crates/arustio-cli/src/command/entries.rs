@@ -18,6 +18,7 @@ use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 
 use super::batch::{exit_code, for_each_literal, for_each_match};
+use super::freshness;
 use crate::args::{LsArgs, SortKey};
 use crate::connect::Connection;
 use crate::output::{self, Output, printable};
@@ -77,7 +78,7 @@ async fn ls_path(
 ) -> Result<(), FsError> {
     let options = ListOptions::new()
         .recursive(style.recursive)
-        .stale_ok(style.stale_ok);
+        .freshness(freshness(style.stale_ok));
     let entries = fs.list(path, options);
     // Entries already arrive in name order.
     if let Some(key) = sort.filter(|key| *key != SortKey::Name) {
@@ -227,7 +228,7 @@ pub(crate) async fn stat(
 ) -> Result<u8, FsError> {
     let show = async |path| {
         let status = fs
-            .stat(&path, StatOptions::new().stale_ok(stale_ok))
+            .stat(&path, StatOptions::new().freshness(freshness(stale_ok)))
             .await?;
         let cached = fs.cached_bytes(std::slice::from_ref(&status)).await?;
         let value = output::entry_json(&status, cached.first().copied().flatten());

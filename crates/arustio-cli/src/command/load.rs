@@ -8,8 +8,8 @@
 use std::num::NonZeroU64;
 
 use arustio_client::{
-    CacheControl as _, Client, FileSystem as _, FsError, ListOptions, LoadEvent, LoadOptions,
-    LoadedFile, MountControl as _, Shard, StatOptions, Usage, UsageOptions,
+    CacheControl as _, Client, FileSystem as _, Freshness, FsError, ListOptions, LoadEvent,
+    LoadOptions, LoadedFile, MountControl as _, Shard, StatOptions, Usage, UsageOptions,
 };
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
@@ -73,7 +73,7 @@ async fn mount_quotas(
     let mut ids = Vec::new();
     for path in paths {
         ids.extend(
-            fs.stat(path, StatOptions::new().stale_ok(true))
+            fs.stat(path, StatOptions::new().freshness(Freshness::StaleOk))
                 .await?
                 .mount,
         );

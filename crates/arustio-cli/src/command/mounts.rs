@@ -5,7 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use arustio_client::{
-    Client, FileSystem as _, FsError, MountControl as _, MountRequest, StatOptions,
+    Client, FileSystem as _, Freshness, FsError, MountControl as _, MountRequest, StatOptions,
 };
 use arustio_tree::local::local_error;
 use arustio_types::meta::credential::Credential;
@@ -240,7 +240,7 @@ pub(crate) async fn list(fs: &Client, out: &mut Output, verbose: bool) -> Result
 /// triggering a new listing, or returns `None` if the responding server does not know. This time is not replicated between metadata servers, and accessing
 /// paths under the root does not update it.
 async fn root_last_listed(fs: &Client, entry: &MountEntry) -> Option<String> {
-    let allow_stale = StatOptions::new().stale_ok(true);
+    let allow_stale = StatOptions::new().freshness(Freshness::StaleOk);
     let status = fs.stat(&entry.spec.path, allow_stale).await;
     let listed_at = status.ok()?.checked_at?;
     Some(age(SystemClock.now().since(listed_at)))

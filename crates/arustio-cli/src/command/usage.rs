@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::batch::for_each_match;
 use super::cached::{self, CacheUsage};
+use super::freshness;
 use crate::output::{self, Output, printable};
 
 /// The options of `du`.
@@ -52,7 +53,7 @@ async fn each_entry(
     du_options: DuOptions,
 ) -> Result<(), FsError> {
     let list = |path: &FsPath| {
-        let options = ListOptions::new().stale_ok(du_options.stale_ok);
+        let options = ListOptions::new().freshness(freshness(du_options.stale_ok));
         (path.clone(), fs.list(path, options))
     };
     let mut stack = vec![list(path)];

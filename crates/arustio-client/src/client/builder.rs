@@ -33,7 +33,6 @@ use crate::metadata::status_cache::StatusCache;
 use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::commands::CommandRunner;
-use crate::namespace::lookup::PathLookup;
 use crate::namespace::{NamespaceDependencies, NamespaceServices};
 use crate::read::{ReadDependencies, ReadPath};
 use crate::runtime::cancellation;
@@ -44,8 +43,8 @@ use crate::runtime::shared_buffers::SharedBuffers;
 use crate::runtime::store_retry::FIRST_CONTACT_TIMEOUT;
 use crate::runtime::tasks::ClientTasks;
 use crate::runtime::threads::ClientRuntime;
+use crate::sync::{SyncDependencies, SyncServices};
 use crate::telemetry::usage_counters::UsageCounters;
-use crate::ufs_sync::UfsSync;
 use crate::write::{WriteDependencies, WritePath};
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
@@ -92,6 +91,9 @@ pub struct Builder {
     variable: fn(&str) -> Option<String>,
     principal: Principal,
     kind: ClientKind,
+    caches_statuses: bool,
+    retries_first_contact: bool,
+    has_delegation_token: bool,
     notice: WaitNotifier,
     metadata: Option<Arc<dyn MetadataClient>>,
     blocks: Option<Arc<dyn BlockClient>>,
@@ -143,6 +145,9 @@ impl Builder {
             variable: |_| None,
             principal: Principal::default(),
             kind: ClientKind::default(),
+            caches_statuses: true,
+            retries_first_contact: false,
+            has_delegation_token: false,
             notice: Arc::new(|line| tracing::info!("{line}")),
             metadata: None,
             blocks: None,
@@ -185,10 +190,34 @@ impl Builder {
     }
 
     /// Sets the kind of program that `arustio admin clients` shows for the client. The default is
-    /// [`ClientKind::Library`]. Only that kind and Python cache statuses under `names.ttl`.
+    /// [`ClientKind::Library`]. It has no other effect.
     #[must_use]
     pub fn kind(mut self, kind: ClientKind) -> Self {
         self.kind = kind;
+        self
+    }
+
+    /// Makes every lookup query the metadata service, even under `names.ttl`. Use it if the caller has a
+    /// cache of its own, whose age would add to this one's, or if a lookup is also its check of access.
+    #[must_use]
+    pub fn without_status_cache(mut self) -> Self {
+        self.caches_statuses = false;
+        self
+    }
+
+    /// Retries a store that has never responded to this client for the whole `store_timeout`, instead
+    /// of assuming a wrong endpoint. A daemon can serve cached data for days before it needs the store.
+    #[must_use]
+    pub fn retry_first_contact(mut self) -> Self {
+        self.retries_first_contact = true;
+        self
+    }
+
+    /// Declares that the token is one with which a server acts for a user. The client then gets access
+    /// from the leader to stores without credentials, and records headers even with a read grant.
+    #[must_use]
+    pub fn with_delegation_token(mut self) -> Self {
+        self.has_delegation_token = true;
         self
     }
 
@@ -361,7 +390,11 @@ impl Builder {
             Some(registry) => registry,
             None => Arc::new(UfsRegistry::with_all(entropy.bits() as u64)),
         };
-        let statuses = Arc::new(StatusCache::for_client(self.kind));
+        let statuses = Arc::new(if self.caches_statuses {
+            StatusCache::new()
+        } else {
+            StatusCache::default()
+        });
         let sessions = Sessions::new(SessionConfig {
             statuses: Arc::clone(&statuses),
             metadata: Arc::clone(&metadata),
@@ -400,55 +433,45 @@ impl Builder {
             Arc::clone(&usage),
             StoreAccess {
                 registry,
-                retry: retry_config(&config, self.kind, &self.notice),
+                retry: retry_config(&config, self.retries_first_contact, &self.notice),
                 environment: self.environment,
                 overrides: config.ufs.clone(),
                 trusted_stores: self.trusted_stores,
-                uses_leader_identity: self.kind == ClientKind::S3,
+                uses_leader_identity: self.has_delegation_token,
             },
         ));
-        let ufs_sync = Arc::new(
-            UfsSync::new(
-                Arc::clone(&metadata),
-                sessions.clone(),
-                Arc::clone(&mounts),
-                Arc::clone(&cache),
-                tasks.clone(),
-                Arc::clone(&entropy),
-                config.high_latency,
-            )
-            .for_client(self.kind)
-            .for_reads(&config.read),
-        );
+        let dependencies = SyncDependencies {
+            metadata: Arc::clone(&metadata),
+            sessions: sessions.clone(),
+            mounts: Arc::clone(&mounts),
+            cache: Arc::clone(&cache),
+            statuses: Arc::clone(&statuses),
+            tasks: tasks.clone(),
+            entropy: Arc::clone(&entropy),
+            has_delegation_token: self.has_delegation_token,
+        };
+        let sync = SyncServices::new(dependencies, &config);
         let effects = Effects::start(EffectDependencies {
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
             mounts: Arc::clone(&mounts),
-            ufs_sync: Arc::clone(&ufs_sync),
+            sync: sync.clone(),
             cache: Arc::clone(&cache),
             waits: Arc::new(WaitPolicy::new(&config, Arc::clone(&entropy), self.notice)),
             tasks: tasks.clone(),
         });
-        let lookup = Arc::new(PathLookup {
-            metadata: Arc::clone(&metadata),
-            mounts: Arc::clone(&mounts),
-            ufs_sync: Arc::clone(&ufs_sync),
-            statuses: Arc::clone(&statuses),
-        });
         let commands = Arc::new(CommandRunner::new(
             sessions.clone(),
-            Arc::clone(&lookup),
-            Arc::clone(&ufs_sync),
+            &sync,
             Arc::clone(&effects.scheduler),
             Arc::clone(&mounts),
         ));
         let namespace = NamespaceServices::new(&NamespaceDependencies {
-            lookup: Arc::clone(&lookup),
             commands: Arc::clone(&commands),
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
-            ufs_sync: Arc::clone(&ufs_sync),
+            sync: sync.clone(),
             effects: Arc::clone(&effects.scheduler),
             moves: Arc::clone(&effects.moves),
             waits: Arc::clone(&effects.waits),
@@ -458,9 +481,8 @@ impl Builder {
         });
         let read = ReadPath::new(
             ReadDependencies {
-                lookup: Arc::clone(&lookup),
                 metadata: Arc::clone(&metadata),
-                ufs_sync: Arc::clone(&ufs_sync),
+                sync: sync.clone(),
                 mounts: Arc::clone(&mounts),
                 cache: Arc::clone(&cache),
                 tasks: tasks.clone(),
@@ -468,20 +490,18 @@ impl Builder {
             config.read.clone(),
         );
         let dependencies = WriteDependencies {
-            lookup: Arc::clone(&lookup),
             commands,
             entry_attributes: Arc::clone(&namespace.entry_attributes),
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
-            ufs_sync: Arc::clone(&ufs_sync),
+            sync: sync.clone(),
             clock: self.clock,
             entropy: Arc::clone(&entropy),
             tasks: tasks.clone(),
         };
         Ok(Client::new(Services {
-            lookup,
             namespace,
             read: Arc::new(read),
             write: Arc::new(WritePath::new(dependencies, &effects, &config)),
@@ -490,7 +510,7 @@ impl Builder {
             mounts,
             entropy,
             cache,
-            ufs_sync,
+            sync,
             effects,
             usage,
             reporter,
@@ -528,16 +548,15 @@ impl Default for Builder {
     }
 }
 
-/// Returns how a client of this `kind` retries store requests.
+/// Returns how a client retries store requests.
 fn retry_config(
     config: &ClientConfig,
-    kind: ClientKind,
+    retries_first_contact: bool,
     notice: &WaitNotifier,
 ) -> StoreRetryConfig {
     StoreRetryConfig {
         timeout: config.store_timeout,
-        // A FUSE mount can serve cached data for days before it first needs the store (M14).
-        first_contact_timeout: if kind == ClientKind::Fuse {
+        first_contact_timeout: if retries_first_contact {
             config.store_timeout
         } else {
             FIRST_CONTACT_TIMEOUT

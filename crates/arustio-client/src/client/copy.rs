@@ -14,8 +14,8 @@ use futures::TryStreamExt as _;
 use super::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{
-    Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, OpenOptions,
-    Precondition, ReadStats, StatOptions,
+    Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, Freshness,
+    OpenOptions, Precondition, ReadStats, StatOptions,
 };
 use crate::write::copy::ProgressSink;
 use crate::write::writer::Writer;
@@ -118,7 +118,9 @@ impl Client {
             Arc::clone(version)
         } else {
             // A caller may delete the source next, so cached metadata is not good enough.
-            let current = StatOptions::new().refresh(true).resolve_headers(true);
+            let current = StatOptions::new()
+                .freshness(Freshness::Refresh)
+                .resolve_headers(true);
             let current = current.follow_links(options.follow_links);
             Arc::new(self.stat(from, current).await?)
         };

@@ -12,10 +12,11 @@ use parking_lot::Mutex;
 use tracing::Instrument as _;
 
 use super::Client;
-use crate::error::{FsError, Result};
-use crate::fs::{DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, StatOptions};
+use crate::error::{FsError, Result, is_not_found};
+use crate::fs::{
+    DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, Freshness, StatOptions,
+};
 use crate::telemetry::timing;
-use crate::ufs_sync::tree::is_not_found;
 
 /// The number of targets of one batch that are deleted individually at the same time. Each can wait
 /// for a writer.
@@ -116,8 +117,12 @@ impl Client {
                 self.try_delete_marker(target, dirs).await
             } else {
                 // A delete checks the store itself, so an outdated status only costs an attempt.
-                let options = StatOptions::new().stale_ok(attempt == 0);
-                self.try_delete_file(target, options.refresh(attempt > 0), dirs)
+                let freshness = if attempt == 0 {
+                    Freshness::StaleOk
+                } else {
+                    Freshness::Refresh
+                };
+                self.try_delete_file(target, StatOptions::new().freshness(freshness), dirs)
                     .await
             };
             match deleted {
@@ -141,7 +146,7 @@ impl Client {
         dirs: &TouchedDirs,
     ) -> Result<Option<DeleteOutcome>> {
         let path = &target.path;
-        let is_current = options.refresh;
+        let is_current = options.freshness == Freshness::Refresh;
         match self.stat(path, options).await {
             Ok(file) if !file.is_dir() && target.accepts(&file) => {
                 dirs.lock().extend(path.parent());
@@ -179,7 +184,9 @@ impl Client {
     ) -> Result<Option<DeleteOutcome>> {
         let path = &target.path;
         if target.condition.is_some() {
-            let dir = self.stat(path, StatOptions::new().refresh(true)).await?;
+            let dir = self
+                .stat(path, StatOptions::new().freshness(Freshness::Refresh))
+                .await?;
             if !self.has_marker(&dir).await? {
                 return Ok(Some(DeleteOutcome::Missing));
             }

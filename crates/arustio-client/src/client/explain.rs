@@ -7,9 +7,8 @@ use futures::future::BoxFuture;
 
 use super::Client;
 use crate::error::Result;
-use crate::fs::{CachedRange, Explanation, ReadCost};
+use crate::fs::{CachedRange, Explanation, Freshness, ReadCost};
 use crate::metadata::unexpected;
-use crate::namespace::lookup::SyncPolicy;
 
 impl Client {
     /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are
@@ -77,7 +76,7 @@ impl Client {
             let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
                 QueryResponse::Status(status) => (status, false),
                 QueryResponse::Absent(_) => {
-                    let status = services.lookup.stat(path, SyncPolicy::IfExpired);
+                    let status = services.sync.lookup.stat(path, Freshness::Normal);
                     (status.await?, true)
                 }
                 other => return Err(unexpected("querying a path", &other)),

@@ -17,8 +17,8 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use super::Client;
 use crate::error::{FsError, Result};
 use crate::fs::{
-    CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, ListOptions,
-    MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
+    CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead,
+    Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
@@ -61,7 +61,10 @@ impl Client {
         let client = self.clone();
         // As one call, the read switches between threads only once.
         let read = self.query(&path, |_, path| {
-            inline_calls(async move { read_to_end(&*client.open(path).await?).await })
+            inline_calls(async move {
+                let options = OpenOptions::new().first_read(FirstRead::Whole);
+                read_to_end(&*client.open_with(&path, options).await?).await
+            })
         });
         read.await
     }
@@ -421,7 +424,12 @@ impl Client {
     async fn remove(&self, path: &FsPath, removal: Removal) -> Result<()> {
         let is_tree = removal == Removal::Tree;
         for _ in 0..MAX_REMOVE_ATTEMPTS {
-            let status = self.stat(path, StatOptions::new().current(true).resolve_link(is_tree));
+            let status = self.stat(
+                path,
+                StatOptions::new()
+                    .freshness(Freshness::Strict)
+                    .resolve_link(is_tree),
+            );
             let status = status.await.map_err(|error| error.as_part_of("remove"))?;
             if let Some((kind, message)) = removal.rejects(&status) {
                 return Err(FsError::on(kind, path, message).during("remove"));

@@ -87,6 +87,7 @@ impl NodeLoader {
         let builder = Builder::new()
             .config(config)
             .kind(ClientKind::Server)
+            .without_status_cache()
             .runtime(Handle::current())
             .credentials(credentials)
             .allow_own_credentials_for(allowed_stores)

@@ -8,7 +8,7 @@ use futures::TryStreamExt as _;
 use super::Client;
 use crate::error::Result;
 use crate::fs::{
-    CreateOptions, FileSystem as _, FileWriter, ListOptions, RenameOptions, StatOptions,
+    CreateOptions, FileSystem as _, FileWriter, Freshness, ListOptions, RenameOptions, StatOptions,
 };
 use crate::write::checked_headers;
 
@@ -171,7 +171,8 @@ impl Client {
                 };
                 match renamed {
                     Err(error) if error.kind() == ErrorKind::NotFound => {
-                        self.stat(from, StatOptions::new().current(true)).await?;
+                        self.stat(from, StatOptions::new().freshness(Freshness::Strict))
+                            .await?;
                         let placeholder = self.hold_directory(&parent).await?;
                         let renamed = rename().await;
                         if let Err(error) = placeholder.abort().await {

@@ -37,7 +37,7 @@ use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::runtime::cancellation;
 use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy, kept_class};
-use crate::ufs_sync::UfsSync;
+use crate::sync::entry::EntrySync;
 
 /// Why the execution of an effect stopped early.
 #[derive(Debug, derive_more::From)]
@@ -103,7 +103,7 @@ pub(super) struct EffectContext {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) sessions: Sessions,
     pub(super) mounts: Arc<MountTable>,
-    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) entry_sync: Arc<EntrySync>,
     pub(super) cache: Arc<BlockCache>,
     pub(super) commands: PendingCommands,
     pub(super) uploads: UploadCleaner,
@@ -493,7 +493,7 @@ impl EffectExecutor {
         let Some((path, error)) = lost.file else {
             return Ok(());
         };
-        self.context.ufs_sync.sync_restored(&path).await;
+        self.context.entry_sync.sync_restored(&path).await;
         if self.assignment.origin == EffectOrigin::Caller {
             return Err(error.into());
         }

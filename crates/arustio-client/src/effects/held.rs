@@ -18,14 +18,16 @@ use crate::fs::PendingReport;
 use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::mounts::OpenedMount;
-use crate::ufs_sync::UfsSync;
+use crate::sync::entry::EntrySync;
+use crate::sync::listing::DirSync;
 
 /// Applies an operator's decision to held effects.
 #[derive(Debug)]
 pub(crate) struct HeldEffects {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) sessions: Sessions,
-    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) dir_sync: Arc<DirSync>,
+    pub(super) entry_sync: Arc<EntrySync>,
     pub(super) recovery: Arc<Recovery>,
 }
 
@@ -82,11 +84,11 @@ impl HeldEffects {
             held = self.held_under(scope).await?;
         }
         for path in paths {
-            self.ufs_sync.sync_restored(&path).await;
+            self.entry_sync.sync_restored(&path).await;
             if let QueryResponse::Status(status) = self.metadata.query_stat(&path).await?
                 && status.is_dir()
             {
-                self.ufs_sync.load_tree(&path).await?;
+                self.dir_sync.load_tree(&path).await?;
             }
         }
         Ok(report)

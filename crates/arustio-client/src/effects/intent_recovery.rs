@@ -20,7 +20,7 @@ use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::MountTable;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
-use crate::ufs_sync::probe::link_target;
+use crate::sync::probe::link_target;
 
 /// Completes the intents that this client has taken over.
 #[derive(Debug)]

@@ -164,7 +164,7 @@ impl EffectScheduler {
         assignment.marker = marker;
         let executed = self.execute_in_order(assignment.clone(), started).await;
         if executed.is_err() {
-            assignment.uncertain.sync(&self.context.ufs_sync).await;
+            assignment.uncertain.sync(&self.context.entry_sync).await;
         }
         executed.map_err(FsError::after_change_applied)
     }
@@ -221,7 +221,7 @@ impl EffectScheduler {
         let mounted = Arc::clone(mounted);
         let work = async move { scheduler.delete_batch(&mounted, deletes).await }.boxed();
         let results = self.tasks.run_to_completion(work).await;
-        assignment.uncertain.sync(&self.context.ufs_sync).await;
+        assignment.uncertain.sync(&self.context.entry_sync).await;
         results
     }
 

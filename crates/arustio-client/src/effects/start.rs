@@ -22,14 +22,14 @@ use crate::metadata::MetadataClient;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::runtime::tasks::ClientTasks;
-use crate::ufs_sync::UfsSync;
+use crate::sync::SyncServices;
 
 /// The parts of a client that [`Effects`] are built on.
 pub(crate) struct EffectDependencies {
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(crate) sync: SyncServices,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) waits: Arc<WaitPolicy>,
     pub(crate) tasks: ClientTasks,
@@ -57,7 +57,7 @@ impl Effects {
             metadata,
             sessions,
             mounts,
-            ufs_sync,
+            sync,
             cache,
             waits,
             tasks,
@@ -82,7 +82,7 @@ impl Effects {
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
             mounts: Arc::clone(&mounts),
-            ufs_sync: Arc::clone(&ufs_sync),
+            entry_sync: Arc::clone(&sync.entry_sync),
             cache,
             commands: commands.clone(),
             uploads: uploads.clone(),
@@ -118,7 +118,7 @@ impl Effects {
         Self {
             undo: UndoRequests {
                 metadata: Arc::clone(&metadata),
-                ufs_sync: Arc::clone(&ufs_sync),
+                entry_sync: Arc::clone(&sync.entry_sync),
                 recovery: Arc::clone(&recovery),
                 waits: Arc::clone(&waits),
                 undo_log,
@@ -127,7 +127,8 @@ impl Effects {
             held: HeldEffects {
                 metadata,
                 sessions,
-                ufs_sync,
+                dir_sync: sync.dir_sync,
+                entry_sync: sync.entry_sync,
                 recovery: Arc::clone(&recovery),
             },
             scheduler,

@@ -17,13 +17,13 @@ use super::wait_policy::WaitPolicy;
 use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
 use crate::metadata::MetadataClient;
-use crate::ufs_sync::UfsSync;
+use crate::sync::entry::EntrySync;
 
 /// Runs an operator's undo requests, one at a time.
 #[derive(Debug)]
 pub(crate) struct UndoRequests {
     pub(super) metadata: Arc<dyn MetadataClient>,
-    pub(super) ufs_sync: Arc<UfsSync>,
+    pub(super) entry_sync: Arc<EntrySync>,
     pub(super) recovery: Arc<Recovery>,
     pub(super) waits: Arc<WaitPolicy>,
     pub(super) undo_log: Arc<UndoLog>,
@@ -46,7 +46,7 @@ impl UndoRequests {
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
         let report = self.undo_items(scope, items).await;
-        self.undo_log.uncertain.sync(&self.ufs_sync).await;
+        self.undo_log.uncertain.sync(&self.entry_sync).await;
         let restored = self.take_restored().await;
         Ok(PendingReport {
             restored,

@@ -6,7 +6,7 @@ use arustio_types::FsPath;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 
-use crate::ufs_sync::UfsSync;
+use crate::sync::entry::EntrySync;
 
 /// The number of paths that are synced concurrently after an undo.
 const SYNC_CONCURRENCY: usize = 32;
@@ -30,9 +30,9 @@ impl UncertainPaths {
 
     /// Syncs the paths of undone effects with the store. Call it after the last effect, because a sync
     /// skips every path in a large directory that is still being moved.
-    pub(super) async fn sync(&self, ufs_sync: &UfsSync) {
+    pub(super) async fn sync(&self, entry_sync: &EntrySync) {
         let paths = std::mem::take(&mut *self.0.lock());
-        let sync = |path: FsPath| async move { ufs_sync.sync_restored(&path).await };
+        let sync = |path: FsPath| async move { entry_sync.sync_restored(&path).await };
         futures::stream::iter(paths)
             .for_each_concurrent(SYNC_CONCURRENCY, sync)
             .await;

@@ -9,9 +9,8 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::MoveProgress;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
-pub use arustio_types::meta::store_access::KeyRequest;
 use arustio_types::meta::store_access::ListingHint;
-use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::meta::{Consistency, FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
 
 use super::shard::Shard;
@@ -20,16 +19,62 @@ use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 use crate::error::FsError;
 use crate::setters;
 
+/// How current the metadata in a result has to be. The variants are in ascending order of that.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Freshness {
+    /// Any metadata server may respond from its local state, however stale it is. The store is not
+    /// checked, even for a path that has not been loaded yet.
+    StaleOk,
+    /// Checks the store if the metadata is older than `sync.interval`. A large working set, an outage
+    /// of the store and `names.ttl` extend that bound.
+    #[default]
+    Normal,
+    /// Accepts nothing older than `sync.interval`, and fails if the store cannot be checked. Use it if
+    /// a change depends on the result.
+    Strict,
+    /// Checks the store now, regardless of `sync.interval`.
+    Refresh,
+}
+
+impl Freshness {
+    /// Returns the consistency that metadata queries need.
+    pub(crate) fn consistency(self) -> Consistency {
+        match self {
+            Self::StaleOk => Consistency::Stale,
+            Self::Normal | Self::Strict | Self::Refresh => Consistency::Linearizable,
+        }
+    }
+}
+
+/// The bytes that a caller reads immediately after it has opened a file. If the namespace lacks the
+/// file, one `GET` then finds it and serves that read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FirstRead {
+    /// No bytes are known to be needed, so a `HEAD` finds the file.
+    #[default]
+    Unknown,
+    /// The whole file.
+    Whole,
+    /// A byte range, which may extend past the end of the file.
+    Range {
+        /// The offset of the first byte.
+        start: u64,
+        /// The offset after the last byte.
+        end: u64,
+    },
+    /// This many bytes at the end of the file.
+    Suffix(u64),
+}
+
 /// Options for [`FileSystem::open_with`](crate::FileSystem::open_with). The default opens the current version
 /// of the file.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct OpenOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is. Default:
-    /// `false`.
-    pub stale_ok: bool,
-    /// Accepts no outdated metadata, as [`StatOptions::current`] does. Default: `false`.
-    pub current: bool,
+    /// How current the opened version has to be. Default: [`Freshness::Normal`].
+    pub freshness: Freshness,
     /// Opens exactly the version described by this status from an earlier `stat`, without another
     /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
     pub version: Option<Arc<FileStatus>>,
@@ -40,11 +85,11 @@ pub struct OpenOptions {
     /// Makes the first read confirm that the store still has the opened version, unless the file
     /// is fully cached (guarantee R9). Later reads then cannot fail because of a replacement that
     /// preceded the open. A read from the store is its own confirmation, and any other costs one
-    /// `HEAD`. An empty read only confirms the version. With `current`, a fully cached file is
-    /// confirmed too. Default: `false`.
+    /// `HEAD`. An empty read only confirms the version. From [`Freshness::Strict`] on, a fully cached
+    /// file is confirmed too. Default: `false`.
     pub revalidate: bool,
-    /// Looks up the path as [`StatOptions::key_request`] specifies. Default: `None`.
-    pub key_request: Option<KeyRequest>,
+    /// The bytes that the caller is about to read. Default: [`FirstRead::Unknown`].
+    pub first_read: FirstRead,
     /// Follows symbolic links, as [`StatOptions::follow_links`] does. A link that is known only from
     /// a listing is recognized by the first read, so read before you request the reader's status.
     /// It has no effect with `version`. Default: `false`.
@@ -53,11 +98,10 @@ pub struct OpenOptions {
 
 setters!(OpenOptions {
     follow_links: bool,
-    current: bool,
+    freshness: Freshness,
     revalidate: bool,
     resolve_headers: bool,
-    key_request: impl Into<Option<KeyRequest>>,
-    stale_ok: bool,
+    first_read: FirstRead,
     version: impl Into<Option<Arc<FileStatus>>>,
 });
 
@@ -200,17 +244,11 @@ impl Precondition {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StatOptions {
-    /// Allows any metadata server to respond from its local state, however stale it is.
-    pub stale_ok: bool,
-    /// Queries the metadata service even if the client has cached the status under `names.ttl`
-    /// (guarantee R11), and accepts nothing older than `sync.interval`, even during an outage (R10).
-    /// Set it if a change depends on the result. `refresh` implies it.
-    pub current: bool,
-    /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
-    pub refresh: bool,
+    /// How current the status has to be. Default: [`Freshness::Normal`].
+    pub freshness: Freshness,
     /// If `true`, and the file may be a symbolic link ([`FileStatus::maybe_link`]), checks the
     /// store so that the status of a link includes its target. The check is one `HEAD` request,
-    /// which is sent even with `stale_ok` and whose result all clients share. Afterward,
+    /// which is sent even with `StaleOk` and whose result all clients share. Afterward,
     /// `maybe_link` is still set only if the store no longer has the listed version and a write to
     /// the path is pending.
     pub resolve_link: bool,
@@ -219,7 +257,7 @@ pub struct StatOptions {
     /// mount, and with `InvalidPath` for a [loop](FsError::is_link_loop). Implies `resolve_link`.
     pub follow_links: bool,
     /// Sets [`FileStatus::headers`] if the path is a file. For an object that is known only from a
-    /// listing, this takes one `HEAD` request, which is sent even with `stale_ok` and whose result
+    /// listing, this takes one `HEAD` request, which is sent even with `StaleOk` and whose result
     /// all clients share (guarantee S8).
     pub resolve_headers: bool,
     /// With `resolve_headers`, also sends that `HEAD` if the headers come from a response that cannot
@@ -230,21 +268,14 @@ pub struct StatOptions {
     /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
     /// sample of the directory has no link, or if the store is down.
     pub defer_to_read: bool,
-    /// Checks a path that the namespace lacks with this one request for its key, instead of a `HEAD`
-    /// and a `LIST` for each unknown component. A directory that is only in the store may then be
-    /// reported as missing, so set it only if the path must be a file.
-    pub key_request: Option<KeyRequest>,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
 }
 
 setters!(StatOptions {
-    current: bool,
+    freshness: Freshness,
     defer_to_read: bool,
-    key_request: impl Into<Option<KeyRequest>>,
-    stale_ok: bool,
-    refresh: bool,
     resolve_link: bool,
     follow_links: bool,
     resolve_headers: bool,
@@ -259,12 +290,9 @@ setters!(StatOptions {
 pub struct ListOptions {
     /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
-    /// Allows any metadata server to respond from its local state, however stale it is. The store
-    /// is never queried, even for a directory that has not been loaded yet.
-    pub stale_ok: bool,
-    /// Lists the store, regardless of `sync.interval`, and fails during an outage (guarantee R10). Set
-    /// it if a change depends on the result, as when the entries are copied and then removed.
-    pub current: bool,
+    /// How current the entries have to be. Even [`Freshness::Strict`] always lists the store, because
+    /// a copy must not miss a new entry that is then removed. Default: [`Freshness::Normal`].
+    pub freshness: Freshness,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
@@ -290,8 +318,7 @@ pub struct ListOptions {
 
 setters!(ListOptions {
     recursive: bool,
-    stale_ok: bool,
-    current: bool,
+    freshness: Freshness,
     skip_mounts: bool,
     start_after: impl Into<Option<String>>,
     seek_in_store: bool,

@@ -138,7 +138,7 @@ fn describe_store_reads(fetcher: &Fetcher, result: &mut LoadResult) {
     result.store_requests = stats.ufs_requests;
     result.is_regular_file = fetcher
         .read_path
-        .ufs_sync
+        .read_headers
         .complete_from_reads(&mut file, true);
     result.headers = file.headers.as_deref().map(Into::into);
     result.version_id = fetcher.content.object().source.version.version_id;

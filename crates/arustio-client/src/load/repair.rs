@@ -149,7 +149,7 @@ impl CacheRepair {
         let fetched = loader.fetch_by_loader(owner, &[key]).await;
         if fetched.as_ref().is_err_and(is_file_changed) {
             // The next repair then loads the file's current version.
-            self.job.read_path.ufs_sync.refresh(file, true).await?;
+            self.job.read_path.entry_sync.refresh(file, true).await?;
         }
         fetched
     }

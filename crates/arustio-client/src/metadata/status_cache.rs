@@ -13,8 +13,6 @@ use arustio_types::{FsPath, ObjectHeaders};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::config::client_kind::ClientKind;
-
 /// The memory limit, which is enough for about 100,000 files. A host may run a client in each of
 /// dozens of worker processes.
 const MAX_CACHE_BYTES: usize = 64 << 20;
@@ -60,16 +58,10 @@ struct CachedStatus {
 }
 
 impl StatusCache {
-    /// Creates the cache for a client of the given kind.
-    pub(crate) fn for_client(kind: ClientKind) -> Self {
-        let capacity_bytes = match kind {
-            ClientKind::Library | ClientKind::Python => MAX_CACHE_BYTES,
-            // The kernel caches for a mount, and the two ages would add up. A server's lookup is
-            // also its check of the user's access (S6). The CLI reports the cluster's state.
-            ClientKind::Fuse | ClientKind::S3 | ClientKind::Server | ClientKind::Cli => 0,
-        };
+    /// Creates an empty cache. The [default](Self::default) one accepts nothing.
+    pub(crate) fn new() -> Self {
         Self {
-            capacity_bytes,
+            capacity_bytes: MAX_CACHE_BYTES,
             state: Mutex::default(),
         }
     }
@@ -282,7 +274,7 @@ mod tests {
 
     #[test]
     fn r11_an_invalidation_covers_its_tree_and_the_lookups_in_flight() {
-        let cache = StatusCache::for_client(ClientKind::Library);
+        let cache = StatusCache::new();
         let start = cache.start_lookup();
         for path in ["/a", "/a/b.txt", "/a/b/c", "/a/b/d/e", "/a/b0"] {
             cache.insert(&file(path), start);

@@ -24,15 +24,15 @@ use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
 use crate::cache::BlockCache;
 use crate::effects::{EffectScheduler, ObjectDeletion, StartedDelete};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{DeleteOutcome, DeleteTarget};
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::runtime::cancellation::{self, Proposal};
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::keys::{BATCH_CONCURRENCY, KeyPage, object_entry};
-use crate::ufs_sync::order::matches_entry;
-use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+use crate::sync::listing::SyncDepth;
+use crate::sync::merge::Merger;
+use crate::sync::merge::keys::{BATCH_CONCURRENCY, KeyPage, object_entry};
+use crate::sync::order::matches_entry;
 
 /// The number of keys in one page of a listing from which two `LIST`s and a `DeleteObjects`, at the
 /// price of 12.5 `HEAD`s each, cost about as much as two `HEAD`s per key.
@@ -109,7 +109,7 @@ pub(crate) struct BatchDeleter {
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
+    merger: Arc<Merger>,
     effects: Arc<EffectScheduler>,
     checks: Arc<PreflightChecks>,
     pruner: Arc<DirPruner>,
@@ -126,7 +126,7 @@ impl BatchDeleter {
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
             cache: Arc::clone(&services.cache),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            merger: Arc::clone(&services.sync.merger),
             effects: Arc::clone(&services.effects),
             checks: Arc::clone(checks),
             pruner: Arc::clone(pruner),
@@ -401,8 +401,10 @@ impl MountBatch<'_> {
         let paths = Vec::from_iter(changed.iter().map(|item| item.target.path.clone()));
         let found = changed.iter().map(|item| item.object.clone());
         objects.extend(paths.iter().cloned().zip(found));
-        let ufs_sync = &deleter.ufs_sync;
-        ufs_sync.merge_objects(&self.mounted, seen, objects).await?;
+        deleter
+            .merger
+            .merge_objects(&self.mounted, seen, objects)
+            .await?;
         for (item, response) in changed.iter_mut().zip(deleter.query_all(paths).await) {
             let status = match response {
                 Ok(QueryResponse::Status(status)) => Some(status),

@@ -15,14 +15,15 @@ use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 
-use super::lookup::PathLookup;
 use crate::effects::EffectScheduler;
 use crate::effects::wait::PendingWait;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, is_not_found};
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::ufs_sync::tree::{SyncDepth, is_not_found};
-use crate::ufs_sync::{MAX_SYNC_ROUNDS, UfsSync};
+use crate::sync::entry::EntrySync;
+use crate::sync::listing::{DirSync, SyncDepth};
+use crate::sync::proof::AbsenceProver;
+use crate::sync::{MAX_SYNC_ROUNDS, SyncServices};
 
 /// Builds one attempt of a command from the proofs collected so far.
 type CommandBuilder<'a> = dyn Fn(Vec<Proof>) -> Command + Sync + 'a;
@@ -36,8 +37,9 @@ type WaitFilter<'a> = dyn Fn(&PendingOn) -> bool + Sync + 'a;
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     sessions: Sessions,
-    lookup: Arc<PathLookup>,
-    ufs_sync: Arc<UfsSync>,
+    dir_sync: Arc<DirSync>,
+    entry_sync: Arc<EntrySync>,
+    prover: Arc<AbsenceProver>,
     effects: Arc<EffectScheduler>,
     mounts: Arc<MountTable>,
 }
@@ -58,15 +60,15 @@ pub(crate) struct ExecutedCommand {
 impl CommandRunner {
     pub(crate) fn new(
         sessions: Sessions,
-        lookup: Arc<PathLookup>,
-        ufs_sync: Arc<UfsSync>,
+        sync: &SyncServices,
         effects: Arc<EffectScheduler>,
         mounts: Arc<MountTable>,
     ) -> Self {
         Self {
             sessions,
-            lookup,
-            ufs_sync,
+            dir_sync: Arc::clone(&sync.dir_sync),
+            entry_sync: Arc::clone(&sync.entry_sync),
+            prover: Arc::clone(&sync.prover),
             effects,
             mounts,
         }
@@ -117,7 +119,7 @@ impl CommandRunner {
         let executed = match execute().await {
             Err(error)
                 if self
-                    .lookup
+                    .entry_sync
                     .revalidate_blocker(path, &error, true, build_command(Vec::new()).guards())
                     .await? =>
             {
@@ -137,7 +139,7 @@ impl CommandRunner {
         let Some((path, kind)) = whole_dir.filter(|(path, _)| dir.starts_with(path)) else {
             return Ok(());
         };
-        let mut findings = Arc::clone(&self.ufs_sync).sync_report(dir.clone());
+        let mut findings = Arc::clone(&self.dir_sync).sync_report(dir.clone());
         let Some(finding) = findings.try_next().await? else {
             return Ok(());
         };
@@ -174,7 +176,7 @@ impl CommandRunner {
                         proofs.count_request(&dir, name.as_deref(), MAX_SYNC_ROUNDS)?;
                         match name {
                             Some(name) => {
-                                match self.ufs_sync.prove_name(&dir, &name).await {
+                                match self.prover.prove_name(&dir, &name).await {
                                     // The directory was removed concurrently. The command decides
                                     // whether to fail or to create it again.
                                     Err(error) if is_not_found(&error) => {}
@@ -182,7 +184,7 @@ impl CommandRunner {
                                 }
                             }
                             None => {
-                                let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
+                                let loaded = self.dir_sync.prove_dir(&dir, depth).await;
                                 let loaded = loaded.map_err(unguarded)?;
                                 // The state machine checks key lengths only for small trees (N4).
                                 if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)

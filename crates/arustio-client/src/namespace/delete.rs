@@ -8,18 +8,18 @@ use futures::TryStreamExt as _;
 
 use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
-use super::lookup::{PathLookup, SyncPolicy};
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::cache::BlockCache;
 use crate::effects::EffectScheduler;
-use crate::error::{FsError, Result};
-use crate::fs::{DeleteOptions, DeleteSummary};
+use crate::error::{FsError, Result, is_not_found};
+use crate::fs::{DeleteOptions, DeleteSummary, Freshness};
 use crate::metadata::unexpected;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+use crate::sync::listing::{DirSync, SyncDepth};
+use crate::sync::lookup::PathLookup;
+use crate::sync::merge::Merger;
 
 /// The maximum number of keys that a delete lists among those it left in the store because they are
 /// not valid paths.
@@ -32,7 +32,8 @@ pub(crate) struct Deleter {
     commands: Arc<CommandRunner>,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
+    merger: Arc<Merger>,
+    dir_sync: Arc<DirSync>,
     effects: Arc<EffectScheduler>,
     entropy: Arc<Entropy>,
     checks: Arc<PreflightChecks>,
@@ -41,11 +42,12 @@ pub(crate) struct Deleter {
 impl Deleter {
     pub(super) fn new(services: &NamespaceDependencies, checks: &Arc<PreflightChecks>) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             commands: Arc::clone(&services.commands),
             mounts: Arc::clone(&services.mounts),
             cache: Arc::clone(&services.cache),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            merger: Arc::clone(&services.sync.merger),
+            dir_sync: Arc::clone(&services.sync.dir_sync),
             effects: Arc::clone(&services.effects),
             entropy: Arc::clone(&services.entropy),
             checks: Arc::clone(checks),
@@ -141,10 +143,10 @@ impl Deleter {
     /// Deletes the marker of the directory `path`. Deletes a real directory if it is empty.
     pub(crate) async fn delete_marker(&self, path: &FsPath) -> Result<()> {
         // A listing of the parent does not show the marker, so the namespace may not know of it.
-        let dir = match self.lookup.stat(path, SyncPolicy::Always).await {
+        let dir = match self.lookup.stat(path, Freshness::Refresh).await {
             Err(error) if is_not_found(&error) && !self.checks.confirm_absent(path).await? => {
                 cancellation::checkpoint()?;
-                self.lookup.stat(path, SyncPolicy::Always).await?
+                self.lookup.stat(path, Freshness::Refresh).await?
             }
             dir => dir?,
         };
@@ -188,7 +190,7 @@ impl Deleter {
     }
 
     async fn report_unusable_keys(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {
-        let mut findings = Arc::clone(&self.ufs_sync).sync_report(path.clone());
+        let mut findings = Arc::clone(&self.dir_sync).sync_report(path.clone());
         while let Some(finding) = findings.try_next().await? {
             summary.unusable += 1;
             if summary.first_unusable.len() < MAX_REPORTED_UNUSABLE_KEYS {
@@ -202,9 +204,9 @@ impl Deleter {
     /// has its entries. Returns `false` if the directory cannot be synced, for example because it
     /// is outside all mounts.
     async fn resync_dir(&self, path: &FsPath, guards: &[Guard]) -> Result<bool> {
-        match self.ufs_sync.resolve_dir(path).await {
+        match self.merger.resolve_dir(path).await {
             Ok(_) => self
-                .ufs_sync
+                .dir_sync
                 .prove_dir(path, SyncDepth::FirstEntry)
                 .await
                 .map(|_| true)

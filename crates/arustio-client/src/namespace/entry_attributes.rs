@@ -8,10 +8,11 @@ use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use super::lookup::{PathLookup, SyncPolicy};
 use crate::error::{FsError, Result};
+use crate::fs::Freshness;
 use crate::metadata::unexpected;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::sync::listing::SyncDepth;
+use crate::sync::lookup::PathLookup;
 
 /// Changes the attributes of namespace entries.
 #[derive(Debug)]
@@ -23,7 +24,7 @@ pub(crate) struct EntryAttributes {
 impl EntryAttributes {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             commands: Arc::clone(&services.commands),
         }
     }
@@ -38,7 +39,7 @@ impl EntryAttributes {
     ) -> Result<FileStatus> {
         // The path may exist in the store without having been synced yet.
         self.lookup
-            .stat_guarded(path, SyncPolicy::IfExpired, &guards)
+            .stat_guarded(path, Freshness::Normal, &guards)
             .await?;
         let build_command = |_| Command::SetAttributes {
             path: path.clone(),

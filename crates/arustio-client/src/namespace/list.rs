@@ -39,18 +39,21 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::NamespaceDependencies;
-use super::lookup::{PathLookup, SyncPolicy};
-use crate::error::{FsError, Result};
-use crate::fs::ListOptions;
+use crate::error::{FsError, Result, is_not_found};
+use crate::fs::{Freshness, ListOptions};
 use crate::metadata::{MetadataClient, UndecodedPage};
 use crate::mounts::MountTable;
 use crate::runtime::cancellation::Reach;
 use crate::runtime::tasks::ClientTasks;
+use crate::sync::delegate::SyncDelegator;
+use crate::sync::invalidations::Invalidations;
+use crate::sync::listing::{DirSync, is_listable_in_outage, listing_max_age};
+use crate::sync::lock::SyncLock;
+use crate::sync::lookup::PathLookup;
+use crate::sync::merge::Merger;
+use crate::sync::outage::OutageDetector;
+use crate::sync::walk::{DirWalk, WalkScope};
 use crate::telemetry::timing;
-use crate::ufs_sync::listing::{DirWalk, WalkScope};
-use crate::ufs_sync::revalidate::{is_listable_in_outage, listing_max_age};
-use crate::ufs_sync::tree::is_not_found;
-use crate::ufs_sync::{SyncLock, UfsSync};
 
 /// The number of batches buffered between the listing task and its consumer. One is enough to fetch
 /// the next page while the previous one is consumed.
@@ -70,17 +73,25 @@ pub(crate) struct DirLister {
     lookup: Arc<PathLookup>,
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
-    ufs_sync: Arc<UfsSync>,
+    merger: Arc<Merger>,
+    delegator: Arc<SyncDelegator>,
+    outages: Arc<OutageDetector>,
+    dir_sync: Arc<DirSync>,
+    invalidations: Arc<Invalidations>,
     tasks: ClientTasks,
 }
 
 impl DirLister {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            merger: Arc::clone(&services.sync.merger),
+            delegator: Arc::clone(&services.sync.delegator),
+            outages: Arc::clone(&services.sync.outages),
+            dir_sync: Arc::clone(&services.sync.dir_sync),
+            invalidations: Arc::clone(&services.sync.invalidations),
             tasks: services.tasks.clone(),
         }
     }
@@ -115,13 +126,7 @@ impl DirLister {
                 hint: options.hint,
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
-                sync_policy: if options.stale_ok {
-                    SyncPolicy::StaleOk
-                } else if options.current {
-                    SyncPolicy::Strict
-                } else {
-                    SyncPolicy::IfExpired
-                },
+                freshness: options.freshness,
             };
             let span = timing::operation("list", &path);
             let listed = listing.run(&path).instrument(span).await;
@@ -159,7 +164,7 @@ struct Listing<'a> {
     hint: ListingHint,
     recursive: bool,
     skip_mounts: bool,
-    sync_policy: SyncPolicy,
+    freshness: Freshness,
     /// The name after which the listing starts. Only set if the listing is not recursive.
     start_after: Option<String>,
     /// Whether the store listing may also start there ([`ListOptions::seek_in_store`]).
@@ -273,7 +278,7 @@ impl<'a> Listing<'a> {
         let status = self
             .lister
             .lookup
-            .stat_guarded(path, self.sync_policy, &self.guards)
+            .stat_guarded(path, self.freshness, &self.guards)
             .await?;
         if !status.is_dir() {
             return self.send_entries(vec![status]).await;
@@ -289,8 +294,8 @@ impl<'a> Listing<'a> {
         listed.map_err(|error| error.unguarded(&self.guards))?;
         let is_complete =
             self.start_after.is_none() && self.hint.name_prefix.is_empty() && !self.skip_mounts;
-        if is_complete && self.earlier_calls.is_zero() && self.sync_policy != SyncPolicy::StaleOk {
-            let invalidations = &self.lister.ufs_sync.invalidations;
+        if is_complete && self.earlier_calls.is_zero() && self.freshness != Freshness::StaleOk {
+            let invalidations = &self.lister.invalidations;
             invalidations.record_listing(path, self.recursive, self.started);
         }
         Ok(())
@@ -393,10 +398,10 @@ impl<'a> Listing<'a> {
     /// Returns the age beyond which a sync of `dir` precedes this listing, if that has to be
     /// current, or else an invalidation. It is rounded down to the milliseconds of the protocol.
     fn age_limit(&self, dir: &FsPath) -> Option<Duration> {
-        let limit = if self.sync_policy == SyncPolicy::Strict {
+        let limit = if self.freshness >= Freshness::Strict {
             self.earlier_calls.saturating_add(self.started.elapsed())
         } else {
-            self.lister.ufs_sync.invalidations.max_listing_age(dir)?
+            self.lister.invalidations.max_listing_age(dir)?
         };
         Some(Duration::new(
             limit.as_secs(),
@@ -411,24 +416,20 @@ impl<'a> Listing<'a> {
         mut dir: FileStatus,
         hint: &ListingHint,
     ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
-        let Some(mount) = dir
-            .mount
-            .filter(|_| self.sync_policy != SyncPolicy::StaleOk)
-        else {
+        let Some(mount) = dir.mount.filter(|_| self.freshness != Freshness::StaleOk) else {
             return Ok(None);
         };
-        let ufs_sync = &self.lister.ufs_sync;
         // Measured before the query, so that only a sync after the start can be within it.
         let mut elapsed = self.earlier_calls;
         let mut limit = self.top_limit;
         if dir.freshness.is_none() {
             elapsed = elapsed.saturating_add(self.started.elapsed());
             limit = self.age_limit(&dir.path);
-            dir = ufs_sync.current_dir(&dir).await?;
+            dir = self.lister.merger.current_dir(&dir).await?;
         }
         let mounts = &self.lister.mounts;
         let interval = dir.freshness.and_then(|it| it.interval.max_age());
-        if self.sync_policy != SyncPolicy::Strict {
+        if self.freshness < Freshness::Strict {
             limit.take_if(|limit| interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit));
         }
         if limit.is_some() && mounts.mounted(mount).await?.entry.spec.is_immutable() {
@@ -445,7 +446,8 @@ impl<'a> Listing<'a> {
         if !mounts.mounted(mount).await?.is_reader() {
             let start = || self.start_sync(mount, &dir, max_age, hint).boxed();
             let started = if !is_strict && is_listable_in_outage(&dir) {
-                ufs_sync
+                self.lister
+                    .outages
                     .unless_outage(mount, &dir.path, start)
                     .await
                     .map(Option::flatten)
@@ -468,7 +470,8 @@ impl<'a> Listing<'a> {
         } else {
             RefreshScope::Directory(max_age)
         };
-        ufs_sync
+        self.lister
+            .delegator
             .delegate_with(mount, &dir.path, scope, hint.clone())
             .await?;
         Ok(None)
@@ -482,8 +485,11 @@ impl<'a> Listing<'a> {
         max_age: Duration,
         hint: &ListingHint,
     ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
-        let ufs_sync = &self.lister.ufs_sync;
-        let Some((target_dir, lock)) = ufs_sync.lock_for_listing(mount, dir, max_age, hint).await?
+        let Some((target_dir, lock)) = self
+            .lister
+            .dir_sync
+            .lock_for_listing(mount, dir, max_age, hint)
+            .await?
         else {
             return Ok(None);
         };
@@ -493,7 +499,7 @@ impl<'a> Listing<'a> {
         } else {
             WalkScope::Entries
         };
-        let mut walk = DirWalk::begin(ufs_sync, target_dir, scope).await?;
+        let mut walk = DirWalk::begin(&self.lister.merger, target_dir, scope).await?;
         walk.ticket = lock.ticket();
         walk.prefetches = !self.on_demand;
         if self.seek_in_store
@@ -598,7 +604,7 @@ impl<'a> Listing<'a> {
     fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
         let metadata = Arc::clone(&self.lister.metadata);
         let dir = dir.clone();
-        let consistency = self.sync_policy.consistency();
+        let consistency = self.freshness.consistency();
         let guards = self.guards.clone();
         let limit = self.page_entries.load(Ordering::Relaxed);
         let next_limit = (2 * limit).min(MAX_LIST_ENTRIES);
@@ -618,7 +624,7 @@ impl<'a> Listing<'a> {
         after: &mut Option<String>,
         below: &str,
     ) -> Result<(Entries, bool)> {
-        let consistency = self.sync_policy.consistency();
+        let consistency = self.freshness.consistency();
         let metadata = &self.lister.metadata;
         let page = metadata.page_guarded(
             dir,

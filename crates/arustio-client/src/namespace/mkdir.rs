@@ -14,13 +14,13 @@ use crate::fs::MkdirOptions;
 use crate::metadata::unexpected;
 use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
-use crate::ufs_sync::{SyncOutcome, UfsSync};
+use crate::sync::entry::{EntrySync, SyncOutcome};
 
 /// Creates directories and their markers.
 #[derive(Debug)]
 pub(crate) struct DirCreator {
     commands: Arc<CommandRunner>,
-    ufs_sync: Arc<UfsSync>,
+    entry_sync: Arc<EntrySync>,
     effects: Arc<EffectScheduler>,
     entropy: Arc<Entropy>,
 }
@@ -29,7 +29,7 @@ impl DirCreator {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
             commands: Arc::clone(&services.commands),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            entry_sync: Arc::clone(&services.sync.entry_sync),
             effects: Arc::clone(&services.effects),
             entropy: Arc::clone(&services.entropy),
         }
@@ -56,7 +56,7 @@ impl DirCreator {
         {
             // The namespace already has the directory, but it may have been deleted in the store.
             cancellation::checkpoint()?;
-            let checked = self.ufs_sync.check_version(status).await;
+            let checked = self.entry_sync.check_version(status).await;
             if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Unchanged
             {
                 executed = self

@@ -23,18 +23,18 @@ use arustio_ufs::uri::Scheme;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use super::lookup::{PathLookup, SyncPolicy};
 use crate::block::BlockSelector;
 use crate::cache::BlockCache;
 use crate::error::{FsError, Result};
-use crate::fs::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
+use crate::fs::{Freshness, MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
 use crate::runtime::entropy::Entropy;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use crate::runtime::tasks::ClientTasks;
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::sync::listing::{DirSync, SyncDepth};
+use crate::sync::lookup::PathLookup;
+use crate::sync::new_paths::NewPaths;
 
 /// Changes the mounts of the cluster and the settings of their paths.
 #[derive(Debug)]
@@ -44,7 +44,8 @@ pub(crate) struct MountManager {
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
+    dir_sync: Arc<DirSync>,
+    new_paths: Arc<NewPaths>,
     entropy: Arc<Entropy>,
     tasks: ClientTasks,
 }
@@ -52,12 +53,13 @@ pub(crate) struct MountManager {
 impl MountManager {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             commands: Arc::clone(&services.commands),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
             cache: Arc::clone(&services.cache),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            dir_sync: Arc::clone(&services.sync.dir_sync),
+            new_paths: Arc::clone(&services.sync.new_paths),
             entropy: Arc::clone(&services.entropy),
             tasks: services.tasks.clone(),
         }
@@ -132,7 +134,7 @@ impl MountManager {
         }
         let outcome = self.record_mount(Command::UpdateMount(spec)).await?;
         self.mounts.invalidate(outcome.entry.id);
-        self.ufs_sync.invalidate_all();
+        self.new_paths.clear();
         self.sync_if_immutable(&outcome.entry, ufs).await?;
         Ok(outcome)
     }
@@ -150,7 +152,7 @@ impl MountManager {
         let path = &entry.spec.path;
         let sync = async {
             self.mounts.reuse_store(entry, probed).await?;
-            self.ufs_sync.load_tree(path).await
+            self.dir_sync.load_tree(path).await
         };
         let synced = sync.await;
         // This frees the file list.
@@ -242,7 +244,7 @@ impl MountManager {
             other => return Err(unexpected("unmounting", &other)),
         };
         self.mounts.invalidate(mount);
-        self.ufs_sync.invalidate_all();
+        self.new_paths.clear();
         // Best effort: leftover blocks can never be mistaken for other content.
         self.cache.remove(BlockSelector::Mount(mount)).await;
         Ok(UnmountSummary { abandoned })
@@ -263,7 +265,7 @@ impl MountManager {
         self.commands
             .execute(SyncDepth::Entries, build_command)
             .await?;
-        self.ufs_sync.invalidate_all();
+        self.new_paths.clear();
         Ok(())
     }
 
@@ -296,7 +298,7 @@ impl MountManager {
     /// request to the store that is being mounted.
     async fn check_mount_path(&self, path: &FsPath) -> Result<()> {
         // Force a sync, or the mount could hide a file that has not been synced yet (L3).
-        match self.lookup.stat(path, SyncPolicy::Always).await {
+        match self.lookup.stat(path, Freshness::Refresh).await {
             Ok(status) if !status.is_dir() => Err(FsError::on(
                 ErrorKind::NotADirectory,
                 path,

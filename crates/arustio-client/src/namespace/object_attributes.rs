@@ -13,18 +13,18 @@ use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{ObjectTags, Payload, UfsError, UfsWriteOptions, WriteMode};
 
 use super::NamespaceDependencies;
-use super::lookup::{PathLookup, SyncPolicy};
 use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
 use crate::effects::{MarkerAttributes, WaitPolicy};
 use crate::error::{FsError, Result, not_found};
-use crate::fs::CreateOptions;
+use crate::fs::{CreateOptions, Freshness};
 use crate::metadata::MetadataClient;
 use crate::metadata::status_cache::StatusCache;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::entropy::Entropy;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use crate::sync::lookup::PathLookup;
 
 /// Reads and changes the attributes of objects in the store.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl ObjectAttributes {
         pruner: &Arc<DirPruner>,
     ) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
             waits: Arc::clone(&services.waits),
@@ -78,7 +78,7 @@ impl ObjectAttributes {
         self.statuses.invalidate(path);
         let current = self
             .lookup
-            .stat_with_headers(path, SyncPolicy::Always, &[])
+            .stat_with_headers(path, Freshness::Refresh, &[])
             .await;
         confirm_unmoved(&status, current)
     }
@@ -177,12 +177,12 @@ impl ObjectAttributes {
         let options = UfsWriteOptions::new(mode, self.entropy.write_id(), SMALL_REQUEST_DEADLINE);
         let written = (mounted.ufs).write(&key, Payload::default(), attributes.add_to(options));
         let written = written.await.map_err(to_error)?;
-        let policy = if written.version == found.version {
-            SyncPolicy::IfExpired
+        let freshness = if written.version == found.version {
+            Freshness::Normal
         } else {
-            SyncPolicy::Always
+            Freshness::Refresh
         };
-        confirm_unmoved(&status, self.lookup.stat(path, policy).await)?;
+        confirm_unmoved(&status, self.lookup.stat(path, freshness).await)?;
         status.headers = written.headers;
         Ok(Some(status))
     }
@@ -236,7 +236,7 @@ impl ObjectAttributes {
         if self.checks.confirm_absent(path).await? {
             return Err(not_found(path));
         }
-        let status = self.lookup.stat(path, SyncPolicy::IfExpired).await?;
+        let status = self.lookup.stat(path, Freshness::Normal).await?;
         let (Some(mount), Some(source)) = (status.mount, &status.source) else {
             return Err(not_found(path));
         };

@@ -16,7 +16,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, PinOptions};
 use crate::metadata::{MetadataClient, unexpected};
 use crate::runtime::cancellation;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::sync::listing::SyncDepth;
 
 /// How long `pin` waits for the block nodes. It covers the leader's walk of the largest pins, and
 /// the expiry of a node that has died.

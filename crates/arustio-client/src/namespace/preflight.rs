@@ -13,14 +13,15 @@ use arustio_ufs::probe::check_delete_permission;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use super::lookup::{PathLookup, SyncPolicy};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, is_not_found};
+use crate::fs::Freshness;
 use crate::metadata::MetadataClient;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::entropy::Entropy;
 use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
-use crate::ufs_sync::tree::{SyncDepth, is_not_found};
-use crate::ufs_sync::{SyncOutcome, UfsSync};
+use crate::sync::entry::{EntrySync, SyncOutcome};
+use crate::sync::listing::{DirSync, SyncDepth};
+use crate::sync::lookup::PathLookup;
 
 /// The number of known entries above which a directory is assumed not to become empty through
 /// concurrent deletes.
@@ -60,18 +61,20 @@ pub(crate) struct PreflightChecks {
     commands: Arc<CommandRunner>,
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
-    ufs_sync: Arc<UfsSync>,
+    dir_sync: Arc<DirSync>,
+    entry_sync: Arc<EntrySync>,
     entropy: Arc<Entropy>,
 }
 
 impl PreflightChecks {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             commands: Arc::clone(&services.commands),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            dir_sync: Arc::clone(&services.sync.dir_sync),
+            entry_sync: Arc::clone(&services.sync.entry_sync),
             entropy: Arc::clone(&services.entropy),
         }
     }
@@ -96,9 +99,9 @@ impl PreflightChecks {
             }
             Ok(QueryResponse::Status(status)) => {
                 let outcome = if status.is_dir() || checks.hiding {
-                    self.ufs_sync.check_version(&status).await
+                    self.entry_sync.check_version(&status).await
                 } else {
-                    self.ufs_sync.check_object(&status).await
+                    self.entry_sync.check_object(&status).await
                 };
                 if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Unchanged {
                     return Ok(Presence::Present(Box::new(status)));
@@ -111,7 +114,7 @@ impl PreflightChecks {
         }
         match self
             .lookup
-            .stat_guarded(path, SyncPolicy::Always, guards)
+            .stat_guarded(path, Freshness::Refresh, guards)
             .await
         {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -173,7 +176,7 @@ impl PreflightChecks {
                 return;
             };
             if page.next.is_none() {
-                let listed = self.ufs_sync.prove_dir(&parent, SyncDepth::FirstEntry);
+                let listed = self.dir_sync.prove_dir(&parent, SyncDepth::FirstEntry);
                 if let Err(error) = listed.await {
                     tracing::debug!(%error, %parent, "failed to list the parent directory");
                 }

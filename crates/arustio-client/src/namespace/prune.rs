@@ -17,13 +17,13 @@ use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand, guard_of};
 use super::mkdir::DirCreator;
 use crate::effects::EffectScheduler;
-use crate::error::Result;
+use crate::error::{Result, is_not_found};
 use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
 use crate::runtime::cancellation;
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::keys::{BATCH_CONCURRENCY, KeyPage};
-use crate::ufs_sync::tree::{SyncDepth, is_not_found};
+use crate::sync::listing::SyncDepth;
+use crate::sync::merge::Merger;
+use crate::sync::merge::keys::{BATCH_CONCURRENCY, KeyPage};
 
 /// Directories that have no entries in the namespace, or only such directories. The status is `None`
 /// if the namespace does not have the directory.
@@ -35,7 +35,7 @@ pub(crate) struct DirPruner {
     commands: Arc<CommandRunner>,
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
-    ufs_sync: Arc<UfsSync>,
+    merger: Arc<Merger>,
     effects: Arc<EffectScheduler>,
     creator: Arc<DirCreator>,
 }
@@ -46,7 +46,7 @@ impl DirPruner {
             commands: Arc::clone(&services.commands),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            merger: Arc::clone(&services.sync.merger),
             effects: Arc::clone(&services.effects),
             creator: Arc::clone(creator),
         }
@@ -86,7 +86,7 @@ impl DirPruner {
                         self.keep_dir(dir).await?;
                     } else {
                         removed.insert(dir.path.clone());
-                        let merge = self.ufs_sync.merge_missing_dir(mount, seen, &dir.path);
+                        let merge = self.merger.merge_missing_dir(mount, seen, &dir.path);
                         levels.entry(dir.path.depth()).or_default().push(merge);
                     }
                 }

@@ -8,7 +8,6 @@ use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand};
-use super::lookup::PathLookup;
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::cache::BlockCache;
@@ -19,18 +18,17 @@ use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
 use crate::runtime::cancellation;
 use crate::runtime::entropy::Entropy;
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::sync::entry::EntrySync;
+use crate::sync::listing::SyncDepth;
 
 /// Renames files and directories.
 #[derive(Debug)]
 pub(crate) struct Renamer {
-    lookup: Arc<PathLookup>,
     commands: Arc<CommandRunner>,
     metadata: Arc<dyn MetadataClient>,
     mounts: Arc<MountTable>,
     cache: Arc<BlockCache>,
-    ufs_sync: Arc<UfsSync>,
+    entry_sync: Arc<EntrySync>,
     effects: Arc<EffectScheduler>,
     moves: Arc<BackgroundMoves>,
     entropy: Arc<Entropy>,
@@ -45,12 +43,11 @@ impl Renamer {
         creator: &Arc<DirCreator>,
     ) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
             commands: Arc::clone(&services.commands),
             metadata: Arc::clone(&services.metadata),
             mounts: Arc::clone(&services.mounts),
             cache: Arc::clone(&services.cache),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            entry_sync: Arc::clone(&services.sync.entry_sync),
             effects: Arc::clone(&services.effects),
             moves: Arc::clone(&services.moves),
             entropy: Arc::clone(&services.entropy),
@@ -97,14 +94,14 @@ impl Renamer {
                 self.metadata.query_stat_guarded(to, guards).await
         {
             // Replace the version that is in the store now, as an overwrite does.
-            let checked = self.ufs_sync.check_version(&status).await;
+            let checked = self.entry_sync.check_version(&status).await;
             checked.map_err(|error| error.unguarded(guards))?;
             replaced = Some(status).filter(|_| from != to);
         }
         let mut moved = self.try_rename(from, to, &options, may_queue).await;
         if let Err(error) = &moved
             && self
-                .lookup
+                .entry_sync
                 .revalidate_blocker(to, error, true, guards)
                 .await?
         {

@@ -10,12 +10,11 @@ use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
-use super::lookup::{PathLookup, SyncPolicy};
-use crate::error::{FsError, Result, not_found};
-use crate::fs::{SyncOptions, SyncSummary, Usage, UsageOptions};
+use crate::error::{FsError, Result, is_not_found, not_found};
+use crate::fs::{Freshness, SyncOptions, SyncSummary, Usage, UsageOptions};
 use crate::metadata::{MetadataClient, unexpected};
-use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::is_not_found;
+use crate::sync::listing::DirSync;
+use crate::sync::lookup::PathLookup;
 
 /// The maximum number of times that a usage query loads missing directories from the store and
 /// tries again. Several rounds can be needed, because mounts can be nested and other clients can
@@ -27,15 +26,15 @@ const MAX_LOAD_ROUNDS: usize = 16;
 pub(crate) struct TreeScanner {
     lookup: Arc<PathLookup>,
     metadata: Arc<dyn MetadataClient>,
-    ufs_sync: Arc<UfsSync>,
+    dir_sync: Arc<DirSync>,
 }
 
 impl TreeScanner {
     pub(super) fn new(services: &NamespaceDependencies) -> Self {
         Self {
-            lookup: Arc::clone(&services.lookup),
+            lookup: Arc::clone(&services.sync.lookup),
             metadata: Arc::clone(&services.metadata),
-            ufs_sync: Arc::clone(&services.ufs_sync),
+            dir_sync: Arc::clone(&services.sync.dir_sync),
         }
     }
 
@@ -48,7 +47,7 @@ impl TreeScanner {
             Err(error) if error.kind() == ErrorKind::NotADirectory => None,
             Err(error) => return Err(error),
         };
-        let status = match self.lookup.stat(path, SyncPolicy::Always).await {
+        let status = match self.lookup.stat(path, Freshness::Refresh).await {
             Err(error) if known.is_some() && error.kind() == ErrorKind::NotFound => {
                 return Ok(SyncSummary {
                     removed: 1,
@@ -58,8 +57,8 @@ impl TreeScanner {
             result => result?,
         };
         let synced = match status.is_dir() && status.mount.is_some() {
-            true if options.recursive => self.ufs_sync.load_tree(path).await,
-            true => self.ufs_sync.sync_dir(path).await,
+            true if options.recursive => self.dir_sync.load_tree(path).await,
+            true => self.dir_sync.sync_dir(path).await,
             false => Ok(SyncSummary::default()),
         };
         let mut summary = match synced {
@@ -80,7 +79,7 @@ impl TreeScanner {
     /// Returns the number of files, directories and bytes at and under `path`.
     pub(crate) async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         if !options.stale_ok {
-            self.lookup.stat(path, SyncPolicy::IfExpired).await?;
+            self.lookup.stat(path, Freshness::Normal).await?;
         }
         for _ in 0..MAX_LOAD_ROUNDS {
             match self.sum_usage(path, options.stale_ok).await? {
@@ -141,7 +140,7 @@ impl TreeScanner {
     /// Loads the trees under `directories` from the store, and skips any that have been deleted.
     async fn load_all(&self, directories: &[FsPath]) -> Result<()> {
         for dir in directories {
-            match self.ufs_sync.load_tree(dir).await {
+            match self.dir_sync.load_tree(dir).await {
                 Ok(_) => {}
                 Err(error) if is_not_found(&error) => {}
                 Err(error) => return Err(error),

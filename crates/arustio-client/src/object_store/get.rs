@@ -18,10 +18,11 @@ use object_store::{
 };
 
 use super::attributes::from_headers;
-use super::error::{generic_error, read_error};
+use super::error::{generic_error, is_absent, read_error};
 use super::{ArustioStore, MAX_LOOKUPS, object_meta};
-use crate::error::Result;
-use crate::fs::{FileReader, FileSystem as _, OpenOptions, StatOptions};
+use crate::error::{Result, not_found};
+use crate::fs::{FileReader, FileSystem as _, FirstRead, OpenOptions, StatOptions};
+use crate::sync::found::FoundEntry;
 
 /// A range of up to this many bytes is read in one piece. A longer one is streamed with read-ahead.
 const MAX_BUFFERED_BYTES: u64 = 4 << 20;
@@ -48,12 +49,13 @@ impl ArustioStore {
             };
             Ok((meta, range))
         };
-        let get = |status: FileStatus| async move {
+        let get = |found: FoundEntry| async move {
+            let status = found.status().clone();
             let selected = select(&status);
             let read = async {
                 let body = match &selected {
                     Ok((_, range)) if !options.head => {
-                        self.start_body(status.clone(), range.clone()).await?
+                        self.start_body(found, range.clone()).await?
                     }
                     _ => stream::empty().boxed(),
                 };
@@ -77,7 +79,8 @@ impl ArustioStore {
             }))
         };
         let lookup = StatOptions::new().resolve_headers(true);
-        self.read_current_version(key, lookup.defer_to_read(!options.head), get)
+        let lookup = lookup.defer_to_read(!options.head);
+        self.read_current_version(key, lookup, first_read(options), get)
             .await
     }
 
@@ -86,7 +89,8 @@ impl ArustioStore {
         key: &Path,
         ranges: &[Range<u64>],
     ) -> object_store::Result<Vec<Bytes>> {
-        let get = |status: FileStatus| async move {
+        let get = |found: FoundEntry| async move {
+            let status = found.status;
             let mut clamped = Vec::with_capacity(ranges.len());
             for range in ranges {
                 // The S3 backend accepts an empty range here, although not in `get_opts`.
@@ -99,7 +103,7 @@ impl ArustioStore {
             }
             Ok(self.read_ranges(status, &clamped).await)
         };
-        self.read_current_version(key, StatOptions::new(), get)
+        self.read_current_version(key, StatOptions::new(), FirstRead::Unknown, get)
             .await
     }
 
@@ -110,7 +114,8 @@ impl ArustioStore {
         &self,
         key: &Path,
         lookup: StatOptions,
-        read: impl Fn(FileStatus) -> F,
+        first_read: FirstRead,
+        read: impl Fn(FoundEntry) -> F,
     ) -> object_store::Result<T>
     where
         F: Future<Output = object_store::Result<Result<T>>>,
@@ -119,10 +124,18 @@ impl ArustioStore {
         let mut lookups = 0;
         loop {
             // A read that has failed with `Stale` has refreshed the entry.
-            let status = self.stat_file(&path, lookup.clone()).await;
+            let found = match self
+                .client
+                .find_file(&path, lookup.clone(), first_read)
+                .await
+            {
+                Ok(found) if found.status().is_dir() => Err(not_found(&path)),
+                Err(error) if is_absent(&error) => Err(not_found(&path)),
+                found => found,
+            };
             lookups += 1;
-            let status = status.map_err(|error| read_error(key, error))?;
-            match read(status).await? {
+            let found = found.map_err(|error| read_error(key, error))?;
+            match read(found).await? {
                 Err(error) if error.kind() == ErrorKind::Stale && lookups < MAX_LOOKUPS => {}
                 result => return result.map_err(|error| read_error(key, error)),
             }
@@ -142,19 +155,13 @@ impl ArustioStore {
         Ok(status.headers.as_deref().cloned().unwrap_or_default())
     }
 
-    async fn open_version(&self, status: FileStatus) -> Result<Box<dyn FileReader>> {
-        let path = status.path.clone();
-        let options = OpenOptions::new().version(Arc::new(status));
-        self.client.open_with(&path, options).await
-    }
-
     /// Reads the first bytes of `range`, and returns a stream of the whole range.
     async fn start_body(
         &self,
-        status: FileStatus,
+        found: FoundEntry,
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let reader = self.open_version(status).await?;
+        let reader = self.client.open_found(found, OpenOptions::new()).await?;
         if range.end - range.start <= MAX_BUFFERED_BYTES {
             let bytes = read_range(&*reader, range).await?;
             return Ok(stream::iter([Ok(bytes)]).boxed());
@@ -168,10 +175,27 @@ impl ArustioStore {
         // Each range has its own handle, so that nothing is read ahead of adjacent ranges.
         let status = &status;
         let read = |range| async move {
-            let reader = self.open_version(status.clone()).await?;
+            let reader = self
+                .client
+                .open_found(status.clone().into(), OpenOptions::new())
+                .await?;
             read_range(&*reader, range).await
         };
         coalesce_ranges(ranges, read, MAX_COALESCED_GAP_BYTES).await
+    }
+}
+
+/// Returns the bytes that a request needs.
+fn first_read(options: &GetOptions) -> FirstRead {
+    match options.range {
+        _ if options.head => FirstRead::Unknown,
+        None => FirstRead::Whole,
+        Some(GetRange::Bounded(Range { start, end })) => FirstRead::Range { start, end },
+        Some(GetRange::Offset(start)) => FirstRead::Range {
+            start,
+            end: u64::MAX,
+        },
+        Some(GetRange::Suffix(length)) => FirstRead::Suffix(length),
     }
 }
 

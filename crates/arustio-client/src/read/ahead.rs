@@ -229,7 +229,7 @@ impl ReadAhead {
             if held == 0
                 && offset == window.bounds.start
                 && end < window.bounds.end
-                && let Some(unread) = self.fetcher.content.unread_range(read_path)
+                && let Some(unread) = self.fetcher.content.lookup_body.range()
                 && unread.contains(&offset)
             {
                 end = unread.end.clamp(end, window.bounds.end);

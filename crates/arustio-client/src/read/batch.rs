@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
 use arustio_types::cluster::NodeInfo;
-use arustio_types::meta::{FileStatus, QueryResponse};
+use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, FsPath, MountId, NodeId};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -27,9 +27,8 @@ use super::reader::read_to_end;
 use crate::block::WholeBlock;
 use crate::error::{FsError, Result};
 use crate::fs::StatOptions;
-use crate::namespace::lookup::SyncPolicy;
-use crate::namespace::lookup::links::may_involve_link;
 use crate::read::{LinkPolicy, ReadPath};
+use crate::sync::lookup::links::may_involve_link;
 use crate::telemetry::timing;
 use crate::telemetry::usage_counters::MountCounters;
 
@@ -129,7 +128,7 @@ impl ReadPath {
                 let lookup = self.lookup.follow_links(path, &StatOptions::new());
                 lookups.push(async move { *result = lookup.await.map(|found| found.status) });
             } else if let Ok(status) = result {
-                self.ufs_sync.complete_from_reads(status, false);
+                self.read_headers.complete_from_reads(status, false);
             }
         }
         join_all(lookups).await;
@@ -183,29 +182,6 @@ impl ReadPath {
                 *result = Err(error);
             }
         }
-    }
-
-    /// Returns the status of each path. Paths that are missing or older than `sync.interval` get an
-    /// ordinary lookup, which checks the store (R3).
-    async fn stat_batch(&self, paths: &[FsPath]) -> Result<Vec<Result<FileStatus>>> {
-        let responses = self.metadata.stat_many(paths).await?;
-        let mut statuses = Vec::with_capacity(paths.len());
-        let mut lookups = Vec::new();
-        for (position, (path, response)) in paths.iter().zip(responses).enumerate() {
-            match response {
-                QueryResponse::Status(status) if self.ufs_sync.use_if_fresh(&status) => {
-                    statuses.push((position, Ok(status)));
-                }
-                _ => lookups.push(async move {
-                    (
-                        position,
-                        self.lookup.stat(path, SyncPolicy::IfExpired).await,
-                    )
-                }),
-            }
-        }
-        statuses.extend(join_all(lookups).await);
-        Ok(in_order(statuses))
     }
 
     /// Returns the contents of the small files that their block's owner has cached, and `None` for

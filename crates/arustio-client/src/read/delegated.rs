@@ -102,8 +102,11 @@ impl Fetcher {
             .map(ObjectHeaders::try_from)
             .transpose()
         {
-            let ufs_sync = &self.read_path.ufs_sync;
-            ufs_sync.observe_regular_file(&content.mounted, &content.status, headers.map(Arc::new));
+            self.read_path.read_headers.observe_regular_file(
+                &content.mounted,
+                &content.status,
+                headers.map(Arc::new),
+            );
         }
     }
 

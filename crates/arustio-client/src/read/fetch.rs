@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arustio_types::block::slices;
-use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::{BlockKey, Classify, ErrorKind};
 use arustio_ufs::UfsError;
 use bytes::{Buf as _, Bytes};
@@ -278,14 +277,13 @@ impl Fetcher {
     /// renamed. Fails with `Stale` if that version no longer exists.
     pub(super) async fn open_store_range(&self, range: Range<u64>) -> Result<StoreRangeReader> {
         let content = &self.content;
+        let min_fetch = self.read_path.config.min_fetch.get();
         let (object, read) = loop {
             let object = content.object();
             let mut options = object.read_options(Some(range.clone()));
             options.is_whole = range == (0..content.length());
             Counters::add(&self.counters.ufs_requests, 1);
-            let ufs_sync = &self.read_path.ufs_sync;
-            if let Some(read) =
-                ufs_sync.take_unread_response(content.mounted.id(), &object.source.key, &range)
+            if let Some(read) = content.lookup_body.take(&range, min_fetch)
                 && content.accept_response(&object, &read.entry)
             {
                 break (object, read);
@@ -294,6 +292,10 @@ impl Fetcher {
                 Ok(read)
                     if read.range == range && content.accept_response(&object, &read.entry) =>
                 {
+                    if !object.noncurrent {
+                        let read_headers = &self.read_path.read_headers;
+                        read_headers.observe_read(&content.mounted, &content.status, &read.entry);
+                    }
                     break (object, read);
                 }
                 Ok(_) => self.recover(&object, content.stale_error()).await?,
@@ -302,10 +304,6 @@ impl Fetcher {
         };
         if read.entry.link && !content.status.is_link() {
             self.record_symlink().await;
-        }
-        if !object.noncurrent {
-            let ufs_sync = &self.read_path.ufs_sync;
-            ufs_sync.observe_read(&content.mounted, &content.status, &read.entry);
         }
         Ok(StoreRangeReader {
             cacheable: self.read_path.config.cache && !read.entry.recently_modified,
@@ -366,21 +364,10 @@ impl Fetcher {
     /// symbolic link. Store listings do not identify links, so a reader can be the first to
     /// discover that a file is a link (guarantee U2).
     pub(super) async fn record_symlink(&self) {
-        let path = &self.content.status.path;
-        let (Some(dir), Some(name)) = (path.parent(), path.name()) else {
-            return;
-        };
-        let ufs_sync = &self.read_path.ufs_sync;
-        let mounted = &self.content.mounted;
-        let recorded = if mounted.is_reader() {
-            let scope = RefreshScope::Entry;
-            ufs_sync.delegate(mounted.id(), path, scope).await.map(drop)
-        } else {
-            ufs_sync.prove_name(&dir, name).await.map(drop)
-        };
-        if let Err(error) = recorded {
+        let file = &self.content.status;
+        if let Err(error) = self.read_path.entry_sync.refresh(file, true).await {
             // The next reader retries.
-            tracing::debug!(%path, %error, "failed to record a symbolic link in the namespace");
+            tracing::debug!(path = %file.path, %error, "failed to record a symbolic link in the namespace");
         }
     }
 

@@ -24,6 +24,7 @@ use crate::error::{FsError, Result};
 use crate::fs::ReadStats;
 use crate::mounts::OpenedMount;
 use crate::read::ReadPath;
+use crate::sync::found::LookupBody;
 
 /// The backoff between polls for a renamed object's new location. A store with atomic rename moves
 /// the object shortly before the namespace records the move.
@@ -46,6 +47,8 @@ pub(crate) struct OpenContent {
     relocating: AsyncMutex<()>,
     /// Whether the store has reported this version as current since the file was opened.
     is_confirmed: AtomicBool,
+    /// The data that the lookup of this version has requested from the store.
+    pub(super) lookup_body: LookupBody,
     pub(crate) block_size: BlockSize,
     /// The number of nodes that cache each block.
     pub(crate) replicas: usize,
@@ -113,6 +116,7 @@ impl OpenContent {
             relocating: AsyncMutex::default(),
             order: AsyncMutex::default(),
             is_confirmed: AtomicBool::new(false),
+            lookup_body: LookupBody::default(),
             block_size: status.block_size,
             replicas: status.replica_count(),
             fill_demand: Arc::default(),
@@ -132,6 +136,7 @@ impl OpenContent {
             relocating: AsyncMutex::default(),
             order: AsyncMutex::default(),
             is_confirmed: AtomicBool::new(false),
+            lookup_body: LookupBody::default(),
             block_size: self.block_size,
             replicas: self.replicas,
             fill_demand: Arc::clone(&self.fill_demand),
@@ -141,12 +146,6 @@ impl OpenContent {
     /// Returns the last known location of the content in the store.
     pub(crate) fn object(&self) -> StoredObject {
         self.object.lock().clone()
-    }
-
-    /// Returns the bytes in the response with which a lookup found this object, if it is still unread.
-    pub(super) fn unread_range(&self, read_path: &ReadPath) -> Option<Range<u64>> {
-        let key = &self.object().source.key;
-        read_path.ufs_sync.unread_range(self.mounted.id(), key)
     }
 
     /// Returns whether `entry`, the store's response to a request for `requested`, describes that
@@ -264,7 +263,7 @@ impl OpenContent {
                 polls += 1;
             } else if std::mem::replace(&mut is_refreshed, true) {
                 break;
-            } else if let Err(error) = read_path.ufs_sync.refresh(&file, true).await
+            } else if let Err(error) = read_path.entry_sync.refresh(&file, true).await
                 && !is_path_outdated(&error)
             {
                 return Err(error);

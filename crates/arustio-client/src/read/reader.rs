@@ -13,18 +13,16 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
-use tokio::time::Instant;
 
 use super::ahead::ReadAhead;
 use super::fetch::Fetcher;
 use super::on_demand::concat;
 use super::open_content::{Counters, OpenContent};
 use crate::error::{FsError, Result};
-use crate::fs::{FileReader, OpenOptions, ReadStats, StatOptions};
-use crate::namespace::lookup::SyncPolicy;
+use crate::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
 use crate::read::{LinkPolicy, ReadPath};
 use crate::runtime::tasks::inline_calls;
-use crate::ufs_sync::UfsSync;
+use crate::sync::found::{FoundEntry, Wanted};
 
 /// The sizes of the files that `read_to_end` reads on demand, so that each takes one store request
 /// even if the read-ahead budget is exhausted. A stream does the same for a smaller file.
@@ -39,61 +37,51 @@ impl ReadPath {
         path: &FsPath,
         options: OpenOptions,
     ) -> Result<Reader> {
+        if let Some(version) = &options.version {
+            let found = FileStatus::clone(version).into();
+            return self.open_version(found, &options).await;
+        }
         let lookup = StatOptions::new()
-            .stale_ok(options.stale_ok)
-            .current(options.current)
-            .key_request(options.key_request)
-            .resolve_headers(options.resolve_headers);
-        let started = Instant::now();
-        let mut has_requested_headers = false;
-        let has_explicit_version = options.version.is_some();
-        let status = match options.version {
-            Some(version) if options.resolve_headers && version.headers.is_none() => {
-                self.with_headers(&version, lookup).await?
-            }
-            Some(version) => FileStatus::clone(&version),
-            None => {
-                let found = if options.follow_links {
-                    self.lookup.stat_following(path, &lookup).await?
-                } else {
-                    self.lookup.stat_with(path, &lookup).await?
-                };
-                has_requested_headers = found.has_requested_headers;
-                found.status
-            }
-        };
-        if has_explicit_version && let Some(mount) = status.mount {
-            // The path was not looked up, so check that its mount still exists. This does not wait
-            // for the metadata service if the mount is cached.
+            .freshness(options.freshness)
+            .resolve_headers(options.resolve_headers)
+            .follow_links(options.follow_links);
+        let found = self
+            .lookup
+            .find(path, &lookup, Wanted::File(options.first_read));
+        let mut pinned = self.pin(found.await?, &options).await?;
+        pinned.follows_links = options.follow_links;
+        Ok(self.reader(pinned))
+    }
+
+    /// Opens exactly the version that an earlier lookup has found.
+    pub(crate) async fn open_version(
+        self: &Arc<Self>,
+        mut found: FoundEntry,
+        options: &OpenOptions,
+    ) -> Result<Reader> {
+        if options.resolve_headers && found.status.headers.is_none() {
+            found.status = self.with_headers(&found.status).await?;
+        }
+        if let Some(mount) = found.status.mount {
+            // This does not wait for the metadata service if the mount is cached.
             self.mounts.check_still_mounted(mount).await?;
         }
-        let was_just_checked = || {
-            !has_explicit_version
-                && (has_requested_headers || UfsSync::synced_within(&status, started.elapsed()))
-        };
-        let is_confirmed = options.revalidate && was_just_checked();
-        let content = OpenContent::new(self, status).await?;
+        let mut pinned = self.pin(found, options).await?;
+        pinned.switches_left = 0;
+        Ok(self.reader(pinned))
+    }
+
+    async fn pin(&self, found: FoundEntry, options: &OpenOptions) -> Result<Pinned> {
+        let mut content = OpenContent::new(self, found.status).await?;
+        content.lookup_body = found.body;
         self.audit_open(&content.status).await?;
-        let may_be_delegated = content.mounted.is_reader();
-        let read_by_server = may_be_delegated.then(|| self.ufs_sync.take_server_read(path));
-        let read_by_server = read_by_server.flatten();
-        if is_confirmed || read_by_server.is_some() {
-            content.confirm();
-        }
         let mut pinned = Pinned::new(content);
         pinned.revalidates = options.revalidate;
-        pinned.trusts_cache = !options.current;
-        pinned.follows_links = options.follow_links && !has_explicit_version;
-        if has_explicit_version {
-            // A caller that specifies a version must never get another one.
-            pinned.switches_left = 0;
+        pinned.trusts_cache = options.freshness < Freshness::Strict;
+        if found.is_checked {
+            pinned.content.confirm();
         }
-        let reader = self.reader(pinned);
-        if let Some(bytes) = read_by_server {
-            Counters::add(&reader.0.counters.ufs_requests, 1);
-            Counters::add(&reader.0.counters.ufs_bytes, bytes);
-        }
-        Ok(reader)
+        Ok(pinned)
     }
 
     /// Records in the audit log that this client reads the file `status`, if its mount has
@@ -108,14 +96,17 @@ impl ReadPath {
     }
 
     /// Returns `version` with its headers. Fails with `Stale` if they can no longer be determined.
-    async fn with_headers(&self, version: &FileStatus, lookup: StatOptions) -> Result<FileStatus> {
+    async fn with_headers(&self, version: &FileStatus) -> Result<FileStatus> {
         let mut status = version.clone();
-        self.ufs_sync.complete_from_reads(&mut status, true);
+        self.read_headers.complete_from_reads(&mut status, true);
         if status.headers.is_some() {
             return Ok(status);
         }
         let path = &version.path;
-        let current = self.lookup.stat_with(path, &lookup.current(true)).await?;
+        let options = StatOptions::new()
+            .freshness(Freshness::Strict)
+            .resolve_headers(true);
+        let current = self.lookup.find(path, &options, Wanted::Any).await?;
         if current.status.content_id() != version.content_id() {
             let message = "the file was replaced, so the headers of the requested version are \
                            unknown; open it again";
@@ -254,7 +245,7 @@ impl Handle {
         }
         let mut file = file.clone();
         let read_path = &self.read_path;
-        read_path.ufs_sync.complete_from_reads(&mut file, false);
+        read_path.read_headers.complete_from_reads(&mut file, false);
         if !file.maybe_link {
             return Ok(false);
         }
@@ -313,12 +304,12 @@ impl Handle {
     async fn open_current(&self, stale: &FileStatus) -> Result<OpenContent> {
         let lookup = &self.read_path.lookup;
         let path = &stale.path;
-        let policy = SyncPolicy::IfExpired;
+        let freshness = Freshness::Normal;
         let has_headers = stale.headers.is_some();
         let mut status = if has_headers {
-            lookup.stat_with_headers(path, policy, &[]).await?
+            lookup.stat_with_headers(path, freshness, &[]).await?
         } else {
-            lookup.stat(path, policy).await?
+            lookup.stat(path, freshness).await?
         };
         if status.is_link() && self.pinned.lock().follows_links {
             let options = StatOptions::new().resolve_headers(has_headers);

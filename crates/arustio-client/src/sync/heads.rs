@@ -27,10 +27,14 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::delegate::SyncDelegator;
+use super::entry::EntrySync;
+use super::merge::{Merger, SyncDir};
+use super::outage::OutageDetector;
 use super::probe::link_target;
-use super::{SyncDir, UfsSync};
 use crate::error::Result;
-use crate::mounts::OpenedMount;
+use crate::metadata::MetadataClient;
+use crate::mounts::{MountTable, OpenedMount};
 
 /// The number of a directory's files that are checked for being symbolic links one at a time,
 /// before the checks are batched.
@@ -132,7 +136,24 @@ enum HeadPurpose {
     Headers,
 }
 
-impl UfsSync {
+/// Sends and shares the `HEAD` requests for files that are known only from a listing.
+#[derive(Debug)]
+pub(crate) struct HeadResolver {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) delegator: Arc<SyncDelegator>,
+    pub(super) outages: Arc<OutageDetector>,
+    pub(super) link_checks: LinkChecks,
+}
+
+impl HeadResolver {
+    /// Counts a lookup of `path` that has to distinguish symbolic links from files.
+    pub(crate) fn count_link_lookup(&self, path: &FsPath) {
+        self.link_checks.count_lookup(path);
+    }
+
     /// Checks whether the file at `path` is a symbolic link and updates the namespace, or waits for
     /// another task that is doing so. The caller has to query the namespace again afterward.
     pub(crate) async fn resolve_link(&self, path: &FsPath) -> Result<()> {
@@ -150,7 +171,9 @@ impl UfsSync {
     pub(crate) async fn resolve_checksum(&self, file: &FileStatus) -> Result<()> {
         if let Some(mount) = file.mount {
             let resolve = || self.resolve(&file.path, HeadPurpose::Headers);
-            self.unless_outage(mount, &file.path, resolve).await?;
+            self.outages
+                .unless_outage(mount, &file.path, resolve)
+                .await?;
         }
         Ok(())
     }
@@ -200,7 +223,7 @@ impl UfsSync {
                 // that miss the cache. Pass this client's credits on to it.
                 let credits = directory.credits.swap(0, Ordering::Relaxed);
                 let scope = scope(u32::try_from(credits).unwrap_or(u32::MAX));
-                return self.delegate(mount, path, scope).await.map(drop);
+                return self.delegator.delegate(mount, path, scope).await.map(drop);
             }
             let following = match purpose {
                 HeadPurpose::Link => self.choose_following(&parent, path, &mut batch).await,
@@ -211,9 +234,11 @@ impl UfsSync {
                 return Ok(());
             };
             match status.mount {
-                Some(mount) if self.mounts.became_reader(mount, &error).await => {
-                    self.delegate(mount, path, scope(0)).await.map(drop)
-                }
+                Some(mount) if self.mounts.became_reader(mount, &error).await => self
+                    .delegator
+                    .delegate(mount, path, scope(0))
+                    .await
+                    .map(drop),
                 _ => Err(error),
             }
         })
@@ -260,9 +285,10 @@ impl UfsSync {
         requested: &FileStatus,
         following: Vec<FileStatus>,
     ) -> Result<()> {
-        let (Some(mount), Some(inode)) =
-            (requested.mount, self.parent_inode(requested, parent).await?)
-        else {
+        let (Some(mount), Some(inode)) = (
+            requested.mount,
+            self.merger.parent_inode(requested, parent).await?,
+        ) else {
             return Ok(());
         };
         let mounted = self.mounts.mounted(mount).await?;
@@ -286,7 +312,7 @@ impl UfsSync {
             status: None,
         };
         if !entries.is_empty() {
-            match self.merge(&dir, KeyRange::none(), entries).await {
+            match self.merger.merge(&dir, KeyRange::none(), entries).await {
                 Ok(_) => {}
                 // Not all metadata servers support this kind of merge yet.
                 Err(error) if error.kind() == ErrorKind::InvalidArgument => resolved = false,
@@ -294,7 +320,7 @@ impl UfsSync {
             }
         }
         if !resolved {
-            self.refresh(requested, true).await?;
+            self.entry_sync.refresh(requested, true).await?;
         }
         Ok(())
     }

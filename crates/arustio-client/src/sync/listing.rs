@@ -10,23 +10,34 @@
 //! Other stores are listed directory by directory, several concurrently. A directory that is
 //! deleted during the sync is not an error.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::Proof;
-use arustio_types::meta::store_access::RefreshScope;
+use arustio_types::meta::status::is_within;
+use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::sync::{
-    ListedRange, LookupKind, PathRange, SyncLookup, SyncProgress, SyncRequest, SyncTarget,
+    ListedRange, LookupKind, PathRange, SyncLookup, SyncProgress, SyncTarget,
 };
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
+use arustio_types::meta::{FileStatus, QueryResponse};
+use arustio_types::path::name_fault;
+use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::listing::{DirWalk, WalkResult, WalkScope};
-use super::open_dir::CoveredRange;
-use super::{MAX_SYNC_ROUNDS, SyncDir, SyncLock, UfsSync};
-use crate::error::{FsError, Result};
-use crate::fs::SyncSummary;
+use super::UNLIMITED_AGE;
+use super::delegate::SyncDelegator;
+use super::lock::{SyncLock, SyncLocks};
+use super::merge::{EntryCheck, HeaderCheck, Merger, SyncDir};
+use super::neighbors::NeighborLister;
+use super::report::findings;
+use super::walk::open_dir::CoveredRange;
+use super::walk::{DirWalk, WalkResult, WalkScope};
+use crate::error::{FsError, Result, is_not_found};
+use crate::fs::{SyncFinding, SyncSummary};
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::{MountTable, OpenedMount};
 
 /// The maximum number of concurrent store listings in a recursive sync. Each holds a page in memory.
 const MAX_CONCURRENT_LISTINGS: usize = 8;
@@ -46,6 +57,11 @@ pub(crate) enum SyncDepth {
 /// The number of pages after which a store listing may be split into two concurrent listings. Each
 /// split costs an extra request.
 const PAGES_BEFORE_SPLIT: usize = 8;
+/// The maximum number of key ranges that are listed for one directory of a walk. A larger directory
+/// gets a listing of its own, which returns its first entries sooner.
+const MAX_RANGES_IN_WALK: usize = 4;
+/// The same limit for any other listing, whose caller may not need the subdirectories.
+const MAX_RANGES_PER_LISTING: usize = 2;
 
 /// The result of syncing a directory or a tree.
 #[derive(Debug, Default)]
@@ -68,7 +84,139 @@ enum Progress<'a> {
     Finished(WalkResult),
 }
 
-impl UfsSync {
+/// Syncs directories and trees under their sync locks.
+#[derive(Debug)]
+pub(crate) struct DirSync {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) locks: Arc<SyncLocks>,
+    pub(super) neighbors: Arc<NeighborLister>,
+    pub(super) delegator: Arc<SyncDelegator>,
+    /// The round-trip time from which long listings of a store are split.
+    pub(super) high_latency: Duration,
+}
+
+impl DirSync {
+    /// Acquires the lock under which the caller lists `dir` in the store. Returns `None` if the
+    /// entries that it needs were synced within `max_age`, or could be synced more cheaply.
+    pub(crate) fn lock_for_listing<'a>(
+        &'a self,
+        mount: MountId,
+        dir: &'a FileStatus,
+        max_age: Duration,
+        hint: &'a ListingHint,
+    ) -> BoxFuture<'a, Result<Option<(SyncDir, SyncLock)>>> {
+        Box::pin(async move {
+            let mounted = self.mounts.mounted(mount).await?;
+            // A reader supplies the prefix. With a slash, the listing would omit the subdirectory
+            // that it starts in, and the merge would remove that.
+            let prefix = match name_fault(&hint.name_prefix) {
+                None => hint.name_prefix.as_str(),
+                Some(_) => "",
+            };
+            let walk_depth = hint
+                .walk_depth
+                .map(|depth| depth.max(mounted.entry.spec.path.depth()));
+            let max_ranges = match walk_depth {
+                _ if !prefix.is_empty() => 0,
+                Some(depth) if depth == dir.path.depth() => 1,
+                Some(_) => MAX_RANGES_IN_WALK,
+                None => MAX_RANGES_PER_LISTING,
+            };
+            let lookup = self
+                .neighbors
+                .describe(&mounted, &dir.path, LookupKind::Listing, max_age);
+            let lookup = SyncLookup {
+                elapsed: lookup.elapsed.max(hint.elapsed),
+                walk_depth,
+                unloaded_since: (!dir.loaded).then_some(dir.changed_at),
+                ..lookup
+            };
+            let target = SyncTarget::name_prefix(dir.inode, prefix);
+            let check = EntryCheck::new(max_age, HeaderCheck::Skip);
+            let lock = match self
+                .neighbors
+                .lock_or_list_neighbors(&mounted, target, &lookup, check, max_ranges)
+                .await?
+            {
+                Some(lock) => lock,
+                None if dir.loaded
+                    || !prefix.is_empty()
+                    || self.merger.current_dir(dir).await?.loaded =>
+                {
+                    return Ok(None);
+                }
+                // Only ranges that are merged in order mark a directory as loaded.
+                None => self.locks.force_acquire_lock(&dir.path, dir.inode).await?,
+            };
+            let target_dir = SyncDir {
+                path: dir.path.clone(),
+                inode: dir.inode,
+                mount,
+                seen: lock.seen,
+                status: Some(dir.clone()),
+                restamp: false,
+            };
+            if prefix.is_empty() {
+                return Ok(Some((target_dir, lock)));
+            }
+            let mut walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Entries).await?;
+            walk.ticket = lock.ticket();
+            walk.select_names(prefix);
+            while walk.next().await?.is_some() {}
+            lock.release_with(walk.finish().await?.coverage()).await;
+            Ok(None)
+        })
+    }
+
+    /// Lists the store under `path`, and streams the keys that are not valid paths. `path` does not
+    /// have to exist in the namespace, because the store may have only invalid keys under it.
+    pub(crate) fn sync_report(
+        self: Arc<Self>,
+        path: FsPath,
+    ) -> BoxStream<'static, Result<SyncFinding>> {
+        let start = async move {
+            let mount = match self.metadata.query_stat(&path).await? {
+                QueryResponse::Status(status) => status.mount,
+                QueryResponse::Absent(absent) => absent.mount,
+                other => return Err(unexpected("querying a path", &other)),
+            };
+            let mount = mount.ok_or_else(|| {
+                let message = "it is not in any store; give a path in a mount";
+                FsError::on(ErrorKind::InvalidArgument, &path, message)
+            })?;
+            let mounted = self.mounts.mounted(mount).await?;
+            if mounted.is_reader() {
+                let finding = self.count_unusable_keys(&mounted, &path).await?;
+                return Ok(futures::stream::iter(finding.map(Ok)).boxed());
+            }
+            findings(mounted, path)
+        };
+        futures::stream::once(start).try_flatten().boxed()
+    }
+
+    /// Requests that a server list the store under `path`, and returns one finding for all unusable
+    /// keys. They belong to no file, so a reader may not see their names.
+    async fn count_unusable_keys(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+    ) -> Result<Option<SyncFinding>> {
+        let scope = RefreshScope::Tree(Duration::ZERO);
+        let count = self
+            .delegator
+            .delegate(mounted.id(), path, scope)
+            .await?
+            .unusable;
+        let key = format!("{}...", mounted.directory_key(path)?);
+        let reason = format!(
+            "{count} of the keys under this prefix cannot be used as paths; listing them requires \
+             write access"
+        );
+        Ok((count > 0).then_some(SyncFinding { key, reason }))
+    }
+
     /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result
     /// includes a proof that the directory is synced. A metadata command that depends on the
     /// directory's contents must carry this proof (guarantee L3).
@@ -78,9 +226,9 @@ impl UfsSync {
         depth: SyncDepth,
     ) -> BoxFuture<'a, Result<LoadResult>> {
         Box::pin(async move {
-            let target_dir = self.resolve_dir(dir).await?;
+            let target_dir = self.merger.resolve_dir(dir).await?;
             self.mounts.mounted_for_write(target_dir.mount).await?;
-            let lock = self.force_acquire_lock(dir, target_dir.inode).await?;
+            let lock = self.locks.force_acquire_lock(dir, target_dir.inode).await?;
             if depth == SyncDepth::Tree {
                 let target_dir = SyncDir {
                     restamp: true,
@@ -95,20 +243,20 @@ impl UfsSync {
 
     /// Syncs the direct entries of the directory at `path`.
     pub(crate) async fn sync_dir(&self, path: &FsPath) -> Result<SyncSummary> {
-        let target_dir = self.resolve_dir(path).await?;
+        let target_dir = self.merger.resolve_dir(path).await?;
         let Some(lock) = self.lock_unless_reader(&target_dir).await? else {
             let scope = RefreshScope::Directory(Duration::ZERO);
-            return self.delegate_listing(&target_dir, scope).await;
+            return self.delegator.delegate_listing(&target_dir, scope).await;
         };
         Ok(self.load_dir_locked(target_dir, lock, false).await?.summary)
     }
 
     /// Syncs the directory `root` and everything under it with the store.
     pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<SyncSummary> {
-        let target_dir = self.resolve_dir(root).await?;
+        let target_dir = self.merger.resolve_dir(root).await?;
         let Some(lock) = self.lock_unless_reader(&target_dir).await? else {
             let scope = RefreshScope::Tree(Duration::ZERO);
-            return self.delegate_listing(&target_dir, scope).await;
+            return self.delegator.delegate_listing(&target_dir, scope).await;
         };
         Ok(self.load_tree_locked(target_dir, lock).await?.summary)
     }
@@ -161,7 +309,7 @@ impl UfsSync {
         let restamp = target_dir.restamp;
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_high_latency = round_trip.is_none_or(|time| time >= self.high_latency);
-        let mut root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+        let mut root_walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Tree).await?;
         root_walk.ticket = lock.ticket();
         let mut queue = vec![TreeTask::Walk(Box::new(root_walk))];
         let mut running = FuturesUnordered::new();
@@ -229,13 +377,14 @@ impl UfsSync {
     ) -> Result<Progress<'a>> {
         let mut walk = match task {
             TreeTask::Walk(walk) => walk,
-            TreeTask::Dir(path) => match self.resolve_dir(&path).await {
+            TreeTask::Dir(path) => match self.merger.resolve_dir(&path).await {
                 Ok(target_dir) if target_dir.mount == mount => {
                     let target_dir = SyncDir {
                         restamp,
                         ..target_dir
                     };
-                    let mut walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+                    let mut walk =
+                        DirWalk::begin(&self.merger, target_dir, WalkScope::Tree).await?;
                     walk.ticket = lock.ticket();
                     Box::new(walk)
                 }
@@ -259,54 +408,6 @@ impl UfsSync {
         }
     }
 
-    /// Removes a directory from the namespace that the store no longer has and that is too large to
-    /// remove with one command. Its contents are removed first, deepest directory first.
-    pub(crate) fn remove_stale_tree<'a>(
-        &'a self,
-        parent: &'a SyncDir,
-        name: &'a str,
-    ) -> BoxFuture<'a, Result<()>> {
-        self.remove_stale_dirs(parent, name).boxed()
-    }
-
-    async fn remove_stale_dirs(&self, parent: &SyncDir, name: &str) -> Result<()> {
-        let mut queue = vec![(parent.path.clone(), name.to_owned(), 0)];
-        while let Some((dir, name, attempts)) = queue.last_mut() {
-            *attempts += 1;
-            if *attempts > MAX_SYNC_ROUNDS {
-                return Err(FsError::on(
-                    ErrorKind::Conflict,
-                    dir,
-                    "the directory no longer exists in the store, but entries keep being added \
-                     to it",
-                ));
-            }
-            let path = dir.join(name)?;
-            let oversized = match self.resolve_dir(&path).await {
-                Ok(target_dir) if target_dir.mount == parent.mount => {
-                    let walk = DirWalk::begin(self, target_dir, WalkScope::Entries);
-                    walk.await?.oversized_dirs().await
-                }
-                other => other.map(|_| Vec::new()),
-            };
-            let oversized = match oversized {
-                Err(error) if is_not_found(&error) => Vec::new(),
-                oversized => oversized?,
-            };
-            if oversized.is_empty() {
-                if let Err(error) = self.force_sync_name(dir, name).await
-                    && !is_not_found(&error)
-                {
-                    return Err(error);
-                }
-                queue.pop();
-            } else {
-                queue.extend(oversized.into_iter().map(|name| (path.clone(), name, 0)));
-            }
-        }
-        Ok(())
-    }
-
     /// Acquires the sync lock like [`Self::force_acquire_lock`]. Returns `None` if this client is a
     /// reader, which cannot hold it.
     async fn lock_unless_reader(&self, target_dir: &SyncDir) -> Result<Option<SyncLock>> {
@@ -314,38 +415,13 @@ impl UfsSync {
             return Ok(None);
         }
         match self
+            .locks
             .force_acquire_lock(&target_dir.path, target_dir.inode)
             .await
         {
             Err(error) if self.mounts.became_reader(target_dir.mount, &error).await => Ok(None),
             result => result.map(Some),
         }
-    }
-
-    /// Acquires the sync lock (the right to refresh a directory from the store), regardless of how
-    /// recently the directory was synced.
-    pub(super) async fn force_acquire_lock(
-        &self,
-        path: &FsPath,
-        inode: InodeId,
-    ) -> Result<SyncLock> {
-        let request = SyncRequest {
-            lookup: Some(SyncLookup {
-                path: path.clone(),
-                kind: LookupKind::Listing,
-                unloaded_since: None,
-                unit: None,
-                walk_depth: None,
-                elapsed: Duration::ZERO,
-            }),
-            ..SyncRequest::new(SyncTarget::directory(inode), Some(Duration::ZERO))
-        };
-        let lock = self.acquire_lock(request, true).await?;
-        // Fail instead of retrying forever if the service never grants the lock.
-        lock.ok_or_else(|| {
-            let message = "the metadata service required a sync but did not grant the sync lock";
-            FsError::on(ErrorKind::Internal, path, message)
-        })
     }
 
     /// Refreshes one directory from the store, and releases its sync lock. With
@@ -362,7 +438,7 @@ impl UfsSync {
                 path: target_dir.path.clone(),
                 seen: lock.seen,
             };
-            let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
+            let mut walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Entries).await?;
             walk.ticket = lock.ticket();
             while let Some(covered) = walk.next().await? {
                 if stop_at_first_entry && covered.has_entries && covered.to.is_some() {
@@ -381,8 +457,25 @@ impl UfsSync {
     }
 }
 
-/// Returns `true` if `error` means that the path does not exist, which includes a file in place of
-/// one of its directories.
-pub fn is_not_found(error: &FsError) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+/// Returns the maximum age of a sync that a listing of `dir` accepts, or `None` if it needs no sync.
+/// `elapsed` is the time since the listing started. A `limit` replaces `sync.interval`.
+pub(crate) fn listing_max_age(
+    dir: &FileStatus,
+    elapsed: Duration,
+    limit: Option<Duration>,
+) -> Option<Duration> {
+    let freshness = dir.freshness?;
+    let interval = freshness.interval.max_age();
+    let Some(max_age) = limit.or(interval.map(|it| it.saturating_add(elapsed))) else {
+        return (!dir.loaded).then_some(UNLIMITED_AGE);
+    };
+    (!dir.loaded || !is_within(freshness.listing_age, max_age)).then_some(max_age)
+}
+
+/// Returns whether the entries that the namespace has for `dir` may be listed during an outage.
+pub(crate) fn is_listable_in_outage(dir: &FileStatus) -> bool {
+    dir.loaded
+        && dir
+            .freshness
+            .is_some_and(|it| it.max_age() != Some(Duration::ZERO))
 }

@@ -10,16 +10,18 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::meta::sync::{
-    SyncCompletion, SyncLockResult, SyncPlan, SyncProgress, SyncRequest, SyncTarget,
+    LookupKind, SyncCompletion, SyncLockResult, SyncLookup, SyncPlan, SyncProgress, SyncRequest,
+    SyncTarget,
 };
-use arustio_types::{ErrorKind, LogIndex};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::UfsSync;
-use crate::error::Result;
+use crate::error::{FsError, Result};
 use crate::metadata::MetadataClient;
+use crate::mounts::MountTable;
+use crate::runtime::entropy::Entropy;
 use crate::runtime::tasks::ClientTasks;
 
 /// Permission to refresh an entry or a directory from the store, which one client at a time holds.
@@ -66,7 +68,16 @@ pub(crate) struct LockTicket {
 /// is shared with the task that renews the lock.
 type PausedFlag = Arc<OnceLock<Arc<AtomicBool>>>;
 
-impl UfsSync {
+/// Acquires sync locks from the leader.
+#[derive(Debug)]
+pub(crate) struct SyncLocks {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) tasks: ClientTasks,
+    pub(super) entropy: Arc<Entropy>,
+}
+
+impl SyncLocks {
     /// Requests a sync lock. Returns `None` if no sync is needed, or if another client is running
     /// it and `waits` is not set.
     ///
@@ -115,6 +126,32 @@ impl UfsSync {
         })
     }
 
+    /// Acquires the sync lock (the right to refresh a directory from the store), regardless of how
+    /// recently the directory was synced.
+    pub(super) async fn force_acquire_lock(
+        &self,
+        path: &FsPath,
+        inode: InodeId,
+    ) -> Result<SyncLock> {
+        let request = SyncRequest {
+            lookup: Some(SyncLookup {
+                path: path.clone(),
+                kind: LookupKind::Listing,
+                unloaded_since: None,
+                unit: None,
+                walk_depth: None,
+                elapsed: Duration::ZERO,
+            }),
+            ..SyncRequest::new(SyncTarget::directory(inode), Some(Duration::ZERO))
+        };
+        let lock = self.acquire_lock(request, true).await?;
+        // Fail instead of retrying forever if the service never grants the lock.
+        lock.ok_or_else(|| {
+            let message = "the metadata service required a sync but did not grant the sync lock";
+            FsError::on(ErrorKind::Internal, path, message)
+        })
+    }
+
     fn guard(&self, target: SyncTarget, number: u64) -> SyncLockGuard {
         let ticket = LockTicket {
             metadata: Arc::clone(&self.metadata),
@@ -146,6 +183,11 @@ impl SyncLock {
     /// Returns the lock's ticket, or `None` if no lock is held.
     pub(crate) fn ticket(&self) -> Option<LockTicket> {
         self.guard.as_ref().map(|guard| guard.ticket.clone())
+    }
+
+    /// Drops a lock that the leader has already released.
+    pub(super) fn mark_released(mut self) {
+        self.guard = None;
     }
 
     /// Releases the lock without recording a sync of its target.

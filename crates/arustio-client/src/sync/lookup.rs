@@ -1,207 +1,77 @@
-//! Looks up paths in the namespace, and syncs them with the store if their metadata has expired.
+//! The lookup behind every `stat` and `open`.
+//!
+//! It adds three things to [`Revalidator::find`]: the cache for `names.ttl` (R11), the link target and
+//! headers of a file that is known only from a listing (U2, S8), and the following of [`links`].
 
 pub(crate) mod links;
-mod stat;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
+use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId};
-use tokio::time::Instant;
+use futures::FutureExt as _;
+use futures::future::join_all;
 
-use crate::error::{FsError, Result, not_found};
-use crate::fs::KeyRequest;
-use crate::metadata::status_cache::StatusCache;
-use crate::metadata::{MetadataClient, unexpected};
+use self::links::may_involve_link;
+use super::found::{FoundEntry, Wanted};
+use super::heads::HeadResolver;
+use super::merge::HeaderCheck;
+use super::outage::OutageDetector;
+use super::read_headers::ReadHeaders;
+use super::revalidate::{LookupRequest, Revalidator};
+use crate::error::{FsError, Result};
+use crate::fs::{FirstRead, Freshness, StatOptions};
+use crate::metadata::MetadataClient;
+use crate::metadata::status_cache::{LookupStart, StatusCache};
 use crate::mounts::MountTable;
-use crate::ufs_sync::invalidations::limit_interval;
-use crate::ufs_sync::{HeaderCheck, SyncOutcome, UfsSync};
 
-/// The number of sync attempts that a stat makes for each component of its path before it gives up.
-const MAX_SYNCS_PER_COMPONENT: usize = 3;
 /// The maximum number of checks for a link target or headers in one stat. A check is retried if
 /// another task's check failed or the file was moved or replaced.
 const MAX_HEAD_CHECKS: usize = 8;
 
-/// When a lookup revalidates the namespace's metadata against the store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SyncPolicy {
-    /// Never sync, and accept any metadata server's state, however old.
-    StaleOk,
-    /// Sync if the metadata is older than the path's `sync.interval` (see R3 in
-    /// `docs/rules.md`).
-    IfExpired,
-    /// Sync like `IfExpired`, but never accept older metadata, because a change depends on it.
-    Strict,
-    /// Sync regardless of the metadata's age.
-    Always,
-}
-
-impl SyncPolicy {
-    /// Returns the consistency that metadata queries need under this policy.
-    pub(crate) fn consistency(self) -> Consistency {
-        match self {
-            Self::StaleOk => Consistency::Stale,
-            Self::IfExpired | Self::Strict | Self::Always => Consistency::Linearizable,
-        }
-    }
-}
-
-/// Resolves paths to statuses.
+/// Looks up paths, for applications and for the rest of the client.
 #[derive(Debug)]
 pub(crate) struct PathLookup {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) ufs_sync: Arc<UfsSync>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
     pub(crate) statuses: Arc<StatusCache>,
+    pub(super) revalidator: Arc<Revalidator>,
+    pub(super) heads: Arc<HeadResolver>,
+    pub(super) read_headers: Arc<ReadHeaders>,
+    pub(super) outages: Arc<OutageDetector>,
 }
 
 impl PathLookup {
-    /// Returns the status of `path`, syncing with the store as `sync_policy` requires.
-    pub(crate) async fn stat(&self, path: &FsPath, sync_policy: SyncPolicy) -> Result<FileStatus> {
-        self.stat_guarded(path, sync_policy, &[]).await
+    /// Looks up `path` for an application. Unless `options` resolve links, a link at `path` itself that
+    /// is known only from a listing is returned as a file.
+    pub(crate) async fn find(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+        wanted: Wanted,
+    ) -> Result<FoundEntry> {
+        let found = self.find_entry(path, options, wanted).await;
+        if options.follow_links && may_involve_link(found.as_ref().map(FoundEntry::status)) {
+            return self.follow_links(path, options).await;
+        }
+        found
     }
 
-    /// Returns the status of `path`, syncing with the store as `sync_policy` requires. Fails with
+    /// Returns the status of `path`, syncing with the store as `freshness` requires.
+    pub(crate) async fn stat(&self, path: &FsPath, freshness: Freshness) -> Result<FileStatus> {
+        self.stat_guarded(path, freshness, &[]).await
+    }
+
+    /// Returns the status of `path`, syncing with the store as `freshness` requires. Fails with
     /// `Moved` unless each path in `guards` still resolves to its expected id.
     pub(crate) async fn stat_guarded(
         &self,
         path: &FsPath,
-        sync_policy: SyncPolicy,
+        freshness: Freshness,
         guards: &[Guard],
     ) -> Result<FileStatus> {
-        self.lookup(path, sync_policy, guards, false, None).await
-    }
-
-    /// Implements [`stat_guarded`](Self::stat_guarded). If `headers` is set, the status of a file
-    /// includes its headers, provided that they are recorded or that the lookup sends a `HEAD`. Its
-    /// age is zero if the lookup has revalidated it, so that the caller need not do so again.
-    async fn lookup(
-        &self,
-        path: &FsPath,
-        sync_policy: SyncPolicy,
-        guards: &[Guard],
-        headers: bool,
-        key_request: Option<KeyRequest>,
-    ) -> Result<FileStatus> {
-        let unguarded = |error: FsError| error.unguarded(guards);
-        if sync_policy == SyncPolicy::StaleOk {
-            let query = Query::Stat {
-                path: path.clone(),
-                guards: guards.to_vec(),
-                headers,
-            };
-            return match self
-                .metadata
-                .checked_query(query, Consistency::Stale)
-                .await?
-            {
-                QueryResponse::Status(status) => Ok(status),
-                QueryResponse::Absent(_) => Err(not_found(path)),
-                other => Err(unexpected("querying a path", &other)),
-            };
-        }
-        let force = sync_policy == SyncPolicy::Always;
-        let check = if headers {
-            HeaderCheck::Record
-        } else {
-            HeaderCheck::IfRecorded
-        };
-        let started = Instant::now();
-        let mut refreshed = false;
-        // The missing path that another task or client has synced since the namespace was queried.
-        let mut synced_by_peer = None;
-        let mut blocker_checked = false;
-        let mut by_key_at: Option<Instant> = None;
-        for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
-            let limit = self.ufs_sync.invalidations.max_age(path);
-            let mut response = match self.metadata.query_status(path, guards, headers).await {
-                Err(error)
-                    if !blocker_checked
-                        && self.revalidate_blocker(path, &error, force, guards).await? =>
-                {
-                    blocker_checked = true;
-                    continue;
-                }
-                response => response?,
-            };
-            let is_strict = limit.is_some_and(|it| limit_interval(&mut response, it))
-                || sync_policy != SyncPolicy::IfExpired;
-            match response {
-                QueryResponse::Status(mut status) => {
-                    if refreshed
-                        && UfsSync::synced_within(&status, started.elapsed())
-                        && let Some(freshness) = &mut status.freshness
-                    {
-                        freshness.age = Some(Duration::ZERO);
-                    }
-                    // A lookup by key checks the file together with its missing ancestors.
-                    let is_checked =
-                        by_key_at.is_some_and(|at| UfsSync::synced_within(&status, at.elapsed()));
-                    if by_key_at.is_some() {
-                        self.ufs_sync.expect_scattered_files();
-                    }
-                    if refreshed || is_checked {
-                        self.ufs_sync.invalidations.record_lookup(path, started);
-                        return Ok(status);
-                    }
-                    let is_outdated = if force {
-                        let outcome = self.ufs_sync.refresh_with(&status, true, check).await;
-                        outcome.map(|outcome| outcome != SyncOutcome::Unchanged)
-                    } else if is_strict {
-                        self.ufs_sync.revalidate_strictly(&status, check).await
-                    } else {
-                        self.ufs_sync.revalidate(&status, check).await
-                    };
-                    if !is_outdated.map_err(unguarded)? {
-                        self.ufs_sync.invalidations.record_lookup(path, started);
-                        return Ok(status);
-                    }
-                    refreshed = true;
-                }
-                QueryResponse::Absent(absent) => {
-                    let missing = absent.dir.join(&absent.name)?;
-                    by_key_at = key_request.map(|_| Instant::now());
-                    let outcome = if force && !refreshed {
-                        let sync = match key_request {
-                            Some(request) => {
-                                self.ufs_sync.sync_by_key(path, &absent, request, true)
-                            }
-                            None => self.ufs_sync.sync_missing(&absent, true),
-                        };
-                        sync.await.map(Some)
-                    } else {
-                        let by_key = key_request.map(|request| (path, request));
-                        self.ufs_sync
-                            .revalidate_missing(&absent, by_key, is_strict)
-                            .await
-                    };
-                    match outcome.map_err(unguarded)?.ok_or_else(|| not_found(path))? {
-                        SyncOutcome::Updated => {}
-                        SyncOutcome::SyncedByPeer if synced_by_peer.as_ref() != Some(&missing) => {
-                            synced_by_peer = Some(missing);
-                            continue;
-                        }
-                        SyncOutcome::Unchanged | SyncOutcome::SyncedByPeer => {
-                            // The store was checked by path. The directory may
-                            // have moved away before that, together with the missing object.
-                            if !guards.is_empty()
-                                && let QueryResponse::Status(status) =
-                                    self.metadata.query_status(path, guards, headers).await?
-                            {
-                                return Ok(status);
-                            }
-                            return Err(not_found(path));
-                        }
-                    }
-                    // If the sync has just found the path itself, it needs no further refresh.
-                    refreshed |= missing == *path;
-                }
-                other => return Err(unexpected("querying a path", &other)),
-            }
-        }
-        Err(not_found(path))
+        let request = LookupRequest::new(path, freshness, guards);
+        Ok(self.revalidator.find(request).await?.status)
     }
 
     /// Returns the status of a path, with the headers if it is a file (guarantee S8). The `HEAD`
@@ -209,21 +79,48 @@ impl PathLookup {
     pub(crate) async fn stat_with_headers(
         &self,
         path: &FsPath,
-        mut sync_policy: SyncPolicy,
+        mut freshness: Freshness,
         guards: &[Guard],
     ) -> Result<FileStatus> {
         for _ in 0..MAX_HEAD_CHECKS {
-            let status = self.lookup(path, sync_policy, guards, true, None).await?;
+            let request = LookupRequest {
+                headers: true,
+                ..LookupRequest::new(path, freshness, guards)
+            };
+            let status = self.revalidator.find(request).await?.status;
             if status.is_dir() || status.headers.is_some() {
                 return Ok(status);
             }
-            let resolved = self.ufs_sync.resolve_headers(path).await;
+            let resolved = self.heads.resolve_headers(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
-            sync_policy = SyncPolicy::IfExpired;
+            freshness = Freshness::Normal;
         }
         let message = "the store no longer has this version of the file, and another change to it \
                        is in progress; retry later";
         Err(FsError::on(ErrorKind::Stale, path, message))
+    }
+
+    /// Returns the status of each of the files `paths`, with one query for all that are fresh.
+    pub(crate) async fn stat_files(&self, paths: &[FsPath]) -> Result<Vec<Result<FileStatus>>> {
+        let responses = self.metadata.stat_many(paths).await?;
+        let mut lookups = Vec::with_capacity(paths.len());
+        for (path, response) in paths.iter().zip(responses) {
+            lookups.push(async move {
+                match response {
+                    QueryResponse::Status(status) if self.revalidator.use_if_fresh(&status) => {
+                        Ok(status)
+                    }
+                    _ => {
+                        let request = LookupRequest {
+                            wanted: Wanted::File(FirstRead::Unknown),
+                            ..LookupRequest::new(path, Freshness::Normal, &[])
+                        };
+                        Ok(Box::pin(self.revalidator.find(request)).await?.status)
+                    }
+                }
+            });
+        }
+        Ok(join_all(lookups).await)
     }
 
     /// Returns the current status and path of a directory, revalidated as `sync.interval` requires.
@@ -237,7 +134,10 @@ impl PathLookup {
             path: status.path.clone(),
             id: status.id,
         }];
-        let outcome = self.ufs_sync.revalidate(&status, HeaderCheck::Skip).await;
+        let outcome = self
+            .revalidator
+            .revalidate(&status, HeaderCheck::Skip)
+            .await;
         match outcome.map_err(|error| error.unguarded(&guard)) {
             Ok(false) => Ok(status),
             Err(error) if error.kind() != ErrorKind::Moved => Err(error),
@@ -245,35 +145,146 @@ impl PathLookup {
         }
     }
 
-    /// Handles an `error` such as `AlreadyExists`, caused by an existing entry at or above `path`,
-    /// by checking that entry against the store. Returns `true` if the entry may have changed, in
-    /// which case the caller should retry. Unless `force` is set, the store is checked only if the
-    /// entry's metadata is older than `sync.interval`.
-    pub(super) async fn revalidate_blocker(
+    /// Returns the cached status of `path`, if it has everything that `options` request.
+    pub(crate) fn cached_status(&self, path: &FsPath, options: &StatOptions) -> Option<FileStatus> {
+        let mut status = self.statuses.get(path)?;
+        // An unmount or a revoked grant closes the mount.
+        if !self.mounts.keep_open(status.mount?) {
+            return None;
+        }
+        status.headers.take_if(|_| !options.resolve_headers);
+        self.read_headers
+            .complete_from_reads(&mut status, options.resolve_headers);
+        let is_incomplete = (options.resolve_headers && status.headers.is_none())
+            || (options.resolve_checksum && status.is_checksum_unknown())
+            || (options.resolve_link && status.maybe_link);
+        (!is_incomplete).then_some(status)
+    }
+
+    /// Caches the result of a lookup, if it is a file under `names.ttl`.
+    pub(crate) async fn cache_status(&self, status: &FileStatus, start: LookupStart) {
+        if let Some(mount) = status.mount
+            && self.statuses.accepts(status)
+            && self.mounts.mounted(mount).await.is_ok()
+        {
+            self.statuses.insert(status, start);
+        }
+    }
+
+    /// Implements [`find`](Self::find) without following links.
+    async fn find_entry(
         &self,
         path: &FsPath,
-        error: &FsError,
-        force: bool,
-        guards: &[Guard],
-    ) -> Result<bool> {
-        if !matches!(
-            error.kind(),
-            ErrorKind::AlreadyExists | ErrorKind::IsADirectory | ErrorKind::NotADirectory
-        ) {
-            return Ok(false);
+        options: &StatOptions,
+        wanted: Wanted,
+    ) -> Result<FoundEntry> {
+        let bypasses_cache = options.freshness >= Freshness::Strict || !options.guards.is_empty();
+        if !bypasses_cache && let Some(status) = self.cached_status(path, options) {
+            return Ok(status.into());
         }
-        let ancestors = path.ancestors().into_iter().rev();
-        for path in [path.clone()].into_iter().chain(ancestors) {
-            if let Ok(QueryResponse::Status(status)) = self.metadata.query_stat(&path).await {
-                let outcome = if force {
-                    self.ufs_sync.check_version(&status).await
-                } else {
-                    self.ufs_sync.refresh(&status, false).await
-                };
-                let outcome = outcome.map_err(|error| error.unguarded(guards))?;
-                return Ok(outcome != SyncOutcome::Unchanged);
+        let start = self.statuses.start_lookup();
+        let found = Box::pin(self.find_uncached(path, options, wanted)).await;
+        if bypasses_cache {
+            // Later lookups must not return anything older than this one.
+            self.statuses.invalidate(path);
+        } else if options.freshness != Freshness::StaleOk
+            && let Ok(found) = &found
+        {
+            self.cache_status(&found.status, start).await;
+        }
+        found
+    }
+
+    async fn find_uncached(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+        wanted: Wanted,
+    ) -> Result<FoundEntry> {
+        let guards = &options.guards;
+        let headers = options.resolve_headers;
+        let request = LookupRequest {
+            path,
+            freshness: options.freshness,
+            wanted,
+            guards,
+            headers,
+        };
+        let FoundEntry {
+            mut status,
+            mut is_checked,
+            body,
+        } = self.revalidator.find(request).await?;
+        self.read_headers.complete_from_reads(&mut status, headers);
+        if headers && !options.defer_to_read && !status.is_dir() && status.headers.is_none() {
+            let resolved = self.heads.resolve_headers(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            status = self
+                .stat_with_headers(path, Freshness::Normal, guards)
+                .await?;
+            is_checked = true;
+        } else if options.resolve_checksum && status.is_checksum_unknown() {
+            self.heads.resolve_checksum(&status).await?;
+            status = self
+                .stat_with_headers(path, Freshness::Normal, guards)
+                .await?;
+            is_checked |= status.headers.is_some() && !status.is_checksum_unknown();
+        } else if options.resolve_link && !headers {
+            status = self.check_link_unless_outage(status, options).await?;
+        }
+        Ok(FoundEntry {
+            status,
+            is_checked,
+            body,
+        })
+    }
+
+    /// Runs [`check_link`](Self::check_link). A caller that verifies the file when it reads it does
+    /// not wait for a store that is down.
+    async fn check_link_unless_outage(
+        &self,
+        status: FileStatus,
+        options: &StatOptions,
+    ) -> Result<FileStatus> {
+        let may_skip = options.defer_to_read && status.maybe_link;
+        let Some(mount) = status.mount.filter(|_| may_skip) else {
+            return self.check_link(status, options).await;
+        };
+        let check = || self.check_link(status.clone(), options).boxed();
+        let checked = self.outages.unless_outage(mount, &status.path, check);
+        let checked = match checked.await {
+            // A server has run the check for this reader.
+            Err(error) if error.is_outage() => None,
+            checked => checked?,
+        };
+        Ok(checked.unwrap_or(status))
+    }
+
+    /// Checks in the store whether `status` is a symbolic link, if that is unknown, and returns the
+    /// resulting status.
+    async fn check_link(
+        &self,
+        mut status: FileStatus,
+        options: &StatOptions,
+    ) -> Result<FileStatus> {
+        let path = &status.path.clone();
+        let guards = &options.guards;
+        if !options.defer_to_read {
+            self.heads.count_link_lookup(path);
+        } else if self.heads.may_skip_link_check(&status).await {
+            return Ok(status);
+        }
+        for _ in 0..MAX_HEAD_CHECKS {
+            if !status.maybe_link {
+                break;
             }
+            let resolved = self.heads.resolve_link(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            status = self.stat_guarded(path, Freshness::Normal, guards).await?;
         }
-        Ok(false)
+        if status.is_link() {
+            self.heads.distrust_link_sample(path);
+        }
+        Ok(status)
     }
 }

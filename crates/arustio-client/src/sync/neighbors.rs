@@ -4,8 +4,10 @@
 //! an optimization: if it fails or does not reach the entry, the entry is synced by itself.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::meta::query::Absent;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncCompletion, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
 };
@@ -14,10 +16,11 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::listing::{DirWalk, WalkScope};
-use super::tree::is_not_found;
-use super::{EntryCheck, SyncLock, UNLIMITED_AGE, UfsSync};
-use crate::error::Result;
+use super::UNLIMITED_AGE;
+use super::lock::{SyncLock, SyncLocks};
+use super::merge::{EntryCheck, HeaderCheck, Merger};
+use super::walk::{DirWalk, WalkScope};
+use crate::error::{Result, is_not_found};
 use crate::mounts::OpenedMount;
 
 /// The shortest `sync.interval` in which the neighbors of an entry are likely to be read.
@@ -47,9 +50,17 @@ impl ScanLimits {
     }
 }
 
-impl UfsSync {
+/// Acquires the lock of a lookup, and runs the listings that the leader assigns in its place.
+#[derive(Debug)]
+pub(crate) struct NeighborLister {
+    pub(super) merger: Arc<Merger>,
+    pub(super) locks: Arc<SyncLocks>,
+    pub(super) scan_limits: ScanLimits,
+}
+
+impl NeighborLister {
     /// Describes a read of `path` to the leader, with what this client can list in its place.
-    pub(super) fn lookup(
+    pub(super) fn describe(
         &self,
         mounted: &OpenedMount,
         path: &FsPath,
@@ -79,6 +90,26 @@ impl UfsSync {
         }
     }
 
+    /// Acquires the sync lock of the name that `absent` describes. Returns `None` if a sync within
+    /// `max_age` has covered it. With `may_list`, that can be a listing that this call runs.
+    pub(super) async fn lock_unknown(
+        &self,
+        mounted: &OpenedMount,
+        absent: &Absent,
+        max_age: Duration,
+        may_list: bool,
+    ) -> Result<Option<SyncLock>> {
+        let path = absent.dir.join(&absent.name)?;
+        let lookup = SyncLookup {
+            unloaded_since: absent.unloaded_since,
+            ..self.describe(mounted, &path, LookupKind::Missing, max_age)
+        };
+        let target = SyncTarget::entry(absent.dir_inode, &absent.name);
+        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
+        self.lock_or_list_neighbors(mounted, target, &lookup, check, usize::from(may_list))
+            .await
+    }
+
     /// Acquires the sync lock of `target`, after up to `max_listings` listings of its neighbors that
     /// the leader assigns. Returns `None` if the target needs no sync of its own.
     pub(super) fn lock_or_list_neighbors<'a>(
@@ -102,7 +133,7 @@ impl UfsSync {
                     }),
                     ..SyncRequest::new(target.clone(), Some(max_age))
                 };
-                let Some(lock) = self.acquire_lock(request, check.waits).await? else {
+                let Some(lock) = self.locks.acquire_lock(request, check.waits).await? else {
                     return Ok(None);
                 };
                 let listed = match &lock.plan {
@@ -147,10 +178,10 @@ impl UfsSync {
         let Some(mut range) = root.and_then(|root| range.within(&root)) else {
             return Ok(());
         };
-        let mut scanned = DirWalk::scan_page(self, mounted.id(), &range, lock).await;
+        let mut scanned = DirWalk::scan_page(&self.merger, mounted.id(), &range, lock).await;
         if scanned.as_ref().is_ok_and(|end| end.as_str() <= key) {
             key.clone_into(&mut range.from);
-            scanned = DirWalk::scan_page(self, mounted.id(), &range, lock).await;
+            scanned = DirWalk::scan_page(&self.merger, mounted.id(), &range, lock).await;
         }
         match &scanned {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -175,12 +206,13 @@ impl UfsSync {
         lock: &SyncLock,
     ) -> Result<SyncCompletion> {
         let dir = self
+            .merger
             .resolve_dir(&path.parent().unwrap_or_else(FsPath::root))
             .await?;
         if dir.inode != inode {
             return Ok(SyncCompletion::default());
         }
-        let mut walk = DirWalk::begin(self, dir, WalkScope::Entries).await?;
+        let mut walk = DirWalk::begin(&self.merger, dir, WalkScope::Entries).await?;
         walk.ticket = lock.ticket();
         walk.max_fetches = max_pages.max(1);
         while let Some(covered) = walk.next().await? {

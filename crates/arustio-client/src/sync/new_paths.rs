@@ -3,7 +3,6 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::query::Absent;
@@ -12,12 +11,8 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::key_window::KeyWindow;
-
 /// The maximum number of entries in each map. The least recently used is evicted.
 const MAX_ENTRIES: NonZeroUsize = NonZeroUsize::new(8_192).unwrap();
-/// The maximum number of cached windows, each of which has up to one page of keys.
-const MAX_WINDOWS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
 /// How long the settings in a response are trusted.
 const SETTINGS_TTL: Duration = Duration::from_secs(1);
 /// The maximum pause between two file creations while this client counts as populating a directory.
@@ -25,14 +20,10 @@ const MAX_FILL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The paths that were recently missing in the namespace or in a store.
 #[derive(Debug)]
-pub(super) struct NewPaths {
+pub(crate) struct NewPaths {
     empty: Mutex<LruCache<(MountId, FsPath), EmptyPath>>,
     /// Recent responses from the namespace that a path does not exist.
     missing: Mutex<LruCache<FsPath, (Instant, Absent)>>,
-    /// The last window over each directory.
-    windows: Mutex<LruCache<(MountId, FsPath), Arc<KeyWindow>>>,
-    /// When an unknown subdirectory of each directory was last checked for a new file.
-    checked_parents: Mutex<LruCache<(MountId, FsPath), Instant>>,
     /// Locks striped by path.
     path_locks: [tokio::sync::Mutex<()>; 64],
 }
@@ -57,8 +48,6 @@ impl Default for NewPaths {
         Self {
             empty: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
             missing: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
-            windows: Mutex::new(LruCache::sparse(MAX_WINDOWS)),
-            checked_parents: Mutex::new(LruCache::sparse(MAX_ENTRIES)),
             path_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
         }
     }
@@ -142,33 +131,6 @@ impl NewPaths {
         (at.elapsed() < SETTINGS_TTL).then_some(absent)
     }
 
-    /// Caches `window`, in place of an earlier one over the same directory.
-    pub(super) fn record_window(&self, mount: MountId, window: &Arc<KeyWindow>) {
-        let root = (mount, window.root.clone());
-        self.windows.lock().put(root, Arc::clone(window));
-    }
-
-    /// Returns the window over `path` or its nearest ancestor that was listed within `max_age`.
-    pub(super) fn window_over(
-        &self,
-        mount: MountId,
-        path: &FsPath,
-        max_age: Duration,
-    ) -> Option<Arc<KeyWindow>> {
-        let mut windows = self.windows.lock();
-        std::iter::successors(Some(path.clone()), FsPath::parent)
-            .filter_map(|path| windows.get(&(mount, path)).cloned())
-            .find(|window| window.listed_at.elapsed() < max_age)
-    }
-
-    /// Records the check of an unknown subdirectory of `dir`, and returns whether there was another
-    /// within `max_age`.
-    pub(super) fn repeats_check_in(&self, mount: MountId, dir: &FsPath, max_age: Duration) -> bool {
-        let mut checked = self.checked_parents.lock();
-        let previous = checked.put((mount, dir.clone()), Instant::now());
-        previous.is_some_and(|at| at.elapsed() < max_age)
-    }
-
     /// Returns the lock that serializes this client's checks of `path`.
     pub(super) fn path_lock(&self, path: &FsPath) -> &tokio::sync::Mutex<()> {
         let mut hasher = DefaultHasher::new();
@@ -176,10 +138,10 @@ impl NewPaths {
         &self.path_locks[hasher.finish() as usize % self.path_locks.len()]
     }
 
-    pub(super) fn clear(&self) {
+    /// Drops all entries. Call it after a change of settings or mounts.
+    pub(crate) fn clear(&self) {
         self.empty.lock().clear();
         self.missing.lock().clear();
-        self.windows.lock().clear();
     }
 }
 

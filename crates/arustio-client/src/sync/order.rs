@@ -327,14 +327,6 @@ pub(crate) fn child_key(entry: &MergeEntry) -> String {
     }
 }
 
-/// Returns the range that contains only `child_key`.
-pub(crate) fn single_key_range(child_key: &str) -> KeyRange {
-    KeyRange {
-        from: child_key.to_owned(),
-        to: Some(format!("{child_key}\0")),
-    }
-}
-
 /// Returns the exclusive end, relative to `prefix`, of a page whose last key is `next`.
 fn exclusive_end(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
     match next.as_str().strip_prefix(prefix.as_str()) {

@@ -16,11 +16,11 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::UfsSync;
 use super::probe::probe_prefix;
 use crate::error::Result;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use crate::runtime::tasks::ClientTasks;
 
 /// How long a sync runs before the store is tested, and the interval between tests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -85,7 +85,15 @@ impl StoreCheck {
     }
 }
 
-impl UfsSync {
+/// Tests the stores whose syncs are slow.
+#[derive(Debug)]
+pub(crate) struct OutageDetector {
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) tasks: ClientTasks,
+    pub(super) store_checks: StoreChecks,
+}
+
+impl OutageDetector {
     /// Runs `sync`, which revalidates metadata at `path` for a read. Returns `None` instead if the
     /// store of `mount` is down or throttling, immediately if that is already known.
     pub(crate) async fn unless_outage<'a, T>(

@@ -5,8 +5,8 @@
 //! key concurrently, and those two responses determine the merge. If the object is marked as a
 //! symbolic link, its body is read too, because it holds the target.
 
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
-use arustio_types::meta::{Consistency, FileStatus};
 use arustio_types::path::{MAX_TARGET, check_target};
 use arustio_types::{FsPath, ObjectHeaders, ObjectVersion};
 use arustio_ufs::{ObjectEntry, UfsError, UfsListOptions, UfsReadOptions, UnderFileSystem};
@@ -14,13 +14,9 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
-use super::UfsSync;
-use super::order::{file_entry, matches_entry, single_key_range};
+use super::order::{file_entry, matches_entry};
 use crate::error::Result;
-use crate::mounts::OpenedMount;
-
-/// The number of directory levels that are searched for a file that proves a directory to exist.
-const MAX_SEARCHED_LEVELS: usize = 16;
+use crate::mounts::{MountTable, OpenedMount};
 
 /// What a store has at a path.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,78 +40,42 @@ impl ProbeResult {
     }
 }
 
-impl UfsSync {
-    /// Checks whether the store has a file, a directory or nothing at `path`.
-    /// With `accepts_object`, it sends the `LIST` only if a `HEAD` finds no object at `path`, or
-    /// under it if `known` is a directory.
-    pub(super) async fn probe(
-        &self,
-        mounted: &OpenedMount,
-        path: &FsPath,
-        known: Option<&FileStatus>,
-        mut accepts_object: bool,
-    ) -> Result<ProbeResult> {
-        if accepts_object && known.is_some_and(FileStatus::is_dir) {
-            if Box::pin(self.has_known_file(mounted, path)).await? {
-                return Ok(ProbeResult::Directory(None));
-            }
-            accepts_object = false;
+/// Checks whether the store has a file, a directory or nothing at `path`.
+/// With `accepts_object`, it sends the `LIST` only if a `HEAD` finds no object at `path`.
+pub(super) async fn probe(
+    mounts: &MountTable,
+    mounted: &OpenedMount,
+    path: &FsPath,
+    accepts_object: bool,
+) -> Result<ProbeResult> {
+    let ufs = &mounted.ufs;
+    let file = mounted.file_key(path)?;
+    let prefix = mounted.directory_key(path)?;
+    let head = async {
+        let started = Instant::now();
+        let found = ufs.head(&file).await;
+        *mounted.round_trip.lock() = Some(started.elapsed());
+        found
+    };
+    let below = probe_prefix(&**ufs, prefix.as_str());
+    let (head, below) = if accepts_object {
+        match head.await {
+            // A policy for the prefix `team/` denies the `HEAD` of `team`.
+            head @ (Ok(None) | Err(UfsError::PermissionDenied { .. })) => (head, below.await),
+            head => (head, Ok(None)),
         }
-        let ufs = &mounted.ufs;
-        let file = mounted.file_key(path)?;
-        let prefix = mounted.directory_key(path)?;
-        let head = async {
-            let started = Instant::now();
-            let found = ufs.head(&file).await;
-            *mounted.round_trip.lock() = Some(started.elapsed());
-            found
-        };
-        let below = probe_prefix(&**ufs, prefix.as_str());
-        let (head, below) = if accepts_object {
-            match head.await {
-                // A policy for the prefix `team/` denies the `HEAD` of `team`.
-                head @ (Ok(None) | Err(UfsError::PermissionDenied { .. })) => (head, below.await),
-                head => (head, Ok(None)),
-            }
-        } else {
-            tokio::join!(head, below)
-        };
-        let to_fs_error = |error| self.mounts.ufs_failed(mounted, path, error);
-        if let Some(marker) = below.map_err(to_fs_error)? {
-            return Ok(ProbeResult::Directory(marker));
-        }
-        let Some(object) = head.map_err(to_fs_error)? else {
-            return Ok(ProbeResult::Missing);
-        };
-        let target = link_target(&**ufs, &object).await.map_err(to_fs_error)?;
-        Ok(ProbeResult::File(object, target))
+    } else {
+        tokio::join!(head, below)
+    };
+    let to_fs_error = |error| mounts.ufs_failed(mounted, path, error);
+    if let Some(marker) = below.map_err(to_fs_error)? {
+        return Ok(ProbeResult::Directory(marker));
     }
-
-    /// Returns whether the store still has the first file that the namespace has under `dir`. That
-    /// proves that the directory exists, for 8% of the price of a `LIST`.
-    async fn has_known_file(&self, mounted: &OpenedMount, dir: &FsPath) -> Result<bool> {
-        let mut path = dir.clone();
-        for _ in 0..MAX_SEARCHED_LEVELS {
-            let page = self
-                .metadata
-                .page(&path, None, 1, Consistency::Linearizable)
-                .await;
-            let first = page.ok().and_then(|page| page.entries.statuses().next());
-            let Some(first) = first.filter(|first| !first.mount_point) else {
-                break;
-            };
-            if !first.is_dir() {
-                return match mounted.ufs.head(&mounted.file_key(&first.path)?).await {
-                    Err(error) if error.is_transient() => {
-                        Err(self.mounts.ufs_failed(mounted, dir, error))
-                    }
-                    found => Ok(matches!(found, Ok(Some(_)))),
-                };
-            }
-            path = first.path;
-        }
-        Ok(false)
-    }
+    let Some(object) = head.map_err(to_fs_error)? else {
+        return Ok(ProbeResult::Missing);
+    };
+    let target = link_target(&**ufs, &object).await.map_err(to_fs_error)?;
+    Ok(ProbeResult::File(object, target))
 }
 
 /// Reads the target of an object that is marked as a symbolic link. Returns `None` for a regular
@@ -175,8 +135,8 @@ pub(crate) fn merge_for_probe(
     known: Option<&FileStatus>,
     found: &ProbeResult,
 ) -> Option<(KeyRange, Vec<MergeEntry>)> {
-    let as_file = single_key_range(name);
-    let as_dir = single_key_range(&format!("{name}/"));
+    let as_file = KeyRange::only(name);
+    let as_dir = KeyRange::only(&format!("{name}/"));
     let was_directory = known.is_some_and(FileStatus::is_dir);
     let (range, entry) = match found {
         ProbeResult::Missing | ProbeResult::File(..) if was_directory => {

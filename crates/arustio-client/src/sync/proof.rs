@@ -9,36 +9,77 @@
 //! data is kept (U3).
 //!
 //! A write that may replace a file must not fail because of an object that the namespace lacks, so it
-//! also sends a `HEAD` for its own key. An S3 endpoint gets runs of unrelated requests, so its `LIST`
-//! also returns the keys that follow (ADR 0117). Unknown parent directories share one `LIST`, in
-//! [`free_parents`](super::free_parents).
+//! also sends a `HEAD` for its own key. Each unknown parent directory is probed first.
+
+use std::sync::Arc;
 
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::{CreateMode, Proof};
+use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
-use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
 use arustio_types::{FsPath, MountId};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::free_parents::{WindowCheck, WindowFinding};
-use super::new_paths::CheckStart;
-use super::probe::probe_prefix;
-use super::scan_credit::ScanCredit;
-use super::tree::is_not_found;
-use super::{EntryCheck, HeaderCheck, SyncOutcome, UfsSync};
-use crate::error::Result;
-use crate::mounts::OpenedMount;
+use super::entry::{Discovery, EntrySync, max_age_of_absence};
+use super::merge::Merger;
+use super::neighbors::NeighborLister;
+use super::new_paths::{CheckStart, NewPaths};
+use super::probe::{ProbeResult, link_target, probe_prefix};
+use super::walk::stale_tree::remove_stale_tree;
+use crate::error::{Result, is_not_found};
+use crate::metadata::MetadataClient;
+use crate::mounts::{MountTable, OpenedMount};
 
-impl UfsSync {
+/// Obtains the proofs of absence that a command needs to create an entry.
+#[derive(Debug)]
+pub(crate) struct AbsenceProver {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) neighbors: Arc<NeighborLister>,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) new_paths: Arc<NewPaths>,
+}
+
+impl AbsenceProver {
+    /// Syncs the entry `name` of `dir` with the store. If the store has nothing there, returns a
+    /// proof of absence, which a command must include before the metadata service treats the path
+    /// as free (guarantee L3).
+    ///
+    /// Returns `None` if the entry exists. The namespace then has the entry, and a proof for a
+    /// directory would wrongly claim that the directory is empty.
+    pub(crate) fn prove_name<'a>(
+        &'a self,
+        dir: &'a FsPath,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Proof>>> {
+        Box::pin(async move {
+            let (target_dir, synced) = self.merger.force_sync_name(dir, name).await?;
+            if synced.needs_tree_removal {
+                remove_stale_tree(&self.merger, &target_dir, name).await?;
+            }
+            let proof = || -> Result<Proof> {
+                Ok(Proof {
+                    path: dir.join(name)?,
+                    seen: target_dir.seen,
+                })
+            };
+            (synced.found == ProbeResult::Missing)
+                .then(proof)
+                .transpose()
+        })
+    }
+
     /// Returns proofs (evidence from a sync) that the store has nothing at `path`, so that a file
     /// can be created there. Also returns its mount. With `None`, the command that creates the file
-    /// requests a sync itself. `parents` is whether that command creates missing directories.
+    /// requests a sync itself. `queried` is the namespace's response for `path`, if the caller has one.
     pub(crate) async fn prove_free(
         &self,
         path: &FsPath,
         mode: CreateMode,
-        parents: bool,
+        queried: Option<Absent>,
     ) -> Result<Option<(MountId, Vec<Proof>)>> {
         // The command itself detects whether the namespace has gained the entry since.
         if mode == CreateMode::Exclusive
@@ -49,7 +90,7 @@ impl UfsSync {
             let seen = absent.position;
             return Ok(absent.mount.zip(Some(vec![Proof { path, seen }])));
         }
-        let absent = match self.find_free(path, mode, parents).await {
+        let absent = match self.find_free(path, mode, queried).await {
             Ok(Some(absent)) => absent,
             Err(error) if !is_not_found(&error) => return Err(error),
             // `NotFound` means that the parent directory was removed concurrently.
@@ -80,7 +121,7 @@ impl UfsSync {
 
     /// Returns when a sync showed that the store has nothing at `missing`, if that is recent enough.
     fn free_since(&self, mount: MountId, missing: &FsPath, absent: &Absent) -> Option<CheckStart> {
-        let max_age = super::max_age_of_absence(absent);
+        let max_age = max_age_of_absence(absent);
         let age = absent.age.filter(|_| is_within(absent.age, max_age));
         let synced_at = age.and_then(|age| Instant::now().checked_sub(age));
         let seen = absent.position;
@@ -94,15 +135,17 @@ impl UfsSync {
         &self,
         path: &FsPath,
         mode: CreateMode,
-        parents: bool,
+        mut queried: Option<Absent>,
     ) -> Result<Option<Absent>> {
-        let started = Instant::now();
         let mut synced_depth = None;
-        let mut listings = 0;
         loop {
-            // Leave it to the command to report any problem with the path.
-            let Ok(QueryResponse::Absent(absent)) = self.metadata.query_stat(path).await else {
-                return Ok(None);
+            let absent = match queried.take() {
+                Some(absent) => absent,
+                None => match self.metadata.query_stat(path).await {
+                    Ok(QueryResponse::Absent(absent)) => absent,
+                    // Leave it to the command to report any problem with the path.
+                    Ok(_) | Err(_) => return Ok(None),
+                },
             };
             let Some(mount) = absent.mount else {
                 return Ok(None);
@@ -110,28 +153,13 @@ impl UfsSync {
             let mounted = self.mounts.mounted_for_write(mount).await?;
             mounted.check_key_len(path)?;
             let missing = absent.dir.join(&absent.name)?;
-            // A window is valid for an interval, and can add a directory that only a sync removes.
-            let max_age = absent.interval.max_age().filter(|age| !age.is_zero());
-            let max_age = max_age.filter(|_| parents && mounted.ufs.capabilities().lists_trees);
-            let window_check = max_age.map(|max_age| WindowCheck {
-                sync: self,
-                mounted: &mounted,
-                path,
-                missing: &missing,
-                absent: &absent,
-                max_age,
-            });
             let mut guard = None;
             if self.free_since(mount, &missing, &absent).is_none() {
                 // Many files of a new tree arrive here concurrently, and one check serves them all.
-                let shared = window_check.as_ref().map(WindowCheck::shared_path);
-                let shared = shared.transpose()?.unwrap_or_else(|| missing.clone());
-                guard = Some(self.new_paths.path_lock(&shared).lock().await);
+                guard = Some(self.new_paths.path_lock(&missing).lock().await);
             }
             if let Some(since) = self.free_since(mount, &missing, &absent) {
-                if synced_depth.is_none() {
-                    self.missing_name_credit.earn(ScanCredit::FOR_AVOIDED_CHECK);
-                } else if missing != *path {
+                if synced_depth.is_some() && missing != *path {
                     self.new_paths.record_empty(mount, &missing, since);
                 }
                 drop(guard);
@@ -146,62 +174,41 @@ impl UfsSync {
             if synced_depth.replace(missing.depth()) >= Some(missing.depth()) {
                 return Ok(None);
             }
-            let finding = match &window_check {
-                Some(check) => Box::pin(check.run(&mut listings, &mut guard)).await?,
-                None => WindowFinding::Undecided,
-            };
-            match finding {
-                WindowFinding::Free(window) => {
-                    let listed = CheckStart {
-                        at: window.listed_at,
-                        seen: window.seen,
-                    };
-                    if missing != *path {
-                        (self.new_paths).record_empty(mount, &missing, listed);
-                    }
-                    drop(guard);
-                    let may_exist = window.has_key(&mounted.file_key(path)?) != Some(false);
-                    if may_exist || window.listed_at < started {
-                        if mode == CreateMode::Exclusive {
-                            return Ok(Some(absent));
-                        }
-                        if self.has_new_object(&mounted, path, &absent).await? {
-                            return Ok(None);
-                        }
-                    }
-                    self.new_paths.record_empty(mount, path, listed);
-                    return Ok(Some(absent));
-                }
-                WindowFinding::Synced => continue,
-                WindowFinding::Undecided => {}
-            }
-            if !self.is_s3_endpoint && mode == CreateMode::Exclusive && missing == *path {
+            if mode == CreateMode::Exclusive && missing == *path {
                 let is_free = self.is_prefix_free(&mounted, path, &absent).await?;
                 return Ok(is_free.then_some(absent));
             }
             // This checks the key too. An object may have the name of a missing directory, and no
             // precondition would detect that.
-            let outcome = self.sync_with_following_keys(&mounted, &absent).await?;
-            if outcome == SyncOutcome::Unchanged {
+            if let Discovery::Missing = self.entry_sync.sync_missing(&absent, false).await? {
                 return Ok(Some(absent));
             }
         }
     }
 
-    /// Returns whether the store has an object at `path`, and adds it to the namespace.
+    /// Returns whether the store has an object at `path`, and adds it to the namespace if one merge can.
     async fn has_new_object(
         &self,
         mounted: &OpenedMount,
         path: &FsPath,
         absent: &Absent,
     ) -> Result<bool> {
+        let failed = |error| self.mounts.ufs_failed(mounted, path, error);
         let found = mounted.ufs.head(&mounted.file_key(path)?).await;
-        let found = found.map_err(|error| self.mounts.ufs_failed(mounted, path, error))?;
-        let Some(object) = found else {
+        let Some(object) = found.map_err(failed)? else {
             return Ok(false);
         };
-        self.add_object(mounted, path, absent, absent.position, object)
-            .await?;
+        if path.depth() <= absent.dir.depth() + MAX_LOOKUP_COMPONENTS {
+            let target = link_target(&*mounted.ufs, &object).await.map_err(failed)?;
+            let lookup = MergedLookup {
+                path: path.clone(),
+                ticket: None,
+            };
+            let file = ProbeResult::File(object, target);
+            self.merger
+                .merge_lookup(mounted.id(), absent, absent.position, lookup, &file)
+                .await?;
+        }
         Ok(true)
     }
 
@@ -213,17 +220,9 @@ impl UfsSync {
         absent: &Absent,
     ) -> Result<bool> {
         let prefix = mounted.directory_key(path)?;
-        let max_age = super::max_age_of_absence(absent);
-        let lookup = SyncLookup {
-            unloaded_since: absent.unloaded_since,
-            ..self.lookup(mounted, path, LookupKind::Missing, max_age)
-        };
-        let target = SyncTarget::entry(absent.dir_inode, &absent.name);
-        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
-        let Some(lock) = self
-            .lock_or_list_neighbors(mounted, target, &lookup, check, 1)
-            .await?
-        else {
+        let max_age = max_age_of_absence(absent);
+        let lock = self.neighbors.lock_unknown(mounted, absent, max_age, true);
+        let Some(lock) = lock.await? else {
             // The command fails if that sync has added an entry.
             return Ok(true);
         };

@@ -2,7 +2,7 @@
 //! a symbolic link (S8, U2).
 //!
 //! This client uses the result immediately, and records it in the namespace for the others, in
-//! batches. A user with only a read grant cannot record it. An S3 endpoint can on their behalf, and
+//! batches. A user with only a read grant cannot record it. A delegation token can for them, and
 //! so can the leader after a loader's report. A result that is lost costs one `HEAD` later.
 
 use std::collections::HashMap;
@@ -19,11 +19,12 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-use super::{SyncDir, UfsSync};
-use crate::config::client_kind::ClientKind;
+use super::merge::{Merger, SyncDir};
 use crate::error::Result;
+use crate::metadata::MetadataClient;
 use crate::metadata::status_cache::header_bytes;
 use crate::mounts::OpenedMount;
+use crate::runtime::tasks::ClientTasks;
 
 /// The memory limit for recent responses, which is enough for about 16,000 without user metadata.
 const MAX_RECENT_BYTES: usize = 4 << 20;
@@ -40,16 +41,8 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// The headers from a response, or `None` if a loader has reported none.
 type ResponseHeaders = Option<Arc<ObjectHeaders>>;
 
-/// The regular files that this client has recently read from a store.
 #[derive(Debug)]
-pub(crate) struct ReadHeaders {
-    /// Held during a flush. Locked before `state`.
-    flushing: tokio::sync::Mutex<()>,
-    state: Mutex<State>,
-}
-
-#[derive(Debug)]
-struct State {
+pub(super) struct State {
     recent: LruCache<ContentId, ResponseHeaders>,
     recent_bytes: usize,
     queue: Vec<FsPath>,
@@ -57,17 +50,14 @@ struct State {
     next_flush: Instant,
 }
 
-impl Default for ReadHeaders {
+impl Default for State {
     fn default() -> Self {
         Self {
-            flushing: tokio::sync::Mutex::default(),
-            state: Mutex::new(State {
-                recent: LruCache::unbounded(),
-                recent_bytes: 0,
-                queue: Vec::new(),
-                has_flush_task: false,
-                next_flush: Instant::now(),
-            }),
+            recent: LruCache::unbounded(),
+            recent_bytes: 0,
+            queue: Vec::new(),
+            has_flush_task: false,
+            next_flush: Instant::now(),
         }
     }
 }
@@ -89,13 +79,20 @@ impl State {
     }
 }
 
-impl UfsSync {
-    /// Sets the kind of the client. Only an S3 endpoint may record headers with a read grant.
-    pub(crate) fn for_client(mut self, kind: ClientKind) -> Self {
-        self.is_s3_endpoint = kind == ClientKind::S3;
-        self
-    }
+/// The regular files that this client has recently read from a store.
+#[derive(Debug)]
+pub(crate) struct ReadHeaders {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) tasks: ClientTasks,
+    /// Whether the leader accepts headers from this client although it has only a read grant.
+    pub(super) has_delegation_token: bool,
+    /// Held during a flush. Locked before `state`.
+    pub(super) flushing: tokio::sync::Mutex<()>,
+    pub(super) state: Mutex<State>,
+}
 
+impl ReadHeaders {
     /// Retains `object`, which the store returned for a read of `file`.
     pub(crate) fn observe_read(
         self: &Arc<Self>,
@@ -120,8 +117,8 @@ impl UfsSync {
             return;
         };
         let headers = Some(headers.unwrap_or_default());
-        let may_record = !mounted.is_reader() || self.is_s3_endpoint;
-        let mut state = self.read_headers.state.lock();
+        let may_record = !mounted.is_reader() || self.has_delegation_token;
+        let mut state = self.state.lock();
         if state.insert(content, headers) && may_record && state.queue.len() < MAX_QUEUED_FILES {
             state.queue.push(file.path.clone());
             if !std::mem::replace(&mut state.has_flush_task, true) {
@@ -137,7 +134,7 @@ impl UfsSync {
         if !status.maybe_link && !lacks_headers {
             return false;
         }
-        let recent = |content| self.read_headers.state.lock().recent.get(&content).cloned();
+        let recent = |content| self.state.lock().recent.get(&content).cloned();
         let Some(headers) = status.content_id().and_then(recent) else {
             return false;
         };
@@ -150,15 +147,15 @@ impl UfsSync {
 
     /// Waits for a flush if many files are queued, so that a load does not overflow the queue.
     pub(crate) async fn limit_queued_headers(&self) {
-        if self.read_headers.state.lock().queue.len() >= MAX_QUEUED_FILES / 8 {
+        if self.state.lock().queue.len() >= MAX_QUEUED_FILES / 8 {
             self.flush_read_headers().await;
         }
     }
 
     /// Records the files that were read so far in the namespace. Failures are only logged.
     pub(crate) async fn flush_read_headers(&self) {
-        let _flushing = self.read_headers.flushing.lock().await;
-        let mut paths = std::mem::take(&mut self.read_headers.state.lock().queue);
+        let _flushing = self.flushing.lock().await;
+        let mut paths = std::mem::take(&mut self.state.lock().queue);
         // A command covers one directory.
         paths.sort_unstable();
         for batch in paths.chunks(MAX_BATCH_FILES) {
@@ -182,7 +179,7 @@ impl UfsSync {
                     && let Ok(headers) =
                         file.headers.take().map(ObjectHeaders::try_from).transpose()
                 {
-                    let mut state = self.read_headers.state.lock();
+                    let mut state = self.state.lock();
                     state.insert(ContentId::new(content.into()), headers.map(Arc::new));
                     paths.push(path);
                 }
@@ -195,11 +192,11 @@ impl UfsSync {
     async fn flush_until_idle(self: Arc<Self>) {
         let closing = self.tasks.closing_token();
         loop {
-            let due = self.read_headers.state.lock().next_flush;
+            let due = self.state.lock().next_flush;
             closing.run_until_cancelled(sleep_until(due)).await;
             let started = Instant::now();
             self.flush_read_headers().await;
-            let mut state = self.read_headers.state.lock();
+            let mut state = self.state.lock();
             state.next_flush = started + FLUSH_INTERVAL;
             if state.queue.is_empty() {
                 state.has_flush_task = false;
@@ -231,7 +228,12 @@ impl UfsSync {
         }
         let mut merges = Vec::new();
         for (dir, entries) in directories.into_values() {
-            merges.push(async move { self.merge(&dir, KeyRange::none(), entries).await.map(drop) });
+            merges.push(async move {
+                self.merger
+                    .merge(&dir, KeyRange::none(), entries)
+                    .await
+                    .map(drop)
+            });
         }
         join_all(merges).await.into_iter().collect()
     }

@@ -1,68 +1,19 @@
 //! Reports the keys of a store that are not valid paths, with the reason for each (U3).
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use arustio_types::meta::QueryResponse;
-use arustio_types::meta::store_access::RefreshScope;
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::FsPath;
 use arustio_ufs::key::{KeyFault, classify_key};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::UfsSync;
 use crate::error::{FsError, Result};
 use crate::fs::SyncFinding;
-use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 
-impl UfsSync {
-    /// Lists the store under `path`, and streams the keys that are not valid paths. `path` does not
-    /// have to exist in the namespace, because the store may have only invalid keys under it.
-    pub(crate) fn sync_report(
-        self: Arc<Self>,
-        path: FsPath,
-    ) -> BoxStream<'static, Result<SyncFinding>> {
-        let start = async move {
-            let mount = match self.metadata.query_stat(&path).await? {
-                QueryResponse::Status(status) => status.mount,
-                QueryResponse::Absent(absent) => absent.mount,
-                other => return Err(unexpected("querying a path", &other)),
-            };
-            let mount = mount.ok_or_else(|| {
-                let message = "it is not in any store; give a path in a mount";
-                FsError::on(ErrorKind::InvalidArgument, &path, message)
-            })?;
-            let mounted = self.mounts.mounted(mount).await?;
-            if mounted.is_reader() {
-                let finding = self.count_unusable_keys(&mounted, &path).await?;
-                return Ok(futures::stream::iter(finding.map(Ok)).boxed());
-            }
-            findings(mounted, path)
-        };
-        futures::stream::once(start).try_flatten().boxed()
-    }
-
-    /// Requests that a server list the store under `path`, and returns one finding for all unusable
-    /// keys. They belong to no file, so a reader may not see their names.
-    async fn count_unusable_keys(
-        &self,
-        mounted: &OpenedMount,
-        path: &FsPath,
-    ) -> Result<Option<SyncFinding>> {
-        let scope = RefreshScope::Tree(Duration::ZERO);
-        let count = self.delegate(mounted.id(), path, scope).await?.unusable;
-        let key = format!("{}...", mounted.directory_key(path)?);
-        let reason = format!(
-            "{count} of the keys under this prefix cannot be used as paths; listing them requires \
-             write access"
-        );
-        Ok((count > 0).then_some(SyncFinding { key, reason }))
-    }
-}
-
-fn findings(
+/// Lists the store under `path`, and streams the keys that are not valid paths.
+pub(super) fn findings(
     mounted: Arc<OpenedMount>,
     path: FsPath,
 ) -> Result<BoxStream<'static, Result<SyncFinding>>> {

@@ -1,89 +1,308 @@
-//! Decides whether a lookup or a listing has to check the store first (R3, R10).
+//! Queries the namespace for a path, and checks the store if the response is too old (R3, R10).
 //!
-//! Only reads use these methods. A change that depends on the store's contents forces its sync, and
-//! so never relies on expired metadata (L3).
+//! [`Revalidator::find`] has the steps of `docs/design/lookup.md`. A change that depends on the
+//! store's contents forces its sync, and so never relies on expired metadata (L3).
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::FsPath;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
-use arustio_types::meta::store_access::ListingHint;
-use arustio_types::meta::sync::{LookupKind, SyncLookup, SyncTarget};
-use arustio_types::meta::{FileStatus, QueryResponse};
-use arustio_types::path::name_fault;
-use arustio_types::{FsPath, MountId};
+use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use super::listing::{DirWalk, WalkScope};
-use super::scan_credit::ScanCredit;
-use super::{
-    EntryCheck, HeaderCheck, SyncDir, SyncLock, SyncOutcome, UNLIMITED_AGE, UfsSync,
-    max_age_of_absence,
-};
-use crate::error::{Result, not_found};
-use crate::fs::KeyRequest;
+use super::entry::{Discovery, EntrySync, SyncOutcome, max_age_of_absence};
+use super::found::{FoundEntry, Wanted};
+use super::invalidations::{Invalidations, limit_interval};
+use super::merge::{EntryCheck, HeaderCheck};
+use super::new_paths::NewPaths;
+use super::outage::OutageDetector;
+use crate::error::{FsError, Result, not_found};
+use crate::fs::Freshness;
+use crate::metadata::{MetadataClient, unexpected};
+use crate::mounts::MountTable;
+use crate::runtime::tasks::ClientTasks;
 
-/// The maximum number of key ranges that are listed for one directory of a walk. A larger directory
-/// gets a listing of its own, which returns its first entries sooner.
-const MAX_RANGES_IN_WALK: usize = 4;
-/// The same limit for any other listing, whose caller may not need the subdirectories.
-const MAX_RANGES_PER_LISTING: usize = 2;
+/// The maximum number of revalidations that one client runs in the background.
+pub(super) const MAX_BACKGROUND_SYNCS: usize = 8;
+/// The number of sync attempts that a stat makes for each component of its path before it gives up.
+const MAX_SYNCS_PER_COMPONENT: usize = 3;
 
-impl UfsSync {
+/// The arguments of [`Revalidator::find`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LookupRequest<'a> {
+    pub(super) path: &'a FsPath,
+    pub(super) freshness: Freshness,
+    pub(super) wanted: Wanted,
+    pub(super) guards: &'a [Guard],
+    /// Whether a file's status includes its headers, if they are recorded or the store returns them.
+    pub(super) headers: bool,
+}
+
+impl<'a> LookupRequest<'a> {
+    /// Returns a request for any kind of entry, without its headers.
+    pub(super) fn new(path: &'a FsPath, freshness: Freshness, guards: &'a [Guard]) -> Self {
+        Self {
+            path,
+            freshness,
+            wanted: Wanted::Any,
+            guards,
+            headers: false,
+        }
+    }
+}
+
+/// Decides which lookups have to check the store, and renews metadata that is in sustained use.
+#[derive(Debug)]
+pub(crate) struct Revalidator {
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) tasks: ClientTasks,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) outages: Arc<OutageDetector>,
+    pub(super) new_paths: Arc<NewPaths>,
+    pub(super) invalidations: Arc<Invalidations>,
+    pub(super) background_syncs: Arc<Semaphore>,
+}
+
+impl Revalidator {
+    /// Looks up a path. Fails with `Moved` unless each guard still resolves to its expected id.
+    pub(super) async fn find(self: &Arc<Self>, request: LookupRequest<'_>) -> Result<FoundEntry> {
+        if request.freshness == Freshness::StaleOk {
+            return self.find_stale(request).await.map(FoundEntry::from);
+        }
+        let started = Instant::now();
+        let mut found = self.find_fresh(request).await?;
+        found.is_checked |= is_within(
+            found.status.freshness.and_then(|it| it.age),
+            started.elapsed(),
+        );
+        self.invalidations.record_lookup(request.path, started);
+        Ok(found)
+    }
+
+    async fn find_fresh(self: &Arc<Self>, request: LookupRequest<'_>) -> Result<FoundEntry> {
+        let LookupRequest {
+            path,
+            guards,
+            headers,
+            ..
+        } = request;
+        let unguarded = |error: FsError| error.unguarded(guards);
+        let mut is_synced = false;
+        let mut by_component = false;
+        let mut superseded_at = None;
+        for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
+            let (response, freshness) = self.query(request).await?;
+            let absent = match response {
+                QueryResponse::Status(status) => {
+                    if is_synced
+                        || !self
+                            .check_known(&status, freshness, headers)
+                            .await
+                            .map_err(unguarded)?
+                    {
+                        return Ok(status.into());
+                    }
+                    is_synced = true;
+                    continue;
+                }
+                QueryResponse::Absent(absent) => absent,
+                other => return Err(unexpected("querying a path", &other)),
+            };
+            let first = absent.dir.join(&absent.name)?;
+            // One forced check of the path is enough.
+            let freshness = if is_synced {
+                freshness.min(Freshness::Strict)
+            } else {
+                freshness
+            };
+            let discovery = if by_component {
+                self.check_unknown(&absent, &first, Wanted::Any, freshness)
+            } else {
+                self.check_unknown(&absent, path, request.wanted, freshness)
+            };
+            let Some(discovery) = discovery.await.map_err(unguarded)? else {
+                break;
+            };
+            match discovery {
+                Discovery::Found(parent) if parent.status.path != *path => {}
+                Discovery::Found(mut found) if guards.is_empty() => {
+                    found.status.headers.take_if(|_| !headers);
+                    return Ok(*found);
+                }
+                // Only a query checks the guards.
+                Discovery::Found(_) => is_synced = true,
+                Discovery::Inconclusive => by_component = true,
+                Discovery::Superseded if superseded_at.as_ref() != Some(&first) => {
+                    superseded_at = Some(first)
+                }
+                Discovery::Missing | Discovery::Superseded => {
+                    // The store was checked by path. The directory may have moved away before that,
+                    // together with the missing object.
+                    if !guards.is_empty()
+                        && let QueryResponse::Status(status) =
+                            self.metadata.query_status(path, guards, headers).await?
+                    {
+                        return Ok(status.into());
+                    }
+                    break;
+                }
+            }
+        }
+        Err(not_found(path))
+    }
+
+    async fn find_stale(&self, request: LookupRequest<'_>) -> Result<FileStatus> {
+        let query = Query::Stat {
+            path: request.path.clone(),
+            guards: request.guards.to_vec(),
+            headers: request.headers,
+        };
+        match self
+            .metadata
+            .checked_query(query, Consistency::Stale)
+            .await?
+        {
+            QueryResponse::Status(status) => Ok(status),
+            QueryResponse::Absent(_) => Err(not_found(request.path)),
+            other => Err(unexpected("querying a path", &other)),
+        }
+    }
+
+    /// Queries the leader, again if a file above the path was outdated. Also returns the freshness that
+    /// applies, which is strict after an invalidation.
+    async fn query(&self, request: LookupRequest<'_>) -> Result<(QueryResponse, Freshness)> {
+        let LookupRequest {
+            path,
+            guards,
+            mut freshness,
+            ..
+        } = request;
+        let limit = self.invalidations.max_age(path);
+        let query = || self.metadata.query_status(path, guards, request.headers);
+        let force = freshness == Freshness::Refresh;
+        let mut response = match query().await {
+            Err(error)
+                if self
+                    .entry_sync
+                    .revalidate_blocker(path, &error, force, guards)
+                    .await? =>
+            {
+                query().await?
+            }
+            response => response?,
+        };
+        if limit.is_some_and(|it| limit_interval(&mut response, it)) {
+            freshness = freshness.max(Freshness::Strict);
+        }
+        Ok((response, freshness))
+    }
+
+    /// Checks `status` as `freshness` requires, and returns whether the caller has to query again.
+    async fn check_known(
+        self: &Arc<Self>,
+        status: &FileStatus,
+        freshness: Freshness,
+        with_headers: bool,
+    ) -> Result<bool> {
+        let headers = if with_headers {
+            HeaderCheck::Record
+        } else {
+            HeaderCheck::IfRecorded
+        };
+        match freshness {
+            Freshness::StaleOk => Ok(false),
+            Freshness::Normal => self.revalidate(status, headers).await,
+            Freshness::Strict => self.revalidate_strictly(status, headers).await,
+            Freshness::Refresh => {
+                Ok(self.entry_sync.refresh_with(status, true, headers).await?
+                    == SyncOutcome::Updated)
+            }
+        }
+    }
+
+    /// Checks the store for `path`, whose first unknown component `absent` describes. Returns `None` if
+    /// it counts as missing without that.
+    async fn check_unknown(
+        &self,
+        absent: &Absent,
+        path: &FsPath,
+        wanted: Wanted,
+        freshness: Freshness,
+    ) -> Result<Option<Discovery>> {
+        let Some(mount) = absent.mount else {
+            return Ok(None);
+        };
+        let sync = |force| self.entry_sync.sync_unknown(absent, path, wanted, force);
+        if freshness == Freshness::Refresh {
+            return sync(true).await.map(Some);
+        }
+        let first = absent.dir.join(&absent.name)?;
+        let mounted = self.mounts.mounted(mount).await?;
+        mounted.check_key_len(&first)?;
+        self.new_paths.record_missing(&first, absent);
+        let max_age = max_age_of_absence(absent);
+        if is_within(absent.age, max_age)
+            || self
+                .new_paths
+                .is_being_filled(mount, &absent.dir, max_age, absent.expired_before)
+        {
+            return Ok(None);
+        }
+        let is_strict = freshness == Freshness::Strict;
+        if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {
+            // During an outage, a server skips any sync that is not forced.
+            return sync(is_strict && mounted.is_reader()).await.map(Some);
+        }
+        self.outages
+            .unless_outage(mount, &first, || sync(false))
+            .await
+    }
+
     /// Checks `status` against the store if it has expired, and returns whether the caller has to
     /// query the namespace again.
-    pub(crate) async fn revalidate(
+    pub(super) async fn revalidate(
         self: &Arc<Self>,
         status: &FileStatus,
         headers: HeaderCheck,
     ) -> Result<bool> {
-        let check = EntryCheck::new(Duration::ZERO, headers);
-        Ok(self.revalidate_with(status, check).await?.is_some())
-    }
-
-    /// Runs `check`, with the maximum age of `status`, if that has expired. Returns its outcome.
-    pub(super) async fn revalidate_with(
-        self: &Arc<Self>,
-        status: &FileStatus,
-        mut check: EntryCheck,
-    ) -> Result<Option<SyncOutcome>> {
         let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
-            return Ok(None);
+            return Ok(false);
         };
-        if let Some(credit) = self.known_file_credit.get().filter(|_| !status.is_dir()) {
-            credit.earn(1);
+        if status.mount_point || self.refresh_ahead_if_fresh(status) {
+            return Ok(false);
         }
-        if !status.is_dir() {
-            self.reader_credit.earn(2);
-        }
-        if status.mount_point || self.refresh_ahead_if_fresh(status, check.may_list) {
-            return Ok(None);
-        }
-        check.max_age = freshness.max_age().unwrap_or_default();
+        let mut check = EntryCheck::new(freshness.max_age().unwrap_or_default(), headers);
         if check.max_age.is_zero() {
-            return self.sync_known(status, check).await.map(Some);
+            return self
+                .entry_sync
+                .sync_known(status, check)
+                .await
+                .map(|_| true);
         }
         if !status.is_dir()
             && self
                 .new_paths
                 .was_empty(mount, status.path.clone(), check.max_age)
         {
-            return Ok(None);
+            return Ok(false);
         }
         check.accepts_object = true;
-        let sync = || self.sync_known(status, check).boxed();
-        self.unless_outage(mount, &status.path, sync).await
+        let sync = || self.entry_sync.sync_known(status, check).boxed();
+        Ok(self
+            .outages
+            .unless_outage(mount, &status.path, sync)
+            .await?
+            .is_some())
     }
 
     /// Revalidates `status` for a read on which a change depends. Neither a large working set nor an
     /// outage extends its bound.
-    pub(crate) async fn revalidate_strictly(
-        &self,
-        status: &FileStatus,
-        headers: HeaderCheck,
-    ) -> Result<bool> {
+    async fn revalidate_strictly(&self, status: &FileStatus, headers: HeaderCheck) -> Result<bool> {
         let (Some(mount), Some(freshness)) = (status.mount, status.freshness) else {
             return Ok(false);
         };
@@ -98,21 +317,22 @@ impl UfsSync {
             // A server extends the bound of any sync that is not forced.
             max_age = Duration::ZERO;
         }
-        self.sync_known(status, EntryCheck::new(max_age, headers))
+        self.entry_sync
+            .sync_known(status, EntryCheck::new(max_age, headers))
             .await
             .map(|_| true)
     }
 
     /// Returns whether a read can use `status` as it is. If the leader expects more reads after it
     /// expires, also starts revalidating it in the background.
-    pub(crate) fn use_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
+    pub(super) fn use_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
         let in_effect = status.freshness.and_then(|it| it.max_age());
         let limit = self.invalidations.max_age(&status.path);
         let is_invalidated = limit.is_some_and(|limit| in_effect.is_none_or(|it| limit < it));
-        !is_invalidated && self.refresh_ahead_if_fresh(status, true)
+        !is_invalidated && self.refresh_ahead_if_fresh(status)
     }
 
-    fn refresh_ahead_if_fresh(self: &Arc<Self>, status: &FileStatus, may_list: bool) -> bool {
+    fn refresh_ahead_if_fresh(self: &Arc<Self>, status: &FileStatus) -> bool {
         let Some(freshness) = status.freshness.filter(|known| known.is_fresh()) else {
             return false;
         };
@@ -123,14 +343,14 @@ impl UfsSync {
             let check = EntryCheck {
                 accepts_object: true,
                 waits: false,
-                may_list,
+
                 ..EntryCheck::new(max_age / 2, HeaderCheck::IfRecorded)
             };
             let this = Arc::clone(self);
             let status = status.clone();
             self.tasks.background(async move {
-                let sync = || this.sync_known(&status, check).boxed();
-                if let Err(error) = this.unless_outage(mount, &status.path, sync).await {
+                let sync = || this.entry_sync.sync_known(&status, check).boxed();
+                if let Err(error) = this.outages.unless_outage(mount, &status.path, sync).await {
                     // The first read after the expiry reports it.
                     tracing::debug!(%error, "failed to revalidate metadata before its expiry");
                 }
@@ -139,148 +359,4 @@ impl UfsSync {
         }
         true
     }
-
-    /// Checks the store for a name that the namespace does not have. Returns `None` if the name
-    /// counts as missing without that. With `is_strict`, an outage is an error. `by_key` is the whole
-    /// path and its request, for a [lookup by key](Self::sync_by_key).
-    pub(crate) async fn revalidate_missing(
-        &self,
-        absent: &Absent,
-        by_key: Option<(&FsPath, KeyRequest)>,
-        is_strict: bool,
-    ) -> Result<Option<SyncOutcome>> {
-        let Some(mount) = absent.mount else {
-            return Ok(None);
-        };
-        let path = absent.dir.join(&absent.name)?;
-        let mounted = self.mounts.mounted(mount).await?;
-        mounted.check_key_len(&path)?;
-        self.new_paths.record_missing(&path, absent);
-        let max_age = max_age_of_absence(absent);
-        let recheck = by_key.filter(|(file, _)| self.must_recheck(file, absent));
-        if is_within(absent.age, max_age)
-            || self
-                .new_paths
-                .is_being_filled(mount, &absent.dir, max_age, absent.expired_before)
-        {
-            if let Some((file, request)) =
-                recheck.filter(|(file, _)| mounted.check_key_len(file).is_ok())
-            {
-                return Box::pin(self.recheck_by_key(&mounted, file, absent, request)).await;
-            }
-            return Ok(None);
-        }
-        let force = is_strict && mounted.is_reader();
-        let sync = || match by_key {
-            Some((file, request)) => self.sync_by_key(file, absent, request, force),
-            None => self.sync_missing(absent, force),
-        };
-        if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {
-            return sync().await.map(Some);
-        }
-        self.unless_outage(mount, &path, sync).await
-    }
-
-    /// Records that a lookup of this client's own has added a file by key.
-    pub(crate) fn expect_scattered_files(&self) {
-        self.known_file_credit
-            .get_or_init(ScanCredit::for_known_files);
-    }
-
-    /// Returns the current status of the directory `dir`, which must still be in its mount.
-    pub(crate) async fn current_dir(&self, dir: &FileStatus) -> Result<FileStatus> {
-        match self.metadata.query_stat(&dir.path).await? {
-            QueryResponse::Status(now) if now.is_dir() && now.mount == dir.mount => Ok(now),
-            _ => Err(not_found(&dir.path)),
-        }
-    }
-
-    /// Acquires the lock under which the caller lists `dir` in the store. Returns `None` if the
-    /// entries that it needs were synced within `max_age`, or could be synced more cheaply.
-    pub(crate) fn lock_for_listing<'a>(
-        &'a self,
-        mount: MountId,
-        dir: &'a FileStatus,
-        max_age: Duration,
-        hint: &'a ListingHint,
-    ) -> BoxFuture<'a, Result<Option<(SyncDir, SyncLock)>>> {
-        Box::pin(async move {
-            let mounted = self.mounts.mounted(mount).await?;
-            // A reader supplies the prefix. With a slash, the listing would omit the subdirectory
-            // that it starts in, and the merge would remove that.
-            let prefix = match name_fault(&hint.name_prefix) {
-                None => hint.name_prefix.as_str(),
-                Some(_) => "",
-            };
-            let walk_depth = hint
-                .walk_depth
-                .map(|depth| depth.max(mounted.entry.spec.path.depth()));
-            let max_ranges = match walk_depth {
-                _ if !prefix.is_empty() => 0,
-                Some(depth) if depth == dir.path.depth() => 1,
-                Some(_) => MAX_RANGES_IN_WALK,
-                None => MAX_RANGES_PER_LISTING,
-            };
-            let lookup = self.lookup(&mounted, &dir.path, LookupKind::Listing, max_age);
-            let lookup = SyncLookup {
-                elapsed: lookup.elapsed.max(hint.elapsed),
-                walk_depth,
-                unloaded_since: (!dir.loaded).then_some(dir.changed_at),
-                ..lookup
-            };
-            let target = SyncTarget::name_prefix(dir.inode, prefix);
-            let check = EntryCheck::new(max_age, HeaderCheck::Skip);
-            let lock = match self
-                .lock_or_list_neighbors(&mounted, target, &lookup, check, max_ranges)
-                .await?
-            {
-                Some(lock) => lock,
-                None if dir.loaded || !prefix.is_empty() || self.current_dir(dir).await?.loaded => {
-                    return Ok(None);
-                }
-                // Only ranges that are merged in order mark a directory as loaded.
-                None => self.force_acquire_lock(&dir.path, dir.inode).await?,
-            };
-            let target_dir = SyncDir {
-                path: dir.path.clone(),
-                inode: dir.inode,
-                mount,
-                seen: lock.seen,
-                status: Some(dir.clone()),
-                restamp: false,
-            };
-            if prefix.is_empty() {
-                return Ok(Some((target_dir, lock)));
-            }
-            let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
-            walk.ticket = lock.ticket();
-            walk.select_names(prefix);
-            while walk.next().await?.is_some() {}
-            lock.release_with(walk.finish().await?.coverage()).await;
-            Ok(None)
-        })
-    }
-}
-
-/// Returns the maximum age of a sync that a listing of `dir` accepts, or `None` if it needs no sync.
-/// `elapsed` is the time since the listing started. A `limit` replaces `sync.interval`.
-pub(crate) fn listing_max_age(
-    dir: &FileStatus,
-    elapsed: Duration,
-    limit: Option<Duration>,
-) -> Option<Duration> {
-    let freshness = dir.freshness?;
-    let interval = freshness.interval.max_age();
-    let Some(max_age) = limit.or(interval.map(|it| it.saturating_add(elapsed))) else {
-        return (!dir.loaded).then_some(UNLIMITED_AGE);
-    };
-    (!dir.loaded || !is_within(freshness.listing_age, max_age)).then_some(max_age)
-}
-
-/// Returns whether the entries that the namespace has for `dir` may be listed during an outage.
-pub(crate) fn is_listable_in_outage(dir: &FileStatus) -> bool {
-    dir.loaded
-        && dir
-            .freshness
-            .is_some_and(|it| it.max_age() != Some(Duration::ZERO))
 }

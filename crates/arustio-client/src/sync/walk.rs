@@ -19,7 +19,9 @@
 //! namespace accepts an index only for a limited time. A long listing therefore runs in stages.
 //! Each stage reads a new index and restarts the store listing where the previous one ended.
 
+pub(super) mod open_dir;
 mod ranges;
+pub(super) mod stale_tree;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -38,13 +40,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::open_dir::{CoveredRange, NewestAge, OpenDir, PageOrigin};
 use self::ranges::{ScanBounds, UnreportedKeys};
 use super::lock::LockTicket;
-use super::open_dir::{CoveredRange, NewestAge, OpenDir, PageOrigin};
+use super::merge::{Merger, SyncDir};
 use super::order::{self, DirPage};
-use super::tree::is_not_found;
-use super::{SyncDir, UfsSync};
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, is_not_found};
 use crate::fs::SyncSummary;
 use crate::mounts::OpenedMount;
 
@@ -77,7 +78,7 @@ pub(crate) enum WalkScope {
 /// A store listing in progress, which is merged into the namespace one page at a time.
 #[derive(Debug)]
 pub(crate) struct DirWalk<'a> {
-    sync: &'a UfsSync,
+    merger: &'a Merger,
     mounted: Arc<OpenedMount>,
     pub(super) scope: WalkScope,
     /// The [`SyncDir::restamp`] of all directories of the walk.
@@ -245,11 +246,11 @@ impl WalkResult {
 
 impl<'a> DirWalk<'a> {
     pub(crate) async fn begin(
-        sync: &'a UfsSync,
+        merger: &'a Merger,
         target_dir: SyncDir,
         scope: WalkScope,
     ) -> Result<DirWalk<'a>> {
-        let mounted = sync.mounts.mounted(target_dir.mount).await?;
+        let mounted = merger.mounts.mounted(target_dir.mount).await?;
         let prefix = mounted.directory_key(&target_dir.path)?;
         let scope = if mounted.ufs.capabilities().lists_trees {
             scope
@@ -258,18 +259,18 @@ impl<'a> DirWalk<'a> {
         };
         let seen = (target_dir.seen, Instant::now());
         let open = OpenDir::new(target_dir, prefix);
-        Ok(Self::new(sync, mounted, scope, seen, open))
+        Ok(Self::new(merger, mounted, scope, seen, open))
     }
 
     fn new(
-        sync: &'a UfsSync,
+        merger: &'a Merger,
         mounted: Arc<OpenedMount>,
         scope: WalkScope,
         seen: (LogIndex, Instant),
         open: OpenDir,
     ) -> DirWalk<'a> {
         DirWalk {
-            sync,
+            merger,
             mounted,
             scope,
             restamp: open.target.restamp,
@@ -316,7 +317,7 @@ impl<'a> DirWalk<'a> {
         let mounted = Arc::clone(&self.mounted);
         DirWalk {
             ticket: self.ticket.clone(),
-            ..Self::new(self.sync, mounted, scope, self.seen, open)
+            ..Self::new(self.merger, mounted, scope, self.seen, open)
         }
     }
 
@@ -339,7 +340,7 @@ impl<'a> DirWalk<'a> {
     /// is the first key of its directory, so call this after the first page.
     pub(crate) async fn merge_marker(&mut self) -> Result<()> {
         match self.open.first_mut() {
-            Some(dir) if !dir.replaced => dir.merge_marker(self.sync).await,
+            Some(dir) if !dir.replaced => dir.merge_marker(self.merger).await,
             _ => Ok(()),
         }
     }
@@ -449,7 +450,7 @@ impl<'a> DirWalk<'a> {
             return Ok(None);
         };
         let mut page = page.map_err(|error| {
-            self.sync
+            self.merger
                 .mounts
                 .ufs_failed(&self.mounted, &self.path(), error)
         })?;
@@ -459,7 +460,7 @@ impl<'a> DirWalk<'a> {
             .retain(|prefix| !order::dir_name(prefix).starts_with(PROBE_NAME_PREFIX));
         self.result.found_directory |= !page.common_prefixes.is_empty();
         self.start_range(requested_at);
-        self.origin = PageOrigin::new(self.sync, &page, self.ticket.as_ref());
+        self.origin = PageOrigin::new(self.merger, &page, self.ticket.as_ref());
         Ok(Some(page))
     }
 
@@ -483,7 +484,7 @@ impl<'a> DirWalk<'a> {
     /// applied to the namespace.
     async fn next_stage(&mut self) -> Result<()> {
         let now = Instant::now();
-        let seen = self.sync.metadata.applied_index().await?;
+        let seen = self.merger.metadata.applied_index().await?;
         self.seen = (seen, now);
         self.open.iter_mut().for_each(|dir| dir.target.seen = seen);
         self.restart_listing();
@@ -508,7 +509,7 @@ impl<'a> DirWalk<'a> {
                 char::MAX
             )));
         }
-        let covered = dir.merge_page(self.sync, page, &[], self.origin).await?;
+        let covered = dir.merge_page(self.merger, page, &[], self.origin).await?;
         if let Some(covered) = &covered {
             self.record_age(covered.newest_age);
             self.start_after = start_after;
@@ -527,7 +528,7 @@ impl<'a> DirWalk<'a> {
             return Ok(None);
         };
         let Some(covered) = dir
-            .merge_page(self.sync, outermost.page, &outermost.leaves, self.origin)
+            .merge_page(self.merger, outermost.page, &outermost.leaves, self.origin)
             .await?
         else {
             return Ok(None);
@@ -654,7 +655,9 @@ impl<'a> DirWalk<'a> {
         leaves: &[LeafDirectory],
     ) -> Result<Option<SubdirMerge>> {
         let continues = page.next.is_some();
-        let covered = dir.merge_page(self.sync, page, leaves, self.origin).await?;
+        let covered = dir
+            .merge_page(self.merger, page, leaves, self.origin)
+            .await?;
         let Some(covered) = covered.filter(|_| !dir.replaced) else {
             return Ok(None);
         };
@@ -666,7 +669,7 @@ impl<'a> DirWalk<'a> {
         if continues {
             merged.open = Some(dir)
         } else {
-            merged.finished = Some(dir.finish(self.sync).await?)
+            merged.finished = Some(dir.finish(self.merger).await?)
         }
         Ok(Some(merged))
     }
@@ -679,7 +682,7 @@ impl<'a> DirWalk<'a> {
         path: &FsPath,
         prefix: UfsKey,
     ) -> Result<OpenResult> {
-        let QueryResponse::Status(status) = self.sync.metadata.query_stat(path).await? else {
+        let QueryResponse::Status(status) = self.merger.metadata.query_stat(path).await? else {
             return Ok(OpenResult::Missing);
         };
         let mount = self.mounted.id();
@@ -812,7 +815,7 @@ impl<'a> DirWalk<'a> {
                 && !dir.merged_elsewhere
             {
                 result.complete = !dir.replaced && dir.start == self.name_prefix;
-                result.add_summary(&dir.finish(self.sync).await?);
+                result.add_summary(&dir.finish(self.merger).await?);
             }
             self.report(progress).await?;
             Ok(result)

@@ -30,7 +30,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, Precondition};
 use crate::metadata::unexpected;
 use crate::store_copy::kept_class;
-use crate::ufs_sync::SyncOutcome;
+use crate::sync::entry::SyncOutcome;
 
 /// How long a write keeps a claim without being committed. A hung application blocks its successor
 /// for this long, and a slower write costs two more commands.
@@ -93,7 +93,21 @@ impl WritePath {
             .transpose()?;
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
-        let replaced = self.file_to_replace(path, &options).await;
+        let mut known = None;
+        let mut absent = None;
+        // The command that records the intent checks `Precondition::Absent`, and reports a bad path.
+        if options.precondition != Precondition::Absent {
+            match self
+                .metadata
+                .query_status(path, guards, options.rewrite)
+                .await
+            {
+                Ok(QueryResponse::Status(status)) if !status.is_dir() => known = Some(status),
+                Ok(QueryResponse::Absent(response)) => absent = Some(response),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        let replaced = self.file_to_replace(path, known, &options).await;
         // A caller whose precondition fails must find the current version when it retries (R11).
         let replaced = replaced.inspect_err(|_| self.lookup.statuses.invalidate(path))?;
         let edited = options.precondition.version();
@@ -126,7 +140,7 @@ impl WritePath {
         };
         let mut mount = replaced.as_ref().and_then(|file| file.mount);
         if replaced.is_none() {
-            let free = Box::pin(self.ufs_sync.prove_free(path, begin.mode, begin.parents)).await;
+            let free = Box::pin(self.prover.prove_free(path, begin.mode, absent)).await;
             if let Some((found, proofs)) = free.map_err(unguarded)? {
                 mount = Some(found);
                 begin.proofs = proofs;
@@ -147,28 +161,24 @@ impl WritePath {
     }
 
     /// Returns the file that the write would replace, after syncing it with the store. Fails with
-    /// `Conflict` if the precondition requires another version. The command that records the intent
-    /// checks [`Precondition::Absent`].
+    /// `Conflict` if the precondition requires another version. `current` is the namespace's file.
     async fn file_to_replace(
         &self,
         path: &FsPath,
+        current: Option<FileStatus>,
         options: &CreateOptions,
     ) -> Result<Option<FileStatus>> {
         let guards = &options.guards;
         let stat = || self.metadata.query_status(path, guards, options.rewrite);
-        if options.precondition == Precondition::Absent {
-            return Ok(None);
-        }
         let as_file = |response| match response {
             Ok(QueryResponse::Status(status)) if !status.is_dir() => Some(status),
             _ => None,
         };
-        let current = as_file(stat().await);
         // Replace the version that is in the store now, not a cached one that may be a minute old.
         if let Some(status) = &current
             && !self.store_checks_version(status, options).await?
         {
-            let checked = self.ufs_sync.check_version(status).await;
+            let checked = self.entry_sync.check_version(status).await;
             let outcome = checked.map_err(|error| error.unguarded(guards))?;
             if outcome != SyncOutcome::Unchanged && options.precondition == Precondition::Any {
                 return Ok(as_file(stat().await));

@@ -22,8 +22,8 @@ use crate::effects::{
     LARGE_REQUEST_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
 };
 use crate::error::{FsError, Result};
+use crate::fs::Freshness;
 use crate::metadata::unexpected;
-use crate::namespace::lookup::SyncPolicy;
 use crate::runtime::cancellation;
 
 /// If a store request got no response, the commit reports how much longer the store might execute
@@ -239,11 +239,11 @@ impl PendingWrite {
         let (Some(dir), Some(name)) = (self.path.parent(), self.path.name()) else {
             return Ok(());
         };
-        match self.write_path.ufs_sync.prove_name(&dir, name).await {
+        match self.write_path.prover.prove_name(&dir, name).await {
             // Clearing the intent has removed the parent directories that this write created.
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let lookup = &self.write_path.lookup;
-                lookup.stat(&self.path, SyncPolicy::Always).await.map(drop)
+                lookup.stat(&self.path, Freshness::Refresh).await.map(drop)
             }
             result => result.map(drop),
         }

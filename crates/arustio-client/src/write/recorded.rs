@@ -26,12 +26,11 @@ use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_
 use super::{PendingWrite, WritePath, checked_headers};
 use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
 use crate::error::{FsError, Result};
-use crate::fs::{Committed, CreateOptions, UploadOptions};
+use crate::fs::{Committed, CreateOptions, Freshness, UploadOptions};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
-use crate::namespace::lookup::SyncPolicy;
 use crate::runtime::cancellation;
-use crate::ufs_sync::tree::SyncDepth;
+use crate::sync::listing::SyncDepth;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.
@@ -352,7 +351,7 @@ impl WritePath {
         let Some(object) = object.filter(|object| object.write_id == Some(upload.id)) else {
             return Ok(None);
         };
-        let status = self.lookup.stat(path, SyncPolicy::Always).await?;
+        let status = self.lookup.stat(path, Freshness::Refresh).await?;
         if status.source.as_ref().map(|source| &source.version) == Some(&object.version) {
             return Ok(Some(status));
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arustio_client::{
     ByteSize, CacheControl as _, CachedRange, Client, ErrorKind, FileStatus, FileSystem as _,
-    FsError, FsPath, ListOptions, NodeShare, Result, StatOptions,
+    Freshness, FsError, FsPath, ListOptions, NodeShare, Result, StatOptions,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ pub(super) async fn page(client: &Client, path: &FsPath, after: Option<String>) 
     // A stale read could miss the entries that have just been loaded.
     let mut entries = match loaded {
         Some(entries) => entries,
-        None => first_entries(client, path, options.stale_ok(true)).await?,
+        None => first_entries(client, path, options.freshness(Freshness::StaleOk)).await?,
     };
     let has_more = entries.len() > PAGE_ENTRIES;
     entries.truncate(PAGE_ENTRIES);
@@ -63,8 +63,15 @@ pub(super) async fn page(client: &Client, path: &FsPath, after: Option<String>) 
 /// Returns the total and the cached size of the files under `path`. `is_complete` is false if they
 /// are only a sample, because the tree is large or has not been loaded.
 pub(super) async fn usage(client: &Client, path: &FsPath) -> Result<Value> {
-    let top = client.stat(path, StatOptions::new().stale_ok(true)).await?;
-    let entries = client.list(path, ListOptions::new().recursive(true).stale_ok(true));
+    let top = client
+        .stat(path, StatOptions::new().freshness(Freshness::StaleOk))
+        .await?;
+    let entries = client.list(
+        path,
+        ListOptions::new()
+            .recursive(true)
+            .freshness(Freshness::StaleOk),
+    );
     let mut entries: Vec<_> = entries.take(MAX_SCANNED_ENTRIES + 1).try_collect().await?;
     let is_complete =
         entries.len() <= MAX_SCANNED_ENTRIES && is_loaded(&top) && entries.iter().all(is_loaded);
@@ -147,7 +154,10 @@ async fn first_entries(
 
 /// Returns the status of `path`, and queries the store only if the namespace does not have it.
 async fn known_status(client: &Client, path: &FsPath) -> Result<FileStatus> {
-    match client.stat(path, StatOptions::new().stale_ok(true)).await {
+    match client
+        .stat(path, StatOptions::new().freshness(Freshness::StaleOk))
+        .await
+    {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             client.stat(path, StatOptions::new()).await
         }

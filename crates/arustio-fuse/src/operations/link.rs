@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::{FileCopyOptions, StatOptions};
+use arustio_client::{FileCopyOptions, Freshness, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{FsPath, MountId};
 use rustix::io::Errno;
@@ -84,7 +84,7 @@ impl Entries {
         let stat = |path: FsPath, guards| async move {
             let options = StatOptions::new()
                 .guards(guards)
-                .refresh(true)
+                .freshness(Freshness::Refresh)
                 .resolve_headers(true);
             self.namespace.fs.stat(&path, options).await
         };

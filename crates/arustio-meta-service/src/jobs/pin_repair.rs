@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{Builder, Client, ClientKind, FileSystem as _, FsError, ListOptions};
+use arustio_client::{
+    Builder, Client, ClientKind, FileSystem as _, Freshness, FsError, ListOptions,
+};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1::IncompletePin;
 use arustio_service::tasks::Ticker;
@@ -290,7 +292,7 @@ impl PinRepair<'_> {
         let (_, contents) = self.node.cache_policy.pins();
         let options = ListOptions::new()
             .recursive(true)
-            .stale_ok(true)
+            .freshness(Freshness::StaleOk)
             .skip_mounts(true);
         let mut batches = client.list(&pin.path, options).try_chunks(MAX_BATCH_FILES);
         while let Some(mut files) = batches.try_next().await.map_err(|error| error.1)? {
@@ -366,6 +368,7 @@ impl PinRepair<'_> {
         }
         let builder = Builder::new()
             .kind(ClientKind::Server)
+            .without_status_cache()
             .runtime(tokio::runtime::Handle::current())
             .credentials(self.credentials.clone())
             .allow_own_credentials_for(self.node.allowed_stores.iter().cloned())

@@ -78,7 +78,9 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new().kind(ClientKind::Server);
+                let builder = Builder::new()
+                    .kind(ClientKind::Server)
+                    .without_status_cache();
                 let builder = builder.runtime(tokio::runtime::Handle::current());
                 let builder = builder.credentials(self.credentials.clone());
                 let builder =

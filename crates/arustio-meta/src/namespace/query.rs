@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use arustio_types::access::Permissions;
-use arustio_types::meta::Freshness;
+use arustio_types::meta::FreshnessInfo;
 use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::effect::Effect;
@@ -287,7 +287,7 @@ fn status_response(
     if let Some(file) = resolved.file().filter(|_| with_headers) {
         status.headers = inode::headers_of(file)?.map(Into::into);
     }
-    status.freshness = Some(Freshness {
+    status.freshness = Some(FreshnessInfo {
         interval: conf.effective_sync_interval(),
         extended_interval: conf.sync_interval.is_none().then_some(Duration::ZERO),
         refresh_ahead: false,

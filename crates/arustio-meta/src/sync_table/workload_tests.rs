@@ -4,7 +4,7 @@
 use arustio_types::FsPath;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::meta::sync::{ListedRange, SyncLookup, SyncUnit};
-use arustio_types::meta::{FileKind, FileStatus, Freshness, QueryResponse};
+use arustio_types::meta::{FileKind, FileStatus, FreshnessInfo, QueryResponse};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -106,14 +106,14 @@ impl Job {
         InodeId::new((file / self.files_per_dir) as u64)
     }
 
-    fn stat(&self, file: usize, queried_at: u64) -> Freshness {
+    fn stat(&self, file: usize, queried_at: u64) -> FreshnessInfo {
         let mut status = FileStatus::new(
             FsPath::new(&self.key(file)).unwrap(),
             InodeId::new(0),
             FileKind::File,
         );
         status.mount = Some(MOUNT);
-        status.freshness = Some(Freshness {
+        status.freshness = Some(FreshnessInfo {
             interval: SyncInterval::DEFAULT,
             extended_interval: (!self.has_explicit_interval).then_some(Duration::ZERO),
             refresh_ahead: false,

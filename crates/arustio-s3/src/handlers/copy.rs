@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileCopyOptions, FileStatus, FileSystem as _, FsPath,
+    CreateOptions, ErrorKind, FileCopyOptions, FileStatus, FileSystem as _, Freshness, FsPath,
     MultipartControl as _, PartInfo, StatOptions,
 };
 use bytes::Bytes;
@@ -221,7 +221,7 @@ impl PartTarget<'_> {
         let data = if source.is_dir() {
             stream::empty().boxed()
         } else {
-            match get::read(context, source, range).await {
+            match get::read(context, FileStatus::clone(source).into(), range).await {
                 Err(error) if error.kind() == ErrorKind::Stale => return Ok(None),
                 read => read.map_err(from_fs)?.1,
             }
@@ -239,7 +239,7 @@ async fn cached_size(context: &Context, source: &CopySource) -> Option<u64> {
     let path = names::object_path(bucket, key).ok()?;
     let status = context
         .client()
-        .stat(&path, StatOptions::new().stale_ok(true));
+        .stat(&path, StatOptions::new().freshness(Freshness::StaleOk));
     Some(status.await.ok()?.size)
 }
 
@@ -257,7 +257,7 @@ async fn find_source(context: &Context, source: &CopySource) -> S3Result<Arc<Fil
         ));
     };
     object::check_version_id(version_id.as_deref())?;
-    let status = get::find(context, bucket, key, true).await?;
+    let status = get::find(context, bucket, key, Freshness::Refresh).await?;
     if Conditions::for_copy_source(&context.headers).evaluate(&status) != Evaluation::Passed {
         return Err(precondition_failed());
     }

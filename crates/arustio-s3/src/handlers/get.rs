@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use arustio_client::{
-    ErrorKind, FileReader, FileStatus, FileSystem as _, KeyRequest, OpenOptions, StatOptions,
+    ErrorKind, FileReader, FileStatus, FileSystem as _, FirstRead, FoundEntry, Freshness, FsPath,
+    OpenOptions, StatOptions,
 };
 use arustio_types::headers::STANDARD_HEADERS;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
@@ -33,9 +33,6 @@ use crate::{attributes, names, object, range_reader};
 const CACHE_HEADER: HeaderName = HeaderName::from_static("x-arustio-cache");
 /// The number of versions that a read tries, if each is replaced before it can be read.
 const MAX_VERSIONS_TRIED: usize = 8;
-/// The number of consecutive failed conditions after which a conditional read looks up its key with a
-/// `HEAD`. A wrong guess then adds at most one request to every five.
-const FAILED_CONDITIONS_BEFORE_HEAD: u8 = 4;
 
 /// An object whose data is being read.
 pub(crate) struct OpenObject<T> {
@@ -47,15 +44,16 @@ pub(crate) struct OpenObject<T> {
 }
 
 /// Returns the status of the object `key`, with its headers. Fails with `NoSuchKey` or
-/// `NoSuchBucket`. With `refresh`, checks the store first.
+/// `NoSuchBucket`.
 pub(crate) async fn find(
     context: &Context,
     bucket: &str,
     key: &str,
-    refresh: bool,
+    freshness: Freshness,
 ) -> S3Result<FileStatus> {
-    let options = StatOptions::new().refresh(refresh);
-    find_with(context, bucket, key, options.key_request(KeyRequest::Head)).await
+    let options = StatOptions::new().freshness(freshness);
+    let found = find_with(context, bucket, key, options, FirstRead::Unknown).await?;
+    Ok(found.status().clone())
 }
 
 async fn find_with(
@@ -63,28 +61,20 @@ async fn find_with(
     bucket: &str,
     key: &str,
     options: StatOptions,
-) -> S3Result<FileStatus> {
+    first_read: FirstRead,
+) -> S3Result<FoundEntry> {
     // A key that is not a valid path cannot exist.
     if let Ok(path) = names::object_path(bucket, key) {
-        let mut options = options.resolve_headers(true);
-        options.key_request.take_if(|_| key.ends_with('/'));
-        let mut found = context.client().stat(&path, options.clone()).await;
-        // A directory that is known only from the keys under it may have a marker.
-        let may_have_marker =
-            |dir: &FileStatus| dir.is_dir() && !dir.loaded && dir.source.is_none();
-        if key.ends_with('/') && !options.refresh && found.as_ref().is_ok_and(may_have_marker) {
-            found = context.client().stat(&path, options.refresh(true)).await;
-        }
+        let options = options.resolve_headers(true);
+        let found = if key.ends_with('/') {
+            find_marker(context, &path, options).await
+        } else {
+            let found = context.client().find_file(&path, options, first_read).await;
+            found.map(|found| Some(found).filter(|it| !it.status().is_dir()))
+        };
         match found {
-            Ok(status) if !key.ends_with('/') && !status.is_dir() => return Ok(status),
-            Ok(status) if key.ends_with('/') => {
-                let has_marker = context.client().has_marker(&status).await;
-                let marker = has_marker.map_err(from_fs)?.then_some(status);
-                let marker = marker.ok_or_else(no_such_key)?;
-                let described = context.client().with_marker_headers(marker).await;
-                return described.map_err(from_fs);
-            }
-            Ok(_) => return Err(no_such_key()),
+            Ok(Some(found)) => return Ok(found),
+            Ok(None) => return Err(no_such_key()),
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(from_fs(error)),
         }
@@ -93,17 +83,37 @@ async fn find_with(
     Err(no_such_key())
 }
 
+/// Returns the directory `path` with the headers of its marker, or `None` if there is no marker.
+async fn find_marker(
+    context: &Context,
+    path: &FsPath,
+    options: StatOptions,
+) -> arustio_client::Result<Option<FoundEntry>> {
+    let client = context.client();
+    let mut dir = client.stat(path, options.clone()).await?;
+    // A directory that is known only from the keys under it may have a marker.
+    let may_have_marker = dir.is_dir() && !dir.loaded && dir.source.is_none();
+    if may_have_marker && options.freshness != Freshness::Refresh {
+        dir = client
+            .stat(path, options.freshness(Freshness::Refresh))
+            .await?;
+    }
+    if !client.has_marker(&dir).await? {
+        return Ok(None);
+    }
+    Ok(Some(client.with_marker_headers(dir).await?.into()))
+}
+
 /// Returns the status of the object `key` like [`find`], after revalidating a file's version.
 async fn find_revalidated(context: &Context, bucket: &str, key: &str) -> S3Result<Arc<FileStatus>> {
     let path = names::object_path(bucket, key).ok();
     let Some(path) = path.filter(|_| !key.ends_with('/')) else {
-        return find(context, bucket, key, false).await.map(Arc::new);
+        return find(context, bucket, key, Freshness::Normal)
+            .await
+            .map(Arc::new);
     };
     let revalidate = async {
-        let options = OpenOptions::new()
-            .resolve_headers(true)
-            .revalidate(true)
-            .key_request(KeyRequest::Head);
+        let options = OpenOptions::new().resolve_headers(true).revalidate(true);
         let reader = context.client().open_with(&path, options).await?;
         reader.read_at(0, 0).await.map(|_| reader.status())
     };
@@ -130,39 +140,26 @@ pub(crate) async fn open<T>(
         // A read that has failed with `Stale` has refreshed the entry.
         let lookup = StatOptions::new()
             .defer_to_read(true)
-            .resolve_checksum(needs_checksum(context))
-            .key_request(key_request(context));
-        let mut status = Arc::new(find_with(context, bucket, key, lookup).await?);
-        let age = status.freshness.and_then(|freshness| freshness.age);
-        let was_just_checked = age.is_some_and(|age| age.is_zero());
-        let mut selected = select(&status);
-        if is_conditional(context) {
-            let expected = &context.exchange.resources.expected_conditional_gets;
-            // A lost update only changes a guess.
-            let count = if selected.is_ok() {
-                FAILED_CONDITIONS_BEFORE_HEAD
-            } else {
-                expected.load(Ordering::Relaxed).saturating_sub(1)
-            };
-            expected.store(count, Ordering::Relaxed);
-        }
-        if selected.is_err() && status.headers.is_none() {
+            .resolve_checksum(needs_checksum(context));
+        let mut found = find_with(context, bucket, key, lookup, first_read(context)).await?;
+        let mut selected = select(found.status());
+        if selected.is_err() && found.status().headers.is_none() {
             // No read follows, and a `304 Not Modified` has the object's headers too.
-            status = Arc::new(find(context, bucket, key, false).await?);
-            selected = select(&status);
+            found = find(context, bucket, key, Freshness::Normal).await?.into();
+            selected = select(found.status());
         }
+        let mut status = Arc::new(found.status().clone());
         let (range, mut selection) = selected?;
         let had_headers = status.headers.is_some();
         let may_switch = is_first_read(context, &range) || names_version(context);
         let data = if status.is_dir() {
             None
         } else {
-            let revalidate = is_first_read(context, &range) && !was_just_checked;
-            match read_with_headers(context, &mut status, range, revalidate).await {
+            match read_with_headers(context, found, &mut status, range).await {
                 Err(error) if error.kind() == ErrorKind::Stale && may_switch => continue,
                 // Clients retry a 5xx status, and would then get a range of the new version.
                 Err(error) if error.kind() == ErrorKind::Stale => {
-                    find(context, bucket, key, false).await?;
+                    find(context, bucket, key, Freshness::Normal).await?;
                     return Err(s3_error!(
                         PreconditionFailed,
                         "the object was replaced, so this range may not match the ones that were \
@@ -191,11 +188,11 @@ pub(crate) async fn open<T>(
 /// store, they come from its response (S8).
 async fn read_with_headers(
     context: &Context,
+    found: FoundEntry,
     status: &mut Arc<FileStatus>,
     range: Range<u64>,
-    revalidate: bool,
 ) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
-    let data = start_read(context, status, range, revalidate).await?;
+    let data = read(context, found, range).await?;
     if status.headers.is_none() {
         let options = OpenOptions::new().version(Arc::clone(status));
         let open = context
@@ -206,49 +203,33 @@ async fn read_with_headers(
     Ok(data)
 }
 
-/// Starts to read `range` of exactly the version that `status` describes.
+/// Starts to read `range` of exactly the version that was found.
 pub(crate) async fn read(
     context: &Context,
-    status: &Arc<FileStatus>,
+    found: FoundEntry,
     range: Range<u64>,
 ) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
-    let revalidate = is_first_read(context, &range);
-    start_read(context, status, range, revalidate).await
-}
-
-async fn start_read(
-    context: &Context,
-    status: &Arc<FileStatus>,
-    range: Range<u64>,
-    revalidate: bool,
-) -> arustio_client::Result<(Arc<dyn FileReader>, DataStream)> {
-    let options = OpenOptions::new().version(Arc::clone(status));
-    let options = options.revalidate(revalidate);
-    let reader = context.client().open_with(&status.path, options).await?;
+    let options = OpenOptions::new().revalidate(is_first_read(context, &range));
+    let reader = context.client().open_found(found, options).await?;
     let budget = context.admitted().read_budget();
     let data = range_reader::start(&*reader, range, budget).await?;
     Ok((reader.into(), data))
 }
 
-/// Returns the request that looks up an unknown key: a `GET` of the bytes that will be needed. A
-/// conditional request is expected to need them if a recent one did.
-fn key_request(context: &Context) -> KeyRequest {
-    let expected = &context.exchange.resources.expected_conditional_gets;
-    if is_conditional(context) && expected.load(Ordering::Relaxed) == 0 {
-        return KeyRequest::Head;
-    }
+/// Returns the bytes that the request needs if its conditions hold.
+fn first_read(context: &Context) -> FirstRead {
     match header(&context.headers, "range").map(dto::Range::parse) {
         None
         | Some(Ok(dto::Range::Int {
             first: 0,
             last: None,
-        })) => KeyRequest::Get,
-        Some(Ok(dto::Range::Int { first, last })) => KeyRequest::GetRange {
+        })) => FirstRead::Whole,
+        Some(Ok(dto::Range::Int { first, last })) => FirstRead::Range {
             start: first,
             end: last.map_or(u64::MAX, |last| last.saturating_add(1)),
         },
-        Some(Ok(dto::Range::Suffix { length })) => KeyRequest::GetSuffix(length),
-        Some(Err(_)) => KeyRequest::Head,
+        Some(Ok(dto::Range::Suffix { length })) => FirstRead::Suffix(length),
+        Some(Err(_)) => FirstRead::Unknown,
     }
 }
 

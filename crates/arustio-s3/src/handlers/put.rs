@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{
-    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FsError, FsPath, KeyRequest,
+    CreateOptions, ErrorKind, FileStatus, FileSystem as _, FirstRead, Freshness, FsError, FsPath,
     MultipartControl as _, PartInfo, Precondition, StatOptions,
 };
 use arustio_types::ContentMd5;
@@ -197,12 +197,20 @@ impl<'a> Destination<'a> {
 
     /// Checks the conditions against the object that the store has now, and returns its status.
     async fn evaluate_conditions(&self) -> S3Result<Option<FileStatus>> {
-        let mut options = StatOptions::new().refresh(true);
-        if !self.is_directory {
-            // With these, the check of a file is one `HEAD`.
-            options = options.resolve_headers(true).key_request(KeyRequest::Head);
-        }
-        let current = match self.context.client().stat(&self.path, options).await {
+        let client = self.context.client();
+        let options = StatOptions::new().freshness(Freshness::Refresh);
+        let found = if self.is_directory {
+            client.stat(&self.path, options).await
+        } else {
+            // With its headers, the check of a file is one `HEAD`.
+            let found = client.find_file(
+                &self.path,
+                options.resolve_headers(true),
+                FirstRead::Unknown,
+            );
+            found.await.map(|found| found.status().clone())
+        };
+        let current = match found {
             Ok(status) if status.is_dir() && !self.is_directory => {
                 let error = FsError::on(ErrorKind::IsADirectory, &self.path, "it is a directory");
                 return Err(from_fs(error));

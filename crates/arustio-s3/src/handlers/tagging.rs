@@ -2,7 +2,7 @@
 //!
 //! Only the store holds tags, so each operation is a request to it.
 
-use arustio_client::{ErrorKind, ObjectTags};
+use arustio_client::{ErrorKind, Freshness, ObjectTags};
 use s3s::S3Result;
 use s3s::dto::{
     DeleteObjectTaggingInput, DeleteObjectTaggingOutput, GetObjectTaggingInput,
@@ -19,7 +19,7 @@ pub(crate) async fn get_object_tagging(
     input: GetObjectTaggingInput,
 ) -> S3Result<GetObjectTaggingOutput> {
     object::check_version_id(input.version_id.as_deref())?;
-    let status = find(context, &input.bucket, &input.key, false).await?;
+    let status = find(context, &input.bucket, &input.key, Freshness::Normal).await?;
     let tags = match context.client().object_tags(&status).await {
         Err(error) if error.kind() == ErrorKind::Stale => return Err(no_such_key()),
         tags => tags.map_err(from_fs)?,
@@ -56,7 +56,7 @@ pub(crate) async fn delete_object_tagging(
 }
 
 async fn set_tags(context: &Context, bucket: &str, key: &str, tags: ObjectTags) -> S3Result<()> {
-    let status = find(context, bucket, key, false).await?;
+    let status = find(context, bucket, key, Freshness::Normal).await?;
     let set = context.client().set_object_tags(&status.path, tags);
     set.await.map_err(from_fs)
 }

@@ -122,6 +122,8 @@ impl ClusterLink {
     pub(super) fn builder_for(&self, key: &ResolvedS3Key, is_private: bool) -> Builder {
         let builder = Builder::new()
             .kind(ClientKind::S3)
+            .with_delegation_token()
+            .without_status_cache()
             .config(self.config.clone().token(key.token.reveal()))
             .addresses(self.servers())
             .runtime(Handle::current())
@@ -171,7 +173,10 @@ impl ClusterLink {
     async fn own_client(&self) -> Result<&Client, FsError> {
         let client = self.own_client.get_or_try_init(|| {
             let builder = Builder::isolated().config(self.config.clone());
-            let builder = builder.kind(ClientKind::Server).runtime(Handle::current());
+            let builder = builder
+                .kind(ClientKind::Server)
+                .without_status_cache()
+                .runtime(Handle::current());
             let builder = builder.credentials(self.credentials.clone());
             builder.addresses(self.servers()).connect()
         });

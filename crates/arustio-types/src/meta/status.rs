@@ -144,13 +144,13 @@ pub struct FileStatus {
     pub checked_at: Option<Timestamp>,
     /// How fresh this metadata is. It is set only if the path was queried directly, not in a
     /// listing, and it is ignored when statuses are compared.
-    pub freshness: Option<Freshness>,
+    pub freshness: Option<FreshnessInfo>,
 }
 
 /// The age of an entry's metadata according to the responding server, and the settings that govern
 /// caching it (guarantee R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Freshness {
+pub struct FreshnessInfo {
     /// The maximum age at which the metadata is trusted (`sync.interval`).
     pub interval: SyncInterval,
     /// The longer age that is accepted for this entry, because it belongs to a large working set.
@@ -176,7 +176,7 @@ pub struct Freshness {
     pub read_only: bool,
 }
 
-impl Freshness {
+impl FreshnessInfo {
     /// Returns `true` if the metadata can be used without checking the store. Always returns
     /// `false` if the interval is zero.
     pub fn is_fresh(&self) -> bool {
@@ -319,7 +319,7 @@ mod tests {
         let fresh = |interval, age| {
             let dir = None;
             let names_ttl = Duration::ZERO;
-            let freshness = Freshness {
+            let freshness = FreshnessInfo {
                 interval,
                 extended_interval: None,
                 refresh_ahead: false,

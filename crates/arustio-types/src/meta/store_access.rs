@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::id::MountId;
 use crate::meta::credential::SecretOptions;
+use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 
 /// How the caller of [`Query::OpenMount`](super::Query::OpenMount) accesses the mount's store.
@@ -68,37 +69,15 @@ pub struct RefreshRequest {
     pub hint: ListingHint,
 }
 
-/// What a caller knows about a listing or a lookup that makes its sync cheaper.
+/// What a caller knows about a listing that makes its sync cheaper.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct ListingHint {
     /// If the listing is part of a walk of a whole tree, the depth of that tree's root.
     pub walk_depth: Option<usize>,
     /// Only the entries whose names start with this have to be fresh.
     pub name_prefix: String,
-    /// Whether a lookup checks only its own entry, because its neighbors are unlikely to be read.
-    pub skips_neighbors: bool,
     /// The time since the listing started.
     pub elapsed: Duration,
-}
-
-/// The request with which a lookup finds a file in its store. The body of a `GET` serves a read of
-/// those bytes that the client starts immediately. A `HEAD` is sent instead if the body is likely to
-/// be large.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum KeyRequest {
-    /// A `HEAD`.
-    Head,
-    /// A `GET` of the whole file.
-    Get,
-    /// A `GET` of a byte range, which may extend past the end of the file.
-    GetRange {
-        /// The offset of the first byte.
-        start: u64,
-        /// The offset after the last byte.
-        end: u64,
-    },
-    /// A `GET` of this many bytes at the end of the file.
-    GetSuffix(u64),
 }
 
 /// The metadata that a [`RefreshRequest`] covers.
@@ -112,8 +91,8 @@ pub enum RefreshScope {
     Link(u32),
     /// The file's headers if they are unknown, and the entry itself if its metadata has expired.
     Headers,
-    /// A file that the namespace lacks, by its key. The server caches the bytes that it reads.
-    Key(KeyRequest),
+    /// Like `ExpiredEntry`, for a caller that needs a file. An unknown one takes only a `HEAD`.
+    File,
     /// The directory's entries, unless it was listed within this time.
     Directory(Duration),
     /// Everything under the directory, unless the directory was listed within this time.
@@ -121,7 +100,7 @@ pub enum RefreshScope {
 }
 
 /// The result of a [`RefreshRequest`]. The counts are zero unless a directory was listed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct RefreshReport {
     /// Whether the path may now exist in the mount.
     pub exists: bool,
@@ -135,8 +114,6 @@ pub struct RefreshReport {
     pub directories: u64,
     /// The number of keys that are not valid paths.
     pub unusable: u64,
-    /// Whether a listing of the entry's neighbors, or another client's sync, has served a lookup.
-    pub listed_neighbors: bool,
-    /// The bytes that a lookup by key has read from the store into the cache.
-    pub cached_bytes: u64,
+    /// The status of a path that the namespace lacked, with its headers if they are known.
+    pub status: Option<Box<FileStatus>>,
 }

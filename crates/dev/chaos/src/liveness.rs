@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use arustio_client::{FileSystem as _, FsPath, ListOptions, RecoveryControl as _};
+use arustio_client::{FileSystem as _, Freshness, FsPath, ListOptions, RecoveryControl as _};
 use arustio_meta::testing::history::Call;
 use arustio_testkit::processes;
 use arustio_testkit::wait::retry_until;
@@ -137,7 +137,9 @@ pub(crate) async fn compare_with_bucket(testbed: &Testbed, deadline: Instant) ->
     let bucket = processes::bucket(&testbed.store.endpoint, BUCKET)?;
     let root = FsPath::new(ROOT)?;
     // An ordinary listing would sync with the bucket first, which would hide any difference.
-    let options = ListOptions::new().recursive(true).stale_ok(true);
+    let options = ListOptions::new()
+        .recursive(true)
+        .freshness(Freshness::StaleOk);
     let files = retry_until(deadline, async || {
         let mut files = BTreeMap::new();
         let mut directories = BTreeSet::new();

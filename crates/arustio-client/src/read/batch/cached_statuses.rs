@@ -35,7 +35,7 @@ impl ReadPath {
         let start = self.lookup.statuses.start_lookup();
         let found = match metadata_error.get() {
             Some(error) => Err(error.clone()),
-            None => self.stat_batch(&uncached).await,
+            None => self.lookup.stat_files(&uncached).await,
         };
         let found = found.unwrap_or_else(|error| {
             vec![Err(metadata_error.get_or_init(|| error).clone()); uncached.len()]

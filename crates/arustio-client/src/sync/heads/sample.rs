@@ -13,9 +13,8 @@ use arustio_types::path::MAX_TARGET;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::SINGLE_CHECKS;
+use super::{HeadResolver, SINGLE_CHECKS};
 use crate::error::Result;
-use crate::ufs_sync::UfsSync;
 
 /// A directory with up to this many files of a link's size has all of them checked.
 const MAX_FULLY_CHECKED_FILES: usize = 64;
@@ -47,7 +46,7 @@ impl LinkSample {
     }
 }
 
-impl UfsSync {
+impl HeadResolver {
     /// Counts a lookup that found `status`, and returns whether a sample of its directory makes a
     /// link check unnecessary.
     pub(crate) async fn may_skip_link_check(&self, status: &FileStatus) -> bool {

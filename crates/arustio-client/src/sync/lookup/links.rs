@@ -9,10 +9,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::PathLookup;
-use super::stat::FoundStatus;
-use crate::error::{FsError, Result};
+use crate::error::{FsError, Result, is_not_found};
 use crate::fs::StatOptions;
-use crate::ufs_sync::tree::is_not_found;
+use crate::sync::found::{FoundEntry, Wanted};
 
 /// The maximum number of links that one lookup follows. It equals the limit of Linux.
 const MAX_LINKS: usize = 40;
@@ -26,41 +25,20 @@ pub(crate) fn may_involve_link(result: Result<&FileStatus, &FsError>) -> bool {
 }
 
 impl PathLookup {
-    /// Returns the status of the entry that `path` leads to. Unless `options` resolve links, a link
-    /// at `path` itself that is known only from a listing is returned as a file.
-    pub(crate) async fn stat_following(
-        &self,
-        path: &FsPath,
-        options: &StatOptions,
-    ) -> Result<FoundStatus> {
-        let mut found = self.stat_with(path, options).await;
-        let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
-        if options.key_request.is_some() && found.as_ref().is_err_and(is_missing) {
-            // The request for the whole key does not show a link above it.
-            let by_component = options.clone().key_request(None);
-            found = self.stat_with(path, &by_component).await;
-        }
-        if may_involve_link(found.as_ref().map(|found| &found.status)) {
-            return self.follow_links(path, options).await;
-        }
-        found
-    }
-
     /// Looks up `path`, which is or is under an entry that is not a directory, and follows the
     /// links in it.
     pub(crate) fn follow_links<'a>(
         &'a self,
         path: &'a FsPath,
         options: &StatOptions,
-    ) -> BoxFuture<'a, Result<FoundStatus>> {
+    ) -> BoxFuture<'a, Result<FoundEntry>> {
         let options = options.clone().resolve_link(true).defer_to_read(false);
-        let options = options.key_request(None);
         Box::pin(async move {
             // The components that are left, with the next one last.
             let mut names = Vec::new();
             let mut found = self.find_leaf(path, &options, &mut names).await?;
             let Some(mount) = found.status.mount else {
-                return self.stat_with(path, &options).await;
+                return self.find_entry(path, &options, Wanted::Any).await;
             };
             let mut links = 0;
             loop {
@@ -90,7 +68,7 @@ impl PathLookup {
                     Some("..") => dir.parent().ok_or_else(|| leaves_mount(path))?,
                     Some(name) => dir.join(name)?,
                 };
-                found = self.stat_with(&next, &options).await?;
+                found = self.find_entry(&next, &options, Wanted::Any).await?;
                 if found.status.mount != Some(mount) {
                     return Err(leaves_mount(path));
                 }
@@ -106,8 +84,8 @@ impl PathLookup {
             return Ok(false);
         };
         let options = StatOptions::new().resolve_link(true);
-        let stat = || self.stat_with(&file.path, &options).boxed();
-        match self.ufs_sync.unless_outage(mount, &file.path, stat).await {
+        let stat = || self.find_entry(&file.path, &options, Wanted::Any).boxed();
+        match self.outages.unless_outage(mount, &file.path, stat).await {
             Ok(found) => Ok(found.is_some_and(|found| found.status.is_link())),
             Err(error) if error.is_outage() || is_not_found(&error) => Ok(false),
             Err(error) => Err(error),
@@ -120,10 +98,13 @@ impl PathLookup {
         path: &FsPath,
         options: &StatOptions,
         names: &mut Vec<String>,
-    ) -> Result<FoundStatus> {
+    ) -> Result<FoundEntry> {
         let mut path = path.clone();
         loop {
-            match (self.stat_with(&path, options).await, path.parent()) {
+            match (
+                self.find_entry(&path, options, Wanted::Any).await,
+                path.parent(),
+            ) {
                 (Err(error), Some(parent)) if error.kind() == ErrorKind::NotADirectory => {
                     names.extend(path.name().map(str::to_owned));
                     path = parent;

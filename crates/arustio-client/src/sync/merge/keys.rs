@@ -6,17 +6,16 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use arustio_types::meta::merge::{MergeEntry, MergeKind};
+use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::{FsPath, LogIndex, MountId, UfsKey};
 use arustio_ufs::key::just_before;
 use arustio_ufs::{EntryKind, ObjectEntry, UfsListOptions};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::order::{file_entry, single_key_range};
-use super::tree::is_not_found;
-use super::{SyncDir, UfsSync};
-use crate::error::Result;
+use super::{Merger, SyncDir};
+use crate::error::{Result, is_not_found};
 use crate::mounts::OpenedMount;
+use crate::sync::order::{child_key, file_entry};
 
 /// The number of concurrent metadata requests of a batch. The leader proposes this many commands of
 /// one user at a time (ADR 0104).
@@ -106,7 +105,7 @@ pub(crate) fn object_entry(name: &str, object: &ObjectEntry) -> MergeEntry {
     }
 }
 
-impl UfsSync {
+impl Merger {
     /// Merges what the store had at each path when the log index was `seen`: an object, or `None`
     /// for no file. Also adds the missing directories above the objects.
     pub(crate) async fn merge_objects(
@@ -121,9 +120,7 @@ impl UfsSync {
         for (path, object) in objects {
             let name = path.name().unwrap_or_default();
             let entry = object.as_ref().map(|object| object_entry(name, object));
-            let key = entry
-                .as_ref()
-                .map_or_else(|| name.to_owned(), super::order::child_key);
+            let key = entry.as_ref().map_or_else(|| name.to_owned(), child_key);
             let level = levels.entry(path.depth()).or_default();
             level.insert((path.clone(), key), entry);
             let ancestors = std::iter::successors(path.parent(), FsPath::parent);
@@ -176,7 +173,7 @@ impl UfsSync {
             Err(error) if !is_not_found(&error) => return Err(error),
             _ => return Ok(()),
         };
-        let merged = self.merge(&parent, single_key_range(key), Vec::from_iter(entry));
+        let merged = self.merge(&parent, KeyRange::only(key), Vec::from_iter(entry));
         merged.await.map(drop)
     }
 }

@@ -15,12 +15,13 @@ use arustio_types::{LogIndex, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::ListPage;
 use futures::future::try_join_all;
 
-use super::lock::LockTicket;
-use super::order::{self, KnownEntries, ListingSlice};
-use super::report::ShadowTracker;
-use super::{SyncDir, UfsSync};
+use super::stale_tree::remove_stale_tree;
 use crate::error::Result;
 use crate::fs::SyncSummary;
+use crate::sync::lock::LockTicket;
+use crate::sync::merge::{Merger, SyncDir};
+use crate::sync::order::{self, KnownEntries, ListingSlice};
+use crate::sync::report::ShadowTracker;
 
 /// The maximum number of skipped entries that are synced again, one by one, after a listing. A sync
 /// skips an entry that a client changed in the namespace during the listing. The second sync
@@ -43,9 +44,11 @@ pub(super) struct PageOrigin {
 
 impl PageOrigin {
     /// Describes a page that has just arrived. Without the store's time, it uses the client's.
-    pub(super) fn new(sync: &UfsSync, page: &ListPage, ticket: Option<&LockTicket>) -> Self {
+    pub(super) fn new(merger: &Merger, page: &ListPage, ticket: Option<&LockTicket>) -> Self {
         Self {
-            store_time: page.store_time.unwrap_or_else(|| sync.sessions.wall_time()),
+            store_time: page
+                .store_time
+                .unwrap_or_else(|| merger.sessions.wall_time()),
             ticket: ticket.map(|it| it.number),
             elapsed: ticket.map_or(Duration::ZERO, |it| it.granted_at.elapsed()),
         }
@@ -58,7 +61,7 @@ impl PageOrigin {
 
 /// The age of the newest external object in a listing, which limits the listing's lifetime (R3).
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct NewestAge(pub(super) Option<Duration>);
+pub(crate) struct NewestAge(pub(crate) Option<Duration>);
 
 impl NewestAge {
     /// Adds the objects of another part of the listing.
@@ -203,7 +206,7 @@ impl OpenDir {
     /// to add new entries.
     pub(super) async fn merge_page(
         &mut self,
-        sync: &UfsSync,
+        merger: &Merger,
         page: ListPage,
         leaves: &[LeafDirectory],
         origin: PageOrigin,
@@ -244,11 +247,11 @@ impl OpenDir {
             self.known = is_recent.then(NamespaceCursor::default);
         }
         if !is_empty_range
-            && (self.differs(sync, &slice, &mut newest).await? || completes_load || needs_stamps)
+            && (self.differs(merger, &slice, &mut newest).await? || completes_load || needs_stamps)
         {
             let is_outdated = self.may_outdate_earlier_pages(origin, newest);
             let ticket = origin.ticket.filter(|_| !is_outdated);
-            if !self.merge_slice(sync, slice, leaves, ticket).await? {
+            if !self.merge_slice(merger, slice, leaves, ticket).await? {
                 return Ok(None);
             }
         }
@@ -305,20 +308,20 @@ impl OpenDir {
     /// Finishes the directory after its last listing page, and returns the counts of changes. Syncs
     /// the skipped entries again, removes vanished subdirectories that were too large for one
     /// command, and records the directory's marker object.
-    pub(super) async fn finish(mut self, sync: &UfsSync) -> Result<SyncSummary> {
+    pub(super) async fn finish(mut self, merger: &Merger) -> Result<SyncSummary> {
         let syncs = self
             .skipped
             .iter()
-            .map(|name| sync.force_sync_name(&self.target.path, name));
+            .map(|name| merger.force_sync_name(&self.target.path, name));
         for ((_, synced), name) in try_join_all(syncs).await?.into_iter().zip(&self.skipped) {
             if synced.needs_tree_removal && !self.oversized_dirs.contains(name) {
                 self.oversized_dirs.push(name.clone());
             }
         }
         for name in std::mem::take(&mut self.oversized_dirs) {
-            sync.remove_stale_tree(&self.target, &name).await?;
+            remove_stale_tree(merger, &self.target, &name).await?;
         }
-        self.merge_marker(sync).await?;
+        self.merge_marker(merger).await?;
         Ok(self.summary)
     }
 
@@ -326,7 +329,7 @@ impl OpenDir {
     /// `newest` to the modification time of the newest external one.
     async fn differs(
         &mut self,
-        sync: &UfsSync,
+        merger: &Merger,
         slice: &ListingSlice,
         newest: &mut Option<Timestamp>,
     ) -> Result<bool> {
@@ -334,7 +337,7 @@ impl OpenDir {
             return Ok(true);
         };
         if known.after.is_none() && !known.exhausted && !self.start.is_empty() {
-            known.seek(sync, &self.target, &self.start).await?;
+            known.seek(merger, &self.target, &self.start).await?;
         }
         let to = slice.range.to.as_deref();
         // A store page can span hundreds of small directories, and only short listings are batched.
@@ -348,7 +351,7 @@ impl OpenDir {
         {
             let after = known.after.take();
             let consistency = Consistency::Linearizable;
-            let page = sync
+            let page = merger
                 .metadata
                 .page(&self.target.path, after, limit, consistency)
                 .await?;
@@ -364,7 +367,9 @@ impl OpenDir {
         let difference = known.names.compare(slice);
         *newest = difference.newest_external;
         let stale = &difference.stale;
-        stale.iter().for_each(|file| sync.cache.mark_obsolete(file));
+        stale
+            .iter()
+            .for_each(|file| merger.cache.mark_obsolete(file));
         Ok(difference.has_new || !stale.is_empty())
     }
 
@@ -372,7 +377,7 @@ impl OpenDir {
     /// namespace rejects the listing as too old to add new entries.
     async fn merge_slice(
         &mut self,
-        sync: &UfsSync,
+        merger: &Merger,
         slice: ListingSlice,
         leaves: &[LeafDirectory],
         ticket: Option<u64>,
@@ -381,7 +386,7 @@ impl OpenDir {
             loop {
                 let leaves = order::leaves_in(leaves, &range);
                 let names: Vec<_> = leaves.iter().map(|leaf| leaf.name.clone()).collect();
-                let report = sync
+                let report = merger
                     .merge_with_leaves(&self.target, range.clone(), entries.clone(), leaves, ticket)
                     .await?;
                 let loaded = report
@@ -416,7 +421,7 @@ impl OpenDir {
     /// in the namespace, which needs the marker to delete the directory. This takes a separate
     /// update of the parent directory, because the store lists the marker inside the directory
     /// itself.
-    pub(super) async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
+    pub(super) async fn merge_marker(&mut self, merger: &Merger) -> Result<()> {
         let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.target.status) else {
             return Ok(());
         };
@@ -434,17 +439,17 @@ impl OpenDir {
         }
         let parent = SyncDir {
             seen,
-            ..sync.resolve_dir(&parent).await?
+            ..merger.resolve_dir(&parent).await?
         };
-        let range = order::single_key_range(&order::child_key(&entry));
-        sync.merge(&parent, range, vec![entry]).await?;
+        let range = KeyRange::only(&order::child_key(&entry));
+        merger.merge(&parent, range, vec![entry]).await?;
         Ok(())
     }
 }
 
 impl NamespaceCursor {
     /// Skips the entries of `dir` whose child keys sort before `start`.
-    async fn seek(&mut self, sync: &UfsSync, dir: &SyncDir, start: &str) -> Result<()> {
+    async fn seek(&mut self, merger: &Merger, dir: &SyncDir, start: &str) -> Result<()> {
         let name = start.split(['/', '\0']).next().unwrap_or_default();
         let name = &name[..name.floor_char_boundary(MAX_NAME)];
         // A directory `a` sorts before the name `a-b`, but its key sorts after it.
@@ -456,7 +461,7 @@ impl NamespaceCursor {
             .filter_map(|name| dir.path.join(name).ok())
             .collect();
         for response in
-            try_join_all(paths.iter().map(|path| sync.metadata.query_stat(path))).await?
+            try_join_all(paths.iter().map(|path| merger.metadata.query_stat(path))).await?
         {
             if let QueryResponse::Status(status) = response {
                 self.names.extend([status], start);

@@ -13,10 +13,11 @@ use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use super::open_dir::{NewestAge, PageOrigin};
 use super::{DirWalk, OpenResult, ParentDir, WalkScope, is_under};
 use crate::error::{Result, not_found};
-use crate::ufs_sync::open_dir::{NewestAge, PageOrigin};
-use crate::ufs_sync::{SyncLock, UfsSync};
+use crate::sync::lock::SyncLock;
+use crate::sync::merge::Merger;
 
 /// The keys of a recursive listing that have been merged since its last report.
 #[derive(Debug)]
@@ -64,18 +65,18 @@ impl ScanBounds {
 impl<'a> DirWalk<'a> {
     /// Lists and merges the first page of `range`, and reports it under `lock`. Returns the path key
     /// at which that page ends.
-    pub(in crate::ufs_sync) fn scan_page(
-        sync: &'a UfsSync,
+    pub(in crate::sync) fn scan_page(
+        merger: &'a Merger,
         mount: MountId,
         range: &'a PathRange,
         lock: &'a SyncLock,
     ) -> BoxFuture<'a, Result<String>> {
         Box::pin(async move {
-            let root = sync.resolve_dir(&range.root).await?;
+            let root = merger.resolve_dir(&range.root).await?;
             if root.mount != mount {
                 return Err(not_found(&range.root));
             }
-            let mut walk = Self::begin(sync, root, WalkScope::Tree).await?;
+            let mut walk = Self::begin(merger, root, WalkScope::Tree).await?;
             walk.ticket = lock.ticket();
             walk.page_remainder = Some(walk.fetch_range(range).await?);
             walk.merge_empty_ends().await?;
@@ -87,7 +88,7 @@ impl<'a> DirWalk<'a> {
             let end = walk.position().unwrap_or_else(|| range.to.clone());
             let progress = walk.take_ranges();
             while let Some(dir) = walk.open.pop() {
-                dir.finish(sync).await?;
+                dir.finish(merger).await?;
             }
             walk.report(progress).await?;
             Ok(end)
@@ -124,7 +125,7 @@ impl<'a> DirWalk<'a> {
         let mut page = loop {
             let page = pages.try_next().await;
             let page = page.map_err(|error| {
-                self.sync
+                self.merger
                     .mounts
                     .ufs_failed(&self.mounted, &range.root, error)
             })?;
@@ -134,7 +135,7 @@ impl<'a> DirWalk<'a> {
                 break page;
             }
         };
-        self.origin = PageOrigin::new(self.sync, &page, self.ticket.as_ref());
+        self.origin = PageOrigin::new(self.merger, &page, self.ticket.as_ref());
         // The first key after the range shows whether the directories at its end still exist.
         let in_range = page
             .entries

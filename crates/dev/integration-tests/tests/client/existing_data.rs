@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
+    Client, CreateOptions, ErrorKind, FileSystem as _, Freshness, ListOptions, MountControl as _,
     MountRequest, Precondition, StatOptions,
 };
 use arustio_testkit::s3::{Profile, S3Operation};
@@ -167,7 +167,9 @@ async fn u9_a_rewrite_keeps_the_content_encoding_only_if_both_versions_are_gzip(
             }
             writer.commit().await.unwrap();
             headers.content_encoding.take_if(|_| !is_kept);
-            let stat = StatOptions::new().refresh(true).resolve_headers(true);
+            let stat = StatOptions::new()
+                .freshness(Freshness::Refresh)
+                .resolve_headers(true);
             let found = fs.stat(&path, stat).await.unwrap().headers;
             assert_eq!(found.as_deref(), Some(&headers), "{path}");
         }

@@ -12,7 +12,7 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::store_access::{ListingHint, RefreshRequest, RefreshScope};
 use arustio_client::types::meta::{Command, FileStatus};
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
+    Client, CreateOptions, ErrorKind, FileSystem as _, Freshness, ListOptions, MountControl as _,
     Precondition, Result, StatOptions, SyncOptions,
 };
 use arustio_meta::MetadataStore as _;
@@ -179,9 +179,12 @@ async fn r3_an_older_range_does_not_hide_the_entries_of_a_new_directory() {
     let (cluster, fs) = cluster_with(&data_set(1, 1)).await;
     fs.sync_all("/data").await;
     cluster.put("new/file", "x");
-    fs.stat(&p("/data/new"), StatOptions::new().refresh(true))
-        .await
-        .unwrap();
+    fs.stat(
+        &p("/data/new"),
+        StatOptions::new().freshness(Freshness::Refresh),
+    )
+    .await
+    .unwrap();
     stat(&fs, "/data/new/file").await.unwrap();
 }
 
@@ -272,7 +275,10 @@ async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_t
     take_lists(&cluster);
     assert!(!fs.exists("/data/set/0200/2005").await.unwrap());
     assert_eq!(take_lists(&cluster), 2);
-    let known = fs.list(&p("/data/set/0200"), ListOptions::new().stale_ok(true));
+    let known = fs.list(
+        &p("/data/set/0200"),
+        ListOptions::new().freshness(Freshness::StaleOk),
+    );
     assert_eq!(known.try_collect::<Vec<_>>().await.unwrap().len(), 5);
 }
 
@@ -393,7 +399,10 @@ async fn s5_a_partial_prefix_syncs_only_the_names_that_have_it() {
     }
     cluster.bucket().delete(BUCKET, "200-9.gz");
     assert_eq!(count_keys(&fs, "200-").await, 9);
-    let known = fs.list(&p("/data"), ListOptions::new().stale_ok(true));
+    let known = fs.list(
+        &p("/data"),
+        ListOptions::new().freshness(Freshness::StaleOk),
+    );
     assert_eq!(known.count().await, keys.len() - 1);
 }
 
@@ -534,11 +543,11 @@ async fn r10_a_read_on_which_a_change_depends_fails_during_an_outage() {
     for client in [&fs, &reader(&cluster).await] {
         for path in ["/data/set/0000/0000", "/data/missing"] {
             let status = client
-                .stat(&p(path), StatOptions::new().current(true))
+                .stat(&p(path), StatOptions::new().freshness(Freshness::Strict))
                 .await;
             assert_fails(status, ErrorKind::Unavailable);
         }
-        let entries = client.list(&p("/data"), ListOptions::new().current(true));
+        let entries = client.list(&p("/data"), ListOptions::new().freshness(Freshness::Strict));
         assert_fails(
             entries.try_collect::<Vec<_>>().await,
             ErrorKind::Unavailable,

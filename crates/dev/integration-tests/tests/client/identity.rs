@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use arustio_client::{
-    Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, ListOptions, MkdirOptions,
-    MountControl as _, Precondition, RenameOptions, Result, StatOptions,
+    Client, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, Freshness, ListOptions,
+    MkdirOptions, MountControl as _, Precondition, RenameOptions, Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
@@ -81,8 +81,14 @@ impl Request {
         let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
         match self {
             Self::Stat | Self::Refresh => {
-                let refresh = matches!(self, Self::Refresh);
-                let status = fs.stat(&file, guarded(&guards).refresh(refresh)).await?;
+                let freshness = if matches!(self, Self::Refresh) {
+                    Freshness::Refresh
+                } else {
+                    Freshness::Normal
+                };
+                let status = fs
+                    .stat(&file, guarded(&guards).freshness(freshness))
+                    .await?;
                 assert_eq!(status.size, "guarded".len() as u64);
             }
             Self::List => {
@@ -133,7 +139,7 @@ async fn guarded_directory(cluster: &TestCluster, fs: &Client, key: &str) -> Vec
     cluster.put(&format!("{key}/d/f"), "guarded");
     cluster.put(&format!("{key}/d/sub/"), "");
     let path = p(&format!("/data/{key}/d"));
-    let refresh = StatOptions::new().refresh(true);
+    let refresh = StatOptions::new().freshness(Freshness::Refresh);
     let id = fs.stat(&path, refresh).await.unwrap().id;
     vec![Guard { path, id }]
 }
@@ -252,7 +258,7 @@ async fn n12_a_listing_never_continues_in_another_directory() {
     // The guard is on the parent, so the listing has to guard the listed directory by itself.
     let options = ListOptions::new()
         .guards(guard(&fs, "/").await)
-        .stale_ok(true);
+        .freshness(Freshness::StaleOk);
     let client = PausingClient::connect(&cluster).await;
     // One RPC for the status, one for the first page.
     client.pause_after(2);
@@ -428,7 +434,7 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
         2,
         "sync.interval has not passed"
     );
-    let refresh = StatOptions::new().refresh(true);
+    let refresh = StatOptions::new().freshness(Freshness::Refresh);
     let rewritten = fs.stat(&p("/data/e/old"), refresh).await.unwrap();
     assert!(rewritten.size == 3 && rewritten.id != MINTED);
     assert!(stat(&fs, "/data/e").await.modified > directory.modified);
@@ -532,7 +538,7 @@ async fn u2_a_head_clears_maybe_link_for_all_clients() {
     };
     assert_eq!(listed().await, [(true, false); 2]);
     for path in ["/data/file", "/data/link"] {
-        let refresh = StatOptions::new().refresh(true);
+        let refresh = StatOptions::new().freshness(Freshness::Refresh);
         assert!(!fs.stat(&p(path), refresh).await.unwrap().maybe_link);
     }
     fs.sync_all("/data").await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arustio_admin::JoinRoles;
 use arustio_client::{
-    CacheControl as _, Client, CreateOptions, ErrorKind, FileSystem as _, LoadOptions,
+    CacheControl as _, Client, CreateOptions, ErrorKind, FileSystem as _, Freshness, LoadOptions,
     MountControl as _, OpenOptions, Precondition, StatOptions,
 };
 use arustio_testkit::test_cluster::{TestCluster, eventually, p};
@@ -73,7 +73,7 @@ async fn r11_only_files_under_the_setting_are_looked_up_without_a_request() {
     assert_eq!(size(&fs, "/data/outside").await, 5);
     assert_eq!(size(&fs, "/data/set/new").await, 5);
     assert_eq!(size(&fs, FILES[0]).await, 3);
-    let current = StatOptions::new().current(true);
+    let current = StatOptions::new().freshness(Freshness::Strict);
     assert_eq!(fs.stat(&p(FILES[0]), current).await.unwrap().size, 5);
     assert_eq!(size(&fs, FILES[0]).await, 5);
     assert_eq!(size(&fs, FILES[1]).await, 3);

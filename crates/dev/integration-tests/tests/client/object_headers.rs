@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use arustio_client::types::meta::Command;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
-    Client, Committed, CreateOptions, ErrorKind, FileSystem as _, ListOptions, MountControl as _,
-    MountRequest, ObjectHeaders, OpenOptions, Precondition, Result, StatOptions,
+    Client, Committed, CreateOptions, ErrorKind, FileSystem as _, Freshness, ListOptions,
+    MountControl as _, MountRequest, ObjectHeaders, OpenOptions, Precondition, Result, StatOptions,
 };
 use arustio_testkit::s3::{ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
@@ -120,7 +120,9 @@ async fn s8_a_cold_open_costs_one_head_and_a_warm_one_costs_one_query() {
     put(&cluster, "listed/large", &"x".repeat(5000), "a/b");
     fs.sync_all("/data").await;
     put(&cluster, "unlisted", "x", "a/b");
-    let refresh = StatOptions::new().refresh(true).resolve_headers(true);
+    let refresh = StatOptions::new()
+        .freshness(Freshness::Refresh)
+        .resolve_headers(true);
     heads(&cluster);
     let status = fs.stat(&p("/data/unlisted"), refresh).await.unwrap();
     assert_eq!(*status.headers.unwrap(), of_type("a/b"));
@@ -165,7 +167,7 @@ async fn s8_s21_any_head_sync_detects_a_change_of_only_the_headers() {
     let content = written.unwrap().content;
     put(&cluster, "f", "same", "a/b");
     assert_eq!(headers_of(&fs, "/data/f").await, all_headers());
-    let refresh = StatOptions::new().refresh(true);
+    let refresh = StatOptions::new().freshness(Freshness::Refresh);
     let status = fs.stat(&p("/data/f"), refresh).await.unwrap();
     assert_eq!(status.content_id(), Some(content));
     assert_eq!(headers_of(&fs, "/data/f").await, of_type("a/b"));
@@ -182,7 +184,7 @@ async fn s8_a_sync_of_unchanged_headers_writes_no_metadata() {
     let no_merge = |command: &Command| assert!(!matches!(command, Command::Merge(_)));
     let other = client_with_hook(&cluster, no_merge).await;
     for path in ["/data/listed", "/data/untyped", "/data/custom"] {
-        let refresh = StatOptions::new().refresh(true);
+        let refresh = StatOptions::new().freshness(Freshness::Refresh);
         other.stat(&p(path), refresh).await.unwrap();
     }
 }
@@ -236,7 +238,7 @@ async fn s8_edits_keep_headers_and_other_writes_replace_them_in_every_store() {
         let path = format!("{root}/f");
         write(&fs, &first, "1", with(all_headers())).await.unwrap();
         fs.mv(&first, &path).await.unwrap();
-        let refresh = StatOptions::new().refresh(true);
+        let refresh = StatOptions::new().freshness(Freshness::Refresh);
         let status = fs.stat(&p(&path), refresh).await.unwrap();
         assert_eq!(headers_of(&fs, &path).await, all_headers(), "{root}");
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arustio_client::{
-    Builder, Client, FileSystem as _, ListOptions, MountControl as _, MountRequest, StatOptions,
-    SyncOptions,
+    Builder, Client, FileSystem as _, FirstRead, Freshness, ListOptions, MountControl as _,
+    MountRequest, StatOptions, SyncOptions,
 };
 use arustio_meta::MetadataStore as _;
 use arustio_testkit::s3::{ListingDate, S3Server};
@@ -20,7 +20,6 @@ use arustio_tree::plan::TreeTarget;
 use arustio_tree::{TreeRunner, TreeSummary};
 use arustio_types::meta::Command;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
-use arustio_types::meta::store_access::KeyRequest;
 use arustio_types::{ManualClock, NodeId, SystemClock, WallClock as _};
 use futures::StreamExt as _;
 
@@ -43,7 +42,7 @@ async fn list_too_early(cluster: &TestCluster, fs: &Client, dir: &str) {
 }
 
 async fn refresh(fs: &Client, path: &str) {
-    fs.stat(&p(path), StatOptions::new().refresh(true))
+    fs.stat(&p(path), StatOptions::new().freshness(Freshness::Refresh))
         .await
         .unwrap();
 }
@@ -70,14 +69,13 @@ async fn every_way_of_finding_a_marker_reveals_the_parts_to_writers_and_readers(
             let suffix = if way == "directory" { "/log" } else { "" };
             cluster.put(&format!("{dir}/_SUCCESS{suffix}"), "done");
             let marker = format!("/data/{dir}/_SUCCESS");
-            let by_key = async |request| {
-                let mut options = StatOptions::new().refresh(true);
-                options.key_request = Some(request);
-                fs.stat(&p(&marker), options).await.unwrap();
+            let by_key = async |read| {
+                let options = StatOptions::new().freshness(Freshness::Refresh);
+                fs.find_file(&p(&marker), options, read).await.unwrap();
             };
             match way {
-                "head" => by_key(KeyRequest::Head).await,
-                "get" => by_key(KeyRequest::GetRange { start: 0, end: 4 }).await,
+                "head" => by_key(FirstRead::Unknown).await,
+                "get" => by_key(FirstRead::Range { start: 0, end: 4 }).await,
                 "list" => {
                     fs.sync(&p(&format!("/data/{dir}")), SyncOptions::new())
                         .await
@@ -302,7 +300,9 @@ async fn patterns_and_current_listings_read_the_store() {
             4
         );
         put_parts(&cluster, &dir, 4..5);
-        let options = ListOptions::new().recursive(true).current(true);
+        let options = ListOptions::new()
+            .recursive(true)
+            .freshness(Freshness::Strict);
         assert_eq!(
             fs.list(&p(&format!("/data/{user}")), options).count().await,
             6

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arustio_client::{
-    Client, CreateOptions, ErrorKind, FileSystem as _, MkdirOptions, MountControl as _,
+    Client, CreateOptions, ErrorKind, FileSystem as _, Freshness, MkdirOptions, MountControl as _,
     MountRequest, Precondition, RecoveryControl as _, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
@@ -268,7 +268,9 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
         if *operation == Operation::Link {
             // Check the link before any sync has read its object.
             let path = p(&format!("{}/a", scenario.dir));
-            let link = fs.stat(&path, StatOptions::new().stale_ok(true)).await;
+            let link = fs
+                .stat(&path, StatOptions::new().freshness(Freshness::StaleOk))
+                .await;
             let target = link.map_or(Some("new".to_owned()), |link| link.target);
             assert_eq!(target.as_deref(), Some("new"), "{death:?} {request_index}");
         }

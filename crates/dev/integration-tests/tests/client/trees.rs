@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_client::{Client, DeleteOptions, FileSystem as _, ListOptions, UsageOptions};
+use arustio_client::{
+    Client, DeleteOptions, FileSystem as _, Freshness, ListOptions, UsageOptions,
+};
 use arustio_testkit::s3::{Backdoor, FaultAction, FaultRule, S3Operation, S3Server};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, p};
@@ -23,7 +25,12 @@ type Tree = BTreeMap<String, Option<u64>>;
 /// Lists `/data` recursively. If `stale` is `true`, returns the cached metadata without first
 /// syncing it with the object store.
 async fn listed(fs: &Client, stale: bool) -> Tree {
-    let options = ListOptions::new().recursive(true).stale_ok(stale);
+    let freshness = if stale {
+        Freshness::StaleOk
+    } else {
+        Freshness::Normal
+    };
+    let options = ListOptions::new().recursive(true).freshness(freshness);
     let entries = fs.list(&p("/data"), options).map_ok(|entry| {
         let path = entry.path.relative_to(&p("/data")).unwrap().to_owned();
         (path, (!entry.is_dir()).then_some(entry.size))

@@ -2,8 +2,8 @@
 
 use arustio_client::types::meta::command::AttributeChange;
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, ObjectsMove, RecoveryControl as _, RenameOptions,
-    StatOptions,
+    Client, ErrorKind, FileSystem as _, Freshness, ObjectsMove, RecoveryControl as _,
+    RenameOptions, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
@@ -176,8 +176,10 @@ async fn u11_a_failed_call_syncs_its_own_paths_although_another_call_fails_first
     }
     let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
     let busy = cluster.fault(busy.key_prefix("b/slow"));
-    let cached_status =
-        async |path: &str| fs.stat(&p(path), StatOptions::new().stale_ok(true)).await;
+    let cached_status = async |path: &str| {
+        fs.stat(&p(path), StatOptions::new().freshness(Freshness::StaleOk))
+            .await
+    };
     let other_call = async {
         cluster.wait_for_fault(busy).await;
         eventually(|| cached_status("/data/a/denied")).await;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use arustio_client::{
-    CacheControl as _, Client, ErrorKind, FileSystem as _, ListOptions, LoadEvent, LoadOptions,
-    MountControl as _, MountRequest, OpenOptions, StatOptions, SyncOptions,
+    CacheControl as _, Client, ErrorKind, FileSystem as _, Freshness, ListOptions, LoadEvent,
+    LoadOptions, MountControl as _, MountRequest, OpenOptions, StatOptions, SyncOptions,
 };
 use arustio_fake_s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -67,7 +67,7 @@ async fn u3_site_without_head_is_listed_except_for_a_denied_file() {
     }
     let error = fs.sync(&p("/m"), SyncOptions::new()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
-    let known = fs.list(&p("/m"), ListOptions::new().stale_ok(true));
+    let known = fs.list(&p("/m"), ListOptions::new().freshness(Freshness::StaleOk));
     assert_eq!(known.try_collect::<Vec<_>>().await.unwrap().len(), 2);
 }
 

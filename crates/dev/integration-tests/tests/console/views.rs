@@ -2,8 +2,8 @@
 
 use arustio_admin::Admin;
 use arustio_client::{
-    CacheControl as _, CreateOptions, FileSystem as _, ListOptions, LoadOptions, MountControl as _,
-    PinOptions, Precondition,
+    CacheControl as _, CreateOptions, FileSystem as _, Freshness, ListOptions, LoadOptions,
+    MountControl as _, PinOptions, Precondition,
 };
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{SECRET, TestCluster, eventually, p};
@@ -194,7 +194,7 @@ async fn v5_a_late_page_is_complete_and_does_not_load_the_entries_before_it() {
     assert_eq!(page["has_more"], false);
 
     let dir = p("/data/dir");
-    let known = fs.list(&dir, ListOptions::new().stale_ok(true));
+    let known = fs.list(&dir, ListOptions::new().freshness(Freshness::StaleOk));
     let known: Vec<_> = known.try_collect().await.unwrap();
     assert_eq!(known.len(), 4);
     // The partial listing must not pass for a complete one.

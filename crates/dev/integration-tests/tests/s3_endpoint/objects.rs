@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::FileSystem as _;
+use arustio_client::{FileSystem as _, Freshness};
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::s3::ObjectAttributes;
 use arustio_testkit::test_cluster::{eventually, p};
@@ -642,7 +642,7 @@ async fn u12_a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_g
     s3.request("HEAD", KEY).send().await.success();
     s3.cluster.put("bucket/key", "corrected");
     let path = p(KEY);
-    let refresh = arustio_client::StatOptions::new().refresh(true);
+    let refresh = arustio_client::StatOptions::new().freshness(Freshness::Refresh);
     arustio_client::FileSystem::stat(&s3.fs, &path, refresh)
         .await
         .unwrap();

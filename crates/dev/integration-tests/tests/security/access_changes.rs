@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_admin::{Admin, NewUser};
 use arustio_client::{
-    ErrorKind, FileSystem as _, ListOptions, MountControl as _, StatOptions, SyncOptions,
+    ErrorKind, FileSystem as _, Freshness, ListOptions, MountControl as _, StatOptions, SyncOptions,
 };
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use arustio_types::access::Access;
@@ -61,7 +61,7 @@ async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
         let dir = format!("/data/{operation}");
         let file = format!("/data/{key}");
         // The earlier writes can cause a listing, after which the new directory counts as missing.
-        let refresh = StatOptions::new().refresh(true);
+        let refresh = StatOptions::new().freshness(Freshness::Refresh);
         fs.stat(&p(&dir), refresh).await.unwrap();
         if let "refresh" | "link" = operation {
             assert_eq!(list(&dir).await, 1);
@@ -73,7 +73,9 @@ async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
             "lookup" => assert!(fs.exists(&file).await.unwrap()),
             "refresh" => {
                 cluster.put(&key, "new");
-                let status = fs.stat(&p(&file), StatOptions::new().refresh(true)).await;
+                let status = fs
+                    .stat(&p(&file), StatOptions::new().freshness(Freshness::Refresh))
+                    .await;
                 assert_eq!(status.unwrap().size, 3);
             }
             "link" => assert_eq!(fs.read_link(&file).await.unwrap(), "target"),

@@ -14,7 +14,7 @@ use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
     AttributeChange, CacheControl as _, Client, CreateOptions, DeleteTarget, ErrorKind,
-    FileSystem as _, FsError, FsPath, ListOptions, LoadOptions, MountControl as _,
+    FileSystem as _, Freshness, FsError, FsPath, ListOptions, LoadOptions, MountControl as _,
     MultipartControl as _, Precondition, RecoveryControl as _, RenameOptions, Result, StatOptions,
     SyncOptions, UploadOptions, UsageOptions,
 };
@@ -155,7 +155,9 @@ impl Scenario {
         self.cluster.put(&format!("{dir}/empty/"), "");
         // The namespace learns of the directory, but not of its entries.
         let top = p(&format!("/data/{dir}"));
-        let found = self.observer.stat(&top, StatOptions::new().refresh(true));
+        let found = self
+            .observer
+            .stat(&top, StatOptions::new().freshness(Freshness::Refresh));
         found.await.unwrap();
     }
 
