@@ -58,9 +58,8 @@ pub use users::{decode_access, encode_access};
 /// in the request's `more` field.
 pub const MAX_REQUESTS_PER_BATCH: usize = 64;
 
-/// The format version of commands and outcomes that this release reads and writes. Development
-/// versions used 1 and 2.
-pub const COMMAND_FORMAT: u32 = 3;
+/// The format version of commands and outcomes that this release reads and writes.
+pub const COMMAND_FORMAT: u32 = 1;
 /// Maximum size of an encoded command or log entry, in bytes.
 pub const MAX_COMMAND_BYTES: usize = 4 << 20;
 /// Maximum size of an encoded outcome or query response, in bytes.
@@ -228,16 +227,26 @@ fn decode<M: Message + Default>(
     M::decode(bytes).map_err(|source| ConvertError::Decode { what, source })
 }
 
+impl wire::HelloRequest {
+    /// Returns the request that a client of this release sends.
+    pub fn current() -> Self {
+        Self {
+            software: concat!("arustio-client ", env!("CARGO_PKG_VERSION")).to_owned(),
+            command_format: COMMAND_FORMAT,
+        }
+    }
+}
+
 /// Checks the command format that a peer reports in its `Hello`. A newer peer is accepted, because
-/// only it knows whether it still supports this release. So is 0, which reports no format.
+/// only it knows whether it still supports this release.
 ///
 /// # Errors
-/// Fails if `peer`, such as "the client", is an unreleased development version.
+/// Fails if `peer`, such as "the client", has an older format.
 pub fn check_peer_format(found: u32, peer: &'static str) -> Result<(), ConvertError> {
-    match found {
-        1..COMMAND_FORMAT => check_command_format(found, peer),
-        _ => Ok(()),
+    if found > COMMAND_FORMAT {
+        return Ok(());
     }
+    check_command_format(found, peer)
 }
 
 fn check_command_format(found: u32, what: &'static str) -> Result<(), ConvertError> {

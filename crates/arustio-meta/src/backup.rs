@@ -26,7 +26,7 @@ use std::ops::ControlFlow;
 
 use arustio_proto::common::v1::Bits128;
 use arustio_proto::convert::ConvertError;
-use arustio_types::error::format_advice;
+use arustio_types::error::NEWER_FORMAT_ADVICE;
 use arustio_types::{Classify, ClusterId, ErrorKind, Incarnation, MountId, Timestamp};
 use prost::Message as _;
 
@@ -88,7 +88,7 @@ pub enum BackupError {
     /// The backup has a format that this release cannot read.
     #[error(
         "the backup has format {found}, but this release reads format {supported}: {}",
-        format_advice(*.found, *.supported)
+        NEWER_FORMAT_ADVICE
     )]
     UnsupportedFormat {
         /// The format version of the file.

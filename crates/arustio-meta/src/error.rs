@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::error::format_advice;
+use arustio_types::error::NEWER_FORMAT_ADVICE;
 use arustio_types::unit::format_duration;
 use arustio_types::{ByteSize, Classify, ClusterId, ErrorKind, Incarnation, LogIndex, NodeId};
 
@@ -62,7 +62,7 @@ pub enum EngineError {
     /// The engine's directory has a format that this release cannot read.
     #[error(
         "the {} engine in {} has format {found}, but this release reads format {supported}: {}",
-        .kind.name(), .path.display(), format_advice(*.found, *.supported)
+        .kind.name(), .path.display(), NEWER_FORMAT_ADVICE
     )]
     UnsupportedFormat {
         /// The kind of engine that was being opened.
@@ -173,7 +173,7 @@ pub enum StateMachineError {
     /// A committed command or stored record has a format that this release cannot read.
     #[error(
         "{what} has format {found}, but this release reads format {supported}: {}",
-        format_advice(*.found, *.supported)
+        NEWER_FORMAT_ADVICE
     )]
     UnsupportedFormat {
         /// A description of the data that was being decoded.

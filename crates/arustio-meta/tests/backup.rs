@@ -410,21 +410,11 @@ fn restore_does_not_overwrite_existing_state() {
     );
 }
 
-/// The file was written by a development version.
-#[test]
-fn a_backup_of_a_development_version_is_rejected_with_advice() {
-    let error = expect_rejected(include_bytes!("../testdata/backup/format1.backup"));
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    let error = error.to_string();
-    assert!(error.contains("development version"), "{error}");
-    assert!(error.contains("mount the stores again"), "{error}");
-}
-
 /// Checks that a golden backup can be restored. The file must not change after a release.
 #[test]
 fn the_golden_backup_is_restored() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");
-    let path = dir.join("format3.backup");
+    let path = dir.join("format1.backup");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(&path, write_backup(&*populated_world().engine).0).unwrap();

@@ -171,7 +171,7 @@ async fn mkdir_and_stat_work_over_grpc() {
     };
     assert_eq!(rejection.kind, ErrorKind::AlreadyExists);
 
-    let hello = meta::HelloRequest::default();
+    let hello = meta::HelloRequest::current();
     let hello = client.service.hello(hello).await.unwrap().into_inner();
     assert!(hello.is_leader);
     assert_eq!(hello.command_format, convert::COMMAND_FORMAT);
@@ -179,19 +179,19 @@ async fn mkdir_and_stat_work_over_grpc() {
 }
 
 #[tokio::test]
-async fn clients_and_peers_of_development_versions_are_rejected_with_advice() {
+async fn clients_and_peers_with_older_protocols_are_rejected_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let client_hello = meta::HelloRequest {
-        command_format: 2,
+        command_format: 0,
         ..meta::HelloRequest::default()
     };
     let endpoint = Endpoint::from_shared(format!("http://{}", server.addresses().grpc)).unwrap();
     let member = server.tls().unwrap().member_credentials();
     let mut peer = RaftServiceClient::new(net::channel(&endpoint, &member));
     let peer_hello = raft::HelloRequest {
-        protocol: 2,
+        protocol: 0,
         ..raft::HelloRequest::default()
     };
     for status in [
@@ -377,11 +377,11 @@ async fn every_service_rejects_requests_without_a_valid_token() {
     let address = format!("http://{}", server.addresses().grpc);
     let anonymous = Endpoint::from_shared(address).unwrap();
     let anonymous = anonymous.connect().await.unwrap();
-    let hello = meta::HelloRequest::default();
+    let hello = meta::HelloRequest::current();
     let mut metadata = MetadataServiceClient::new(anonymous.clone());
     let mut errors = vec![metadata.hello(hello).await.unwrap_err()];
     for authorization in ["Bearer", "Bearer 00", "Basic eDp5"] {
-        let mut hello = tonic::Request::new(meta::HelloRequest::default());
+        let mut hello = tonic::Request::new(meta::HelloRequest::current());
         hello
             .metadata_mut()
             .insert("authorization", authorization.parse().unwrap());

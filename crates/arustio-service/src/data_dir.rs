@@ -39,8 +39,8 @@ use crate::error::ServerError;
 use crate::random::random;
 use crate::tasks::blocking;
 
-/// Version of the data directory's layout and contents. Development versions wrote 1.
-const FORMAT_VERSION: u32 = 2;
+/// Version of the data directory's layout and contents.
+const FORMAT_VERSION: u32 = 1;
 /// Name of the subdirectory in which a restore from a backup builds the metadata databases before
 /// it moves them into place.
 const RESTORE_DIR_NAME: &str = "meta.restoring";
@@ -130,22 +130,14 @@ struct NodeFile {
     format: u32,
     /// The cluster ID in hexadecimal. Until the directory belongs to a cluster, this and all
     /// following fields except `instance` are empty.
-    #[serde(default)]
     cluster: String,
-    #[serde(default)]
     incarnation: u64,
-    #[serde(default)]
     member: u64,
-    #[serde(default)]
     instance: String,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     founders: Vec<InitialMemberEntry>,
-    #[serde(default)]
     joined: bool,
-    #[serde(default)]
     started: bool,
     /// Whether a rotation has written `cluster.key`, which makes `cluster.key_file` obsolete.
-    #[serde(default)]
     key_rotated: bool,
 }
 
@@ -727,30 +719,6 @@ mod tests {
     }
 
     #[test]
-    fn a_data_dir_from_a_development_version_is_rejected_and_left_unchanged() {
-        let dir = tempfile::tempdir().unwrap();
-        let text = r#"{
-  "format": 1,
-  "cluster": "0000000000000000000000000000002a",
-  "incarnation": 3,
-  "member": 1,
-  "instance": "000000000000000000000000000000ff"
-}"#;
-        fs::write(dir.path().join("node.json"), text).unwrap();
-        let error = DataDir::open(dir.path()).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unsupported);
-        let error = error.to_string();
-        for part in ["format 1", "development version", "empty data directories"] {
-            assert!(error.contains(part), "{error}");
-        }
-        assert_eq!(
-            fs::read_to_string(dir.path().join("node.json")).unwrap(),
-            text
-        );
-        assert!(!dir.path().join("meta").exists());
-    }
-
-    #[test]
     fn a_missing_key_is_generated_only_for_a_single_node_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
@@ -790,9 +758,10 @@ mod tests {
         drop(DataDir::open(dir.path()).unwrap());
         let path = dir.path().join("node.json");
         let text = fs::read_to_string(&path).unwrap();
-        fs::write(&path, text.replace("\"format\": 2", "\"format\": 9")).unwrap();
-        let error = DataDir::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("format 9"), "{error}");
+        fs::write(&path, text.replace("\"format\": 1", "\"format\": 9")).unwrap();
+        let error = DataDir::open(dir.path()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported);
+        assert!(error.to_string().contains("format 9"), "{error}");
     }
 
     #[test]

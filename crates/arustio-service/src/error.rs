@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arustio_proto::failure::Failure;
-use arustio_types::error::format_advice;
+use arustio_types::error::NEWER_FORMAT_ADVICE;
 use arustio_types::{Classify, ErrorKind};
 use tokio::sync::watch;
 
@@ -48,7 +48,7 @@ pub enum ServerError {
     /// The data directory has a format that this release cannot read.
     #[error(
         "the data directory {} has format {found}, but this release reads format {supported}: {}",
-        .path.display(), format_advice(*.found, *.supported)
+        .path.display(), NEWER_FORMAT_ADVICE
     )]
     UnsupportedFormat {
         /// Path of the data directory.

@@ -158,16 +158,8 @@ pub fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
     error
 }
 
-/// Returns what to do about stored data in the format `found`, if this release reads `supported`.
-pub fn format_advice(found: u32, supported: u32) -> &'static str {
-    if found > supported {
-        "a newer release wrote it; use that release or a later one"
-    } else {
-        "an unreleased development version wrote it, and it cannot be converted. The files in the \
-         stores are not affected: start a new cluster with empty data directories, and mount the \
-         stores again"
-    }
-}
+/// What to do about stored data in a format that this release cannot read.
+pub const NEWER_FORMAT_ADVICE: &str = "a newer release wrote it; use that release or a later one";
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! Golden tests, which ensure that every released format stays decodable.
 //!
-//! `testdata/format-3.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal.
+//! `testdata/format-1.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal.
 //! A released line must never change. A new format gets its own file, and the tests keep reading
 //! the old ones. Set `ARUSTIO_UPDATE_GOLDEN=1` to append missing samples to the newest file.
 
@@ -31,7 +31,7 @@ use arustio_types::{
 use super::*;
 use outcomes::outcomes;
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format-3.txt");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format-1.txt");
 
 #[test]
 fn encoding_matches_the_golden_samples() {

@@ -153,7 +153,7 @@ fn debug_output_does_not_contain_secrets() {
 
 #[test]
 fn older_and_newer_command_formats_are_rejected() {
-    for format in [0, 1, 2, COMMAND_FORMAT + 1] {
+    for format in [0, COMMAND_FORMAT + 1] {
         let command = wire::Command {
             format,
             ..wire::Command::from(&Command::KeepSession)
@@ -169,7 +169,7 @@ fn older_and_newer_command_formats_are_rejected() {
 #[test]
 fn unknown_command_variant_is_rejected() {
     // Field 2000, a length-delimited message, simulates a variant from a future release.
-    let bytes = [0x08, 0x03, 0x82, 0x7d, 0x00];
+    let bytes = [0x08, 0x01, 0x82, 0x7d, 0x00];
     assert_eq!(
         decode_command(&bytes),
         Err(ConvertError::Missing { field: "command" })

@@ -29,10 +29,6 @@ pub fn encode_access(access: Access) -> i32 {
 /// # Errors
 /// Fails if the value is unspecified or unknown to this release.
 pub fn decode_access(code: i32) -> Result<Access, ConvertError> {
-    // Earlier versions stored this code for a reader that could fill the cache.
-    if code == 2 {
-        return Ok(Access::Read);
-    }
     let all = [Access::Read, Access::Write];
     enum_from_code(code, &all, encode_access, "access")
 }

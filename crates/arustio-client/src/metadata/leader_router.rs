@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_proto::convert::{COMMAND_FORMAT, check_peer_format};
+use arustio_proto::convert::check_peer_format;
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
 use arustio_proto::meta::v1 as wire;
@@ -738,10 +738,7 @@ impl LeaderRouter {
         time_limit: Duration,
     ) -> (String, Result<wire::HelloResponse, FailedAttempt>) {
         let send = |channel, time_left| async move {
-            let hello = wire::HelloRequest {
-                software: concat!("arustio-client ", env!("CARGO_PKG_VERSION")).to_owned(),
-                command_format: COMMAND_FORMAT,
-            };
+            let hello = wire::HelloRequest::current();
             let mut service = MetadataServiceClient::new(channel);
             service.hello(request(hello, time_left)).await
         };
@@ -754,8 +751,8 @@ impl LeaderRouter {
         (server, result)
     }
 
-    /// Records the role that `server` reported. Fails if it belongs to another cluster or runs a
-    /// development version.
+    /// Records the role that `server` reported. Fails if it belongs to another cluster or uses an
+    /// older protocol.
     fn record_hello(
         &self,
         server: &str,

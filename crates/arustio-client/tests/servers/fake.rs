@@ -60,8 +60,8 @@ pub(crate) struct SharedLog {
     /// How many of the additional commands in a batched request are applied. The server
     /// does not respond to the others, as if their outcomes were unknown.
     pub(crate) batch_limit: usize,
-    /// The command format that `Hello` reports, or 0 for none.
-    pub(crate) command_format: u32,
+    /// The command format that `Hello` reports instead of the current one.
+    pub(crate) command_format: Option<u32>,
     /// The address of the server that handled each query, in order.
     pub(crate) query_servers: Vec<String>,
 }
@@ -269,7 +269,11 @@ impl MetadataService for FakeService {
             incarnation: Incarnation::new(1).get(),
             is_leader: !matches!(behavior, Behavior::Follower(_)),
             leader: leader.unwrap_or_default(),
-            command_format: self.log.lock().command_format,
+            command_format: self
+                .log
+                .lock()
+                .command_format
+                .unwrap_or(convert::COMMAND_FORMAT),
             ..wire::HelloResponse::default()
         }))
     }

@@ -80,9 +80,9 @@ async fn leader_is_found_at_any_position_in_the_address_list() {
 }
 
 #[tokio::test]
-async fn server_of_a_development_version_is_rejected_with_advice() {
+async fn server_with_an_older_protocol_is_rejected_with_advice() {
     let cluster = FakeCluster::start(1).await;
-    cluster.log.lock().command_format = 2;
+    cluster.log.lock().command_format = Some(0);
     let remote = client_within(cluster.addresses(), SHORT_TIMEOUT);
     let error = remote.identity().await.unwrap_err().to_string();
     assert!(error.contains("install the same release"), "{error}");

@@ -25,8 +25,8 @@ use tokio::time::timeout;
 
 use crate::raft::bootstrap::{HelloError, LocalMember, Members, PeerHello};
 
-/// The version of the server-to-server protocol. Development versions used 1 to 3.
-pub(crate) const PROTOCOL_VERSION: u32 = 4;
+/// The version of the server-to-server protocol.
+pub(crate) const PROTOCOL_VERSION: u32 = 1;
 /// The ID of the Raft group. There is only one.
 pub(crate) const RAFT_GROUP_ID: u64 = 0;
 /// Sanity limit on the length of the member lists in a `Hello` response.
@@ -147,14 +147,14 @@ impl PeerHandshake {
     }
 }
 
-/// Rejects a peer that runs an unreleased development version. Both sides of a handshake call this,
-/// because such a peer accepts any newer version.
+/// Rejects a peer with an older protocol. Both sides of a handshake call this, because only the
+/// newer one knows which versions it supports.
 pub(crate) fn check_protocol(found: u32) -> Result<(), Failure> {
     if found >= PROTOCOL_VERSION {
         return Ok(());
     }
     let message = format!(
-        "protocol {found} of a development version cannot form a cluster with protocol \
+        "protocol {found} cannot form a cluster with protocol \
          {PROTOCOL_VERSION}: install the same release on all metadata servers"
     );
     Err(Failure::new(ErrorKind::Unsupported, message))

@@ -9,8 +9,8 @@ use super::BackupError;
 
 /// Magic bytes at the start of a backup file.
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
-/// The backup format version that this release reads and writes. Development versions wrote 1 and 2.
-pub(crate) const FORMAT: u32 = 3;
+/// The backup format version that this release reads and writes.
+pub(crate) const FORMAT: u32 = 1;
 /// Maximum payload size of a frame (one checksummed section of a backup file), in bytes. The reader
 /// treats a larger length as corruption.
 const MAX_FRAME_BYTES: u32 = 16 << 20;

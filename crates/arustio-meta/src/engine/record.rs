@@ -40,8 +40,8 @@ pub use session::{Counters, IdentityRecord, SessionRecord};
 pub use undo::{SavedDir, SavedEntry, UndoRecord};
 pub use users::{GrantsRecord, UserEntry};
 
-/// The first byte of every record. Development versions wrote 1 to 4.
-const FORMAT: u8 = 5;
+/// The first byte of every record.
+const FORMAT: u8 = 1;
 
 /// A type that is stored as a protobuf message.
 ///

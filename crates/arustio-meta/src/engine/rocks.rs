@@ -45,9 +45,8 @@ use super::{
 };
 use crate::blocking;
 
-/// Format version of the engine directory, its column families and their tuning. Development
-/// versions wrote 1 and 2.
-const FORMAT: u32 = 3;
+/// Format version of the engine directory, its column families and their tuning.
+const FORMAT: u32 = 1;
 /// The format version in which SST files are written. RocksDB 6.6 and later can read version 5,
 /// whereas version 6 would require RocksDB 8.6.
 const TABLE_FORMAT: i32 = 5;

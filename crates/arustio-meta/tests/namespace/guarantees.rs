@@ -160,18 +160,17 @@ fn applying_a_batch_equals_applying_its_entries_one_by_one() {
 }
 
 #[test]
-fn a_snapshot_of_a_development_version_is_rejected_with_advice() {
+fn a_snapshot_of_a_newer_release_is_rejected_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let old = MemEngine::new(EngineKind::State);
     let mut batch = Batch::new();
-    // Cluster 7, incarnation 1, in record format 1.
-    let identity = [&[1], &7_u128.to_be_bytes()[..], &[1]].concat();
-    batch.put(Family::Meta, key::IDENTITY, identity);
+    // The first byte of a record is its format.
+    batch.put(Family::Meta, key::IDENTITY, vec![99]);
     old.write(batch, Durability::Buffered).unwrap();
     let copy = dir.path().join("copy");
     old.checkpoint(&copy).unwrap();
     let error = empty_namespace().install(&copy).unwrap_err();
-    assert!(error.to_string().contains("development version"), "{error}");
+    assert!(error.to_string().contains("newer release"), "{error}");
 }
 
 #[test]

@@ -226,10 +226,11 @@ fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
     assert!(R::decode(&[]).is_err(), "{name} without bytes");
     let longer = [&bytes[..], &[0]].concat();
     assert!(R::decode(&longer).is_err(), "{name} with a trailing byte");
-    for (format, advice) in [(1, "development version"), (FORMAT + 1, "newer release")] {
-        let error = R::decode(&[&[format], &bytes[1..]].concat()).unwrap_err();
-        assert!(error.to_string().contains(advice), "{name}: {error}");
-    }
+    let error = R::decode(&[&[FORMAT + 1], &bytes[1..]].concat()).unwrap_err();
+    assert!(
+        error.to_string().contains("newer release"),
+        "{name}: {error}"
+    );
 }
 
 #[test]

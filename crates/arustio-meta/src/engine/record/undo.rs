@@ -52,12 +52,11 @@ impl From<&Attributes> for SavedDir {
 /// The stored message of an [`UndoRecord`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StoredUndo {
-    // Tags 1 and 2 had another type before the first release, and must not be reused.
-    #[prost(message, optional, tag = "3")]
+    #[prost(message, optional, tag = "1")]
     file: Option<StoredInode>,
-    #[prost(message, repeated, tag = "4")]
+    #[prost(message, repeated, tag = "2")]
     dirs: Vec<SavedDir>,
-    #[prost(message, optional, tag = "5")]
+    #[prost(message, optional, tag = "3")]
     replaced: Option<StoredInode>,
 }
 

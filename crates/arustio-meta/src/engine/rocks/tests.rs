@@ -58,9 +58,6 @@ fn directory_of_another_kind_or_format_is_rejected() {
     let error = open(EngineKind::Log, scratch.path()).unwrap_err();
     assert!(matches!(error, EngineError::NotAnEngine { .. }), "{error}");
     let engine_file = scratch.path().join("ENGINE");
-    fs::write(&engine_file, "arustio-engine state format 1\n").unwrap();
-    let error = open(EngineKind::State, scratch.path()).unwrap_err();
-    assert!(error.to_string().contains("development version"), "{error}");
     fs::write(&engine_file, "arustio-engine state format 7\n").unwrap();
     let error = open(EngineKind::State, scratch.path()).unwrap_err();
     assert!(

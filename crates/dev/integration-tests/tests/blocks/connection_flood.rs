@@ -86,7 +86,7 @@ async fn connect_metadata(daemon: &Daemon) -> Result<MetadataServiceClient<net::
     let endpoint = Endpoint::from_shared(address).map_err(|error| error.to_string())?;
     let channel = net::connect_channel(&endpoint).await;
     let mut client = MetadataServiceClient::new(channel.map_err(|error| error.to_string())?);
-    let response = client.hello(HelloRequest::default()).await;
+    let response = client.hello(HelloRequest::current()).await;
     response
         .map(|_| client)
         .map_err(|status| status.to_string())
@@ -148,7 +148,7 @@ async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
         open_descriptors <= descriptors + MAX_CONNECTIONS + DESCRIPTOR_SLACK,
         "{open_descriptors}"
     );
-    good.hello(HelloRequest::default()).await.unwrap();
+    good.hello(HelloRequest::current()).await.unwrap();
     connect_metadata(&daemon).await.unwrap();
     // The accepted connections send nothing, so the server closes them.
     let received = stream::iter(peers)
@@ -164,7 +164,7 @@ async fn flood_of_the_grpc_port_locks_out_no_client_and_leaks_nothing() {
             .ok_or("the flood still has descriptors")
     })
     .await;
-    good.hello(HelloRequest::default()).await.unwrap();
+    good.hello(HelloRequest::current()).await.unwrap();
     connect_metadata(&daemon).await.unwrap();
     let log = daemon.log();
     let full = log.matches("connection limit reached").count();

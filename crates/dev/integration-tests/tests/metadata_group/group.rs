@@ -138,7 +138,7 @@ async fn stopping_leader_fails_waiting_queries_immediately() {
     let stopping = async {
         // This RPC follows the query on the same connection, so its response proves that the query
         // has arrived.
-        let hello = second.hello(meta::HelloRequest::default()).await;
+        let hello = second.hello(meta::HelloRequest::current()).await;
         hello.unwrap();
         tokio::time::timeout(HANG_TIMEOUT, member.stop()).await
     };

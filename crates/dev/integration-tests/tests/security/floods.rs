@@ -33,7 +33,7 @@ fn channel(cluster: &TestCluster, token: &str) -> Channel {
 /// Causes at least 384 KiB of audit records with commands that fail, because their session does not exist.
 async fn flood_with_commands(channel: Channel) {
     let mut service = MetadataServiceClient::new(channel);
-    let hello = service.hello(wire::HelloRequest::default()).await;
+    let hello = service.hello(wire::HelloRequest::current()).await;
     let hello = hello.unwrap().into_inner();
     let context = RequestContext {
         now: SystemClock.now(),

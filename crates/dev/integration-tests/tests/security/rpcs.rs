@@ -89,10 +89,7 @@ async fn query(
 }
 
 async fn queries(m: &Matrix, file: &FileStatus) {
-    let hello = meta::HelloRequest {
-        command_format: arustio_proto::convert::COMMAND_FORMAT,
-        ..meta::HelloRequest::default()
-    };
+    let hello = meta::HelloRequest::current();
     let rpc = "meta.v1.MetadataService/Hello";
     m.row(rpc, "UUU A AAAA AA", async |c| c.call(hello.clone()).await)
         .await;

@@ -188,7 +188,7 @@ async fn a1_plaintext_from_another_host_is_rejected() {
     assert_rejected(&error.unwrap_err(), &["TLS", "ARUSTIO_TOKEN"]);
     let token = std::fs::read_to_string(local_token_file(advertised)).unwrap();
     let send_in_plaintext = async |address| {
-        let mut request = tonic::Request::new(meta::HelloRequest::default());
+        let mut request = tonic::Request::new(meta::HelloRequest::current());
         let header = format!("Bearer {}", token.trim()).parse().unwrap();
         request.metadata_mut().insert("authorization", header);
         let channel = endpoint(address).connect().await.unwrap();
