@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::reference::page::{Page, code_list};
+use crate::reference::page::{Page, code_list, workspace};
 use crate::reference::source;
 
 const FORMATS: &str = "A duration is a string such as `\"500ms\"`, `\"30s\"` or `\"1h\"`, and a size is a \
@@ -72,6 +72,16 @@ fn client_settings_page_is_up_to_date() {
     let source = source::read(&["arustio-client/src/config.rs"]);
     describe::<ClientConfig>(&mut page, &source, "ClientConfig", &[], "");
     page.check("client-settings.md");
+}
+
+#[test]
+fn there_are_at_most_90_settings() {
+    let count = |page: &str| {
+        let text = std::fs::read_to_string(workspace().join("docs/reference").join(page)).unwrap();
+        text.lines().filter(|line| line.starts_with("| `")).count()
+    };
+    let total = count("server-settings.md") + count("client-settings.md");
+    assert!(total <= 90, "{total} settings; replace one with a constant");
 }
 
 /// A field of a settings struct.
