@@ -50,7 +50,6 @@ use prost::Message;
 
 use crate::meta::v1 as wire;
 
-pub use client_usage::{decode_usage_totals, encode_usage_totals};
 pub use node::{decode_node_change, encode_node_change};
 pub use users::{decode_access, encode_access};
 

@@ -562,7 +562,6 @@ fn session_command() -> impl Strategy<Value = Command> {
         pins::command(),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
-        any::<Vec<u8>>().prop_map(Command::SaveUsage),
         (any::<u128>(), any::<u64>()).prop_map(|(instance, id)| Command::ReserveNodeId {
             instance,
             at_least: NodeId::new(id),

@@ -339,9 +339,8 @@ fn loader_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
         }
         let message = format!(
             "loaders cannot read the store of {}, so its readers read uncached (misses in the last \
-             5 minutes: {misses}; last reporting user: {})",
+             5 minutes: {misses})",
             mount.path,
-            mount.unfilled_user.as_deref().unwrap_or_default()
         );
         let fix = "see the logs of the block nodes, which must reach the store; a mount without \
                    credentials must be in identity.allowed_stores";
@@ -374,34 +373,22 @@ fn store_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
             &stores,
             mount.recent_ufs_errors,
             mount.recent_ufs_requests,
-            mount.top_error_user.as_deref(),
         ));
     }
     if reasons.is_empty() {
         let total = summary.recent_usage.ufs_total();
-        let user = summary.top_error_user.as_deref();
-        reasons.extend(store_reason(
-            "the stores",
-            total.errors,
-            total.requests,
-            user,
-        ));
+        reasons.extend(store_reason("the stores", total.errors, total.requests));
     }
     reasons
 }
 
-fn store_reason(
-    stores: &str,
-    errors: u64,
-    requests: u64,
-    top_user: Option<&str>,
-) -> Option<HealthReason> {
+fn store_reason(stores: &str, errors: u64, requests: u64) -> Option<HealthReason> {
     let percent = errors.saturating_mul(100) / requests.max(1);
     (errors >= MIN_STORE_ERRORS && percent >= MIN_STORE_ERROR_PERCENT).then(|| {
         let message =
             format!("{errors} of {requests} requests to {stores} failed in the last 5 minutes");
         let fix = "check the store and its credentials; see: arustio admin clients";
-        degraded("store_errors", with_top_user(message, top_user), fix)
+        degraded("store_errors", message, fix)
     })
 }
 

@@ -17,7 +17,7 @@ use crate::Admin;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
 pub struct ClusterSummary {
-    /// The traffic that all clients have reported. It survives restarts and changes of leader.
+    /// The traffic that all clients have reported since the leader was elected.
     pub client_usage: ClientUsage,
     /// The time since counting started, which is the period that `client_usage` covers.
     pub period: Duration,
@@ -32,8 +32,6 @@ pub struct ClusterSummary {
     pub cache_unreachable_clients: u64,
     /// The user who has the most of those clients.
     pub top_unreachable_user: Option<String>,
-    /// The user who has reported the most of the store errors in `recent_usage`.
-    pub top_error_user: Option<String>,
     /// The number of pending operations: unfinished writes, and recorded changes that the object
     /// store still needs. It is a lower bound if `has_more_pending` is set.
     pub pending: u64,
@@ -77,18 +75,14 @@ pub struct MountTraffic {
     pub mount: MountId,
     /// The mount's path in the namespace. It may contain control characters.
     pub path: String,
-    /// The counters since the mount was created, or since the last reset.
+    /// The counters since the leader was elected.
     pub usage: ClientUsage,
     /// The number of store requests in the period of [`ClusterSummary::recent_usage`].
     pub recent_ufs_requests: u64,
     /// The number of those requests that failed.
     pub recent_ufs_errors: u64,
-    /// The user who has reported the most of those errors.
-    pub top_error_user: Option<String>,
     /// The cache misses of the last five minutes that readers fetched because no loader did.
     pub recent_unfilled_misses: u64,
-    /// The last user who has reported such a miss.
-    pub unfilled_user: Option<String>,
 }
 
 /// The clients that the leader knows, as returned by [`Admin::clients`].
@@ -220,27 +214,6 @@ impl Admin {
             samples: response.samples.into_iter().map(sample).collect(),
         })
     }
-
-    /// Sets the traffic totals of all mounts to zero, and clears the history. The counters of
-    /// individual clients and the Prometheus metrics do not change.
-    ///
-    /// If the future is dropped, the reset may or may not take effect.
-    ///
-    /// # Errors
-    /// Returns `Unavailable` if the metadata service has no leader, and `Unknown` if the reset may
-    /// have taken effect.
-    pub async fn reset_traffic(&self) -> Result<()> {
-        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
-        let response = self.router.call(call, |channel, time_left| async move {
-            let rpc = request(wire::ResetTrafficRequest {}, time_left);
-            AdminClient::new(channel).reset_traffic(rpc).await
-        });
-        response.await.map(drop).map_err(|failed| {
-            failed
-                .into_mutation_error("check with: arustio admin report")
-                .during("reset the traffic totals")
-        })
-    }
 }
 
 pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSummary {
@@ -251,8 +224,6 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         recent_ufs_requests: mount.recent_ufs_requests,
         recent_ufs_errors: mount.recent_ufs_errors,
         recent_unfilled_misses: mount.recent_unfilled_misses,
-        unfilled_user: mount.unfilled_user,
-        top_error_user: mount.top_error_user,
     };
     let failure = |failure: wire::ClientFailedPublishes| {
         let files = failure.files.unwrap_or_default();
@@ -272,7 +243,6 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         active_clients: response.active_clients,
         cache_unreachable_clients: response.cache_unreachable_clients,
         top_unreachable_user: response.top_unreachable_user,
-        top_error_user: response.top_error_user,
         pending: response.pending,
         failing_pending: response.failing_pending,
         stalled_moves: response.stalled_moves,

@@ -928,12 +928,6 @@ pub enum ReportCommand {
     /// the cache.
     #[command(after_help = examples(&["arustio admin report capacity --json"]))]
     Capacity,
-    /// Set the traffic totals to zero and clear the traffic history
-    ///
-    /// Use this after a client has reported false numbers. The counters of individual clients and
-    /// the Prometheus metrics do not change.
-    #[command(after_help = examples(&["arustio admin report reset-traffic"]))]
-    ResetTraffic,
 }
 
 /// The subcommands of `arustio admin metadata`.

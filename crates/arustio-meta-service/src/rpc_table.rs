@@ -191,7 +191,6 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/GetSummary", Callers::Admins, Leader),
     rpc("admin.v1.Admin/ListClients", Callers::Admins, Leader),
     rpc("admin.v1.Admin/GetHistory", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/ResetTraffic", Callers::Admins, Leader),
 
     rpc("cluster.v1.Cluster/Join", Callers::Anyone, Local),
     rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes, Local).and_s3_servers(),

@@ -253,10 +253,9 @@ impl MetadataService {
         jobs.spawn("pin repair", Box::pin(job));
     }
 
-    /// Saves the usage totals and transfers leadership. Call this before the handlers stop.
+    /// Transfers leadership. Call this before the handlers stop.
     pub async fn step_down(&self) {
         if let Some(node) = self.node.get() {
-            node.usage.save(&node.store).await;
             node::transfer_leadership(&node.store).await;
         }
     }

@@ -274,12 +274,6 @@ impl Namespace {
         Ok(tree::first_discarded(&Txn::new(&*self.engine))?.is_some())
     }
 
-    /// Returns the bytes of the last [`Command::SaveUsage`], or `None` if there was none. Backups
-    /// do not include them.
-    pub fn usage_totals(&self) -> Result<Option<Vec<u8>>, StateMachineError> {
-        Txn::new(&*self.engine).raw(Family::Meta, key::USAGE_TOTALS)
-    }
-
     /// Returns the `cache.quota` of each mount that has one.
     pub fn cache_quotas(&self) -> Result<Vec<(MountId, ByteSize)>, StateMachineError> {
         pins::quotas(&self.query_view().txn)

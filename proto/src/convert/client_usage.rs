@@ -1,25 +1,12 @@
 //! Protobuf conversions for client usage reports.
 
 use arustio_types::client_usage::{ClientUsage, StoreUsage, UFS_OPERATIONS};
-use prost::Message as _;
 
-use super::ConvertError;
 use crate::meta::v1 as wire;
 
 /// Maximum number of per-operation counters that are read from one client usage report; any further
 /// ones are ignored. The limit leaves space for store operations that newer clients might add.
 const MAX_OPERATIONS: usize = 64;
-
-/// Encodes usage totals for `Command::SaveUsage`.
-pub fn encode_usage_totals(totals: &wire::UsageTotals) -> Vec<u8> {
-    totals.encode_to_vec()
-}
-
-/// Decodes the result of [`encode_usage_totals`]. Fails if `bytes` is malformed.
-pub fn decode_usage_totals(bytes: &[u8]) -> Result<wire::UsageTotals, ConvertError> {
-    let what = "the usage totals";
-    wire::UsageTotals::decode(bytes).map_err(|source| ConvertError::Decode { what, source })
-}
 
 impl From<&ClientUsage> for wire::ClientUsage {
     fn from(usage: &ClientUsage) -> Self {

@@ -55,7 +55,6 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::CloseSession => Kind::CloseSession(wire::CloseSession {}),
         Command::Mount(spec) => Kind::Mount(spec.into()),
         Command::UpdateMount(spec) => Kind::UpdateMount(spec.into()),
-        Command::SaveUsage(totals) => Kind::SaveUsage(totals.clone().into()),
         Command::ReserveNodeId { instance, at_least } => Kind::ReserveNodeId(wire::ReserveNodeId {
             instance: bits(*instance),
             at_least: at_least.get(),
@@ -281,7 +280,6 @@ impl TryFrom<wire::Command> for Command {
             Kind::CloseSession(_) => Self::CloseSession,
             Kind::Mount(spec) => Self::Mount(spec.try_into()?),
             Kind::UpdateMount(spec) => Self::UpdateMount(spec.try_into()?),
-            Kind::SaveUsage(totals) => Self::SaveUsage(totals.into()),
             Kind::ReserveNodeId(reserve) => Self::ReserveNodeId {
                 instance: required_bits(reserve.instance, "reserve_node_id.instance")?,
                 at_least: NodeId::new(reserve.at_least),

@@ -142,25 +142,14 @@ fn a_dead_store_is_reported_although_another_mount_is_busy() {
 }
 
 #[test]
-fn reasons_that_rest_on_reports_name_the_user() {
-    let mut summary = summary_from_wire(wire::GetSummaryResponse {
+fn the_user_with_the_most_cut_off_clients_is_named() {
+    let summary = summary_from_wire(wire::GetSummaryResponse {
         cache_unreachable_clients: 1,
         top_unreachable_user: Some("ann".to_owned()),
-        mounts: vec![wire::MountTraffic {
-            recent_ufs_requests: 12,
-            recent_ufs_errors: 12,
-            top_error_user: Some("bob".to_owned()),
-            ..wire::MountTraffic::default()
-        }],
-        top_error_user: Some("carol".to_owned()),
         ..wire::GetSummaryResponse::default()
     });
     let reasons = traffic_reasons(&summary);
     assert!(reasons[0].message.ends_with("(top reporting user: ann)"));
-    assert!(reasons[1].message.ends_with("(top reporting user: bob)"));
-    summary.mounts.clear();
-    summary.recent_usage.ufs[0].errors = 12;
-    assert!(traffic_reasons(&summary)[1].message.ends_with("carol)"));
 }
 
 #[test]

@@ -52,7 +52,6 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
         AdminCommand::Report { verb } => match verb.unwrap_or(ReportCommand::Summary) {
             ReportCommand::Summary => return report::summary(&admin, &mut out).await,
             ReportCommand::Capacity => nodes::report(&admin, &mut out).await,
-            ReportCommand::ResetTraffic => report::reset_traffic(&admin, &mut out).await,
         },
         AdminCommand::Metadata { verb } => metadata::run(&admin, &mut out, global, verb).await,
     };

@@ -4,7 +4,7 @@
 //! received and how much the cache saved, although that traffic bypasses the metadata servers.
 //!
 //! No operation waits for a report. A report that fails is sent again unchanged, so that the leader
-//! can recognize it (guarantee O2). The last seconds of a client that crashes are lost.
+//! can recognize it (guarantee O1). The last seconds of a client that crashes are lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn o2_a_failed_report_is_resent_unchanged_before_new_usage() {
+    fn o1_a_failed_report_is_resent_unchanged_before_new_usage() {
         let now = Instant::now();
         let mut outbox = Outbox::new(ClientKind::Cli, now);
         let first = outbox.next(&usage(1, 7), &[], false, now).unwrap();

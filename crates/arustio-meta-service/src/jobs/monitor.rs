@@ -1,4 +1,4 @@
-//! The background job that updates the cluster-wide metrics and saves the usage totals.
+//! The background job that updates the cluster-wide metrics.
 //!
 //! It computes the health from the responses that `arustio admin report` gets, with the same
 //! function, so the metric and the CLI agree.
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_admin::ClusterHealth;
+use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
 use arustio_service::tasks::Ticker;
@@ -15,30 +16,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::deferred::Deferred;
 use crate::metrics::ClusterGauges;
-use crate::node::{MetadataNode, is_leader};
-use crate::rpc::admin::summary::{live_nodes, mounts, summary_of, with_ledger};
+use crate::node::MetadataNode;
+use crate::rpc::admin::summary::{live_nodes, mounts, summary_of};
 use crate::rpc::admin::{AdminHandler, encode_group};
 use crate::rpc::map_store_result;
 
 /// The interval between updates of the metrics. It is well below common scrape intervals.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval between saves of changed totals, which bounds what a crash of the leader loses.
-const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the job on a metadata server until `stop` is canceled.
 pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
     let rounds = async {
         let metadata = deferred.wait().await;
-        let mut saved_at = Instant::now();
         let mut ticker = Ticker::every(UPDATE_INTERVAL).starting_now();
         while ticker.tick().await {
             if let Err(error) = Box::pin(update(metadata)).await {
                 tracing::debug!(%error, "failed to update the cluster's metrics");
                 metadata.metrics.set_cluster(None);
-            }
-            if saved_at.elapsed() >= SAVE_INTERVAL {
-                metadata.usage.save(&metadata.store).await;
-                saved_at = Instant::now();
             }
         }
     };
@@ -52,13 +46,15 @@ async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
         .map(|entry| entry.id)
         .collect();
     metadata.metrics.clients.set_mounts(&mount_ids);
-    if !is_leader(metadata) {
-        metadata.usage.release_if_follower(&metadata.store);
+    let status = metadata.store.status();
+    metadata.usage.expire(status.term);
+    if status.role != RaftRole::Leader {
         metadata.metrics.set_cluster(None);
         return Ok(());
     }
     let live_nodes = live_nodes(metadata).await?;
-    let (active_clients, cache_unreachable_clients) = with_ledger(metadata, |ledger| {
+    let (active_clients, cache_unreachable_clients) = {
+        let mut ledger = metadata.usage.ledger(status.term);
         ledger.retain_mounts(&mount_ids);
         let clients = &mut ledger.clients;
         let now = Instant::now();
@@ -67,8 +63,7 @@ async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
             clients.active_by_kind(now),
             clients.count_cut_off(&live_nodes, now),
         )
-    })
-    .await?;
+    };
     let group = map_store_result(&metadata.store, metadata.store.group_status().await)?;
     let group = encode_group(&group);
     let nodes = AdminHandler::list_nodes_of(metadata).await?;

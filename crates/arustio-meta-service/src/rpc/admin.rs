@@ -126,7 +126,6 @@ impl AdminService for AdminHandler {
         let work = async {
             let deadline = request_timeout(request.deadline_millis);
             let store = self.store()?;
-            self.node.get_or_unavailable()?.usage.save(store).await;
             let transferred = store
                 .transfer_leadership(optional_member_id(request.to), deadline)
                 .await;
@@ -247,17 +246,7 @@ impl AdminService for AdminHandler {
         &self,
         _: Request<wire::GetHistoryRequest>,
     ) -> Result<Response<wire::GetHistoryResponse>, Status> {
-        handle_request(&self.metrics, "get_history", self.history()).await
-    }
-
-    async fn reset_traffic(
-        &self,
-        request: Request<wire::ResetTrafficRequest>,
-    ) -> Result<Response<wire::ResetTrafficResponse>, Status> {
-        let caller = Caller::of(&request)?;
-        let work = self.reset_totals();
-        let work = self.audit.run(caller, "traffic.reset", String::new(), work);
-        handle_request(&self.metrics, "reset_traffic", work).await
+        handle_request(&self.metrics, "get_history", async { self.history() }).await
     }
 }
 

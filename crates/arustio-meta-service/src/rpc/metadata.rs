@@ -154,7 +154,7 @@ impl MetadataService for MetadataHandler {
         let work = async {
             let (caller, report) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            let counted = node.record_usage(&caller.principal, report).await?;
+            let counted = node.record_usage(&caller.principal, report)?;
             node.metrics.clients.record(&counted);
             Ok(wire::TellUsedResponse {})
         };
@@ -181,7 +181,7 @@ impl MetadataNode {
     }
 
     /// Adds a client's report to the leader's ledger, and returns the usage that was counted.
-    async fn record_usage(
+    fn record_usage(
         &self,
         principal: &Principal,
         report: wire::TellUsedRequest,
@@ -193,10 +193,8 @@ impl MetadataNode {
             user if principal.authority == Authority::Oidc => format!("{OIDC_PREFIX}{user}"),
             user => user.to_owned(),
         };
-        let recorded = self.usage.with_ledger(&self.store, |ledger| {
-            ledger.record(&user, &permissions, report, tokio::time::Instant::now())
-        });
-        map_store_result(&self.store, recorded.await)
+        let mut ledger = self.usage.ledger(require_leader(&self.store)?.term);
+        Ok(ledger.record(&user, &permissions, report, tokio::time::Instant::now()))
     }
 
     /// Proposes all commands in a batched request concurrently, so that they can share one Raft log

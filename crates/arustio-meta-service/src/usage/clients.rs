@@ -116,24 +116,19 @@ impl ClientTable {
         counts
     }
 
-    /// Returns the number of connected clients that cannot reach one of `live_nodes`.
-    pub(crate) fn count_active_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> u64 {
-        let active = self.0.values().filter(|client| client.is_active(now));
-        active
-            .filter(|client| client.is_cut_off(live_nodes, now))
-            .count() as u64
-    }
-
-    /// Returns the user with the most connected clients that cannot reach one of `live_nodes`.
-    pub(crate) fn top_cut_off_user(
+    /// Returns how many connected clients of each user cannot reach one of `live_nodes`.
+    pub(crate) fn cut_off_by_user(
         &self,
         live_nodes: &BTreeSet<u64>,
         now: Instant,
-    ) -> Option<String> {
-        let clients = self.0.iter();
-        let cut_off = clients
-            .filter(|(_, client)| client.is_active(now) && client.is_cut_off(live_nodes, now));
-        top_user(cut_off.map(|((user, _), _)| (user.as_str(), 1)))
+    ) -> BTreeMap<&str, u64> {
+        let mut counts = BTreeMap::new();
+        for ((user, _), client) in &self.0 {
+            if client.is_active(now) && client.is_cut_off(live_nodes, now) {
+                *counts.entry(user.as_str()).or_default() += 1;
+            }
+        }
+        counts
     }
 
     /// Returns the number of clients that have recently failed to reach one of `live_nodes`,
@@ -258,17 +253,6 @@ impl Client {
     fn is_cut_off(&self, live_nodes: &BTreeSet<u64>, now: Instant) -> bool {
         self.unreachable(live_nodes, now).next().is_some()
     }
-}
-
-/// Returns the user whose counts have the largest sum, or `None` if there are no counts.
-pub(super) fn top_user<'a>(counts: impl Iterator<Item = (&'a str, u64)>) -> Option<String> {
-    let mut sums: BTreeMap<&str, u64> = BTreeMap::new();
-    for (user, count) in counts {
-        let sum = sums.entry(user).or_default();
-        *sum = sum.saturating_add(count);
-    }
-    let top = sums.into_iter().max_by_key(|(_, sum)| *sum);
-    top.map(|(user, _)| user.to_owned())
 }
 
 /// Selects up to `limit` of `keys` with max-min fairness: the first client of every user, then the

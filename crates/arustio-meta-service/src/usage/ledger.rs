@@ -11,7 +11,7 @@ use arustio_types::client_usage::{BypassReason, ClientUsage, StoreUsage};
 use arustio_types::{MountId, Timestamp};
 use tokio::time::Instant;
 
-use super::clients::{ClientTable, top_user};
+use super::clients::ClientTable;
 
 /// The time that one sample of the history covers. It is twice the clients' report interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -19,26 +19,18 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SAMPLES: usize = 360;
 /// The number of samples that count as recent: five minutes.
 const RECENT_SAMPLES: usize = 30;
-/// The maximum number of mounts with their own totals, which bounds the size of a save to about
-/// 500 KiB.
+/// The maximum number of mounts with their own totals. The others count only in the sum.
 const MAX_MOUNTS: usize = 1_000;
-/// The key of the totals that belong to no current mount. No mount has this ID.
-const OTHER_MOUNTS: MountId = MountId::new(0);
 /// The largest value that a counter in a report can plausibly have. Without a limit, one false
 /// report could saturate the totals.
 const MAX_REPORTED_COUNT: u64 = 1 << 48;
-/// The maximum number of users whose errors are attributed to them, per mount and sample.
-const MAX_ERROR_USERS: usize = 8;
 
 /// The totals, the history and the clients, as known to one leader.
 #[derive(Debug)]
 pub(crate) struct Ledger {
-    /// When counting started, which may be before this leader was elected.
-    start: Timestamp,
+    start: Instant,
+    total: ClientUsage,
     mounts: BTreeMap<MountId, ClientUsage>,
-    /// Increases with every change of `mounts`.
-    revision: u64,
-    saved_revision: u64,
     /// The history, oldest first. It is never empty.
     samples: VecDeque<ClientUsage>,
     /// The store traffic in each of the last [`RECENT_SAMPLES`] samples, oldest first, with the keys
@@ -50,58 +42,27 @@ pub(crate) struct Ledger {
     pub(crate) effects: EffectProgress,
 }
 
-/// The store traffic of one mount during one sample.
+/// The store traffic of one mount during one or more samples.
 #[derive(Debug, Default)]
 struct StoreSample {
     usage: StoreUsage,
-    /// The errors of up to [`MAX_ERROR_USERS`] users. The user with the fewest is dropped first.
-    errors_by_user: BTreeMap<String, u64>,
-    /// The cache misses that no loader has filled, and the last user who has reported one.
+    /// The cache misses that no loader has filled.
     unfilled_misses: u64,
-    unfilled_user: Option<String>,
 }
 
 impl StoreSample {
-    fn record(&mut self, user: &str, reported: &ClientUsage) {
-        let unfilled = reported.bypasses[BypassReason::NoLoader as usize];
-        if unfilled > 0 {
-            self.unfilled_misses = self.unfilled_misses.saturating_add(unfilled);
-            self.unfilled_user = Some(user.to_owned());
-        }
-        let usage = reported.ufs_total();
-        self.usage = self.usage.plus(&usage);
-        if usage.errors == 0 {
-            return;
-        }
-        let users = &mut self.errors_by_user;
-        let errors = users.entry(user.to_owned()).or_default();
-        *errors = errors.saturating_add(usage.errors);
-        if users.len() > MAX_ERROR_USERS {
-            let fewest = users.iter().min_by_key(|(_, errors)| **errors);
-            if let Some(fewest) = fewest.map(|(user, _)| user.clone()) {
-                users.remove(&fewest);
-            }
-        }
-    }
-
-    fn errors(&self) -> impl Iterator<Item = (&str, u64)> {
-        let users = self.errors_by_user.iter();
-        users.map(|(user, errors)| (user.as_str(), *errors))
+    fn add(&mut self, usage: &StoreUsage, unfilled_misses: u64) {
+        self.usage = self.usage.plus(usage);
+        self.unfilled_misses = self.unfilled_misses.saturating_add(unfilled_misses);
     }
 }
 
 impl Ledger {
-    /// Creates a ledger that continues from the `saved` totals, if there are any.
-    pub(super) fn new(saved: Option<wire::UsageTotals>, now: Instant, wall: Timestamp) -> Self {
-        let saved = saved.unwrap_or_else(|| wire::UsageTotals {
-            start_millis: wall.millis(),
-            mounts: Vec::new(),
-        });
+    pub(super) fn new(now: Instant) -> Self {
         Self {
-            start: Timestamp::from_millis(saved.start_millis),
-            mounts: saved.mounts.into_iter().map(decode_mount).collect(),
-            revision: 0,
-            saved_revision: 0,
+            start: now,
+            total: ClientUsage::default(),
+            mounts: BTreeMap::new(),
             samples: [ClientUsage::default()].into(),
             store_samples: [BTreeMap::new()].into(),
             sample_start: now,
@@ -144,52 +105,30 @@ impl Ledger {
         }
         self.advance(now);
         for (mount, usage) in &mounts {
-            let key = self.add(*mount, usage);
-            if let Some(sample) = self.store_samples.back_mut() {
-                sample.entry(key).or_default().record(user, usage);
-            }
+            self.add_to_mount(*mount, usage);
         }
         if let Some(sample) = self.samples.back_mut() {
             *sample = sample.plus(&delta);
         }
-        self.revision += 1;
+        self.total = self.total.plus(&delta);
         mounts
     }
 
-    /// Restarts the totals and the history at zero. The clients are retained, so that a repeated
-    /// report is still recognized.
-    pub(super) fn reset(&mut self, now: Instant, wall: Timestamp) {
-        *self = Self {
-            revision: self.revision + 1,
-            clients: std::mem::take(&mut self.clients),
-            ..Self::new(None, now, wall)
-        };
-    }
-
-    /// Moves the totals of removed mounts to [`OTHER_MOUNTS`]. A mount whose ID is above all of
-    /// `current` may have been created since that list was read, and is retained.
+    /// Drops the totals of removed mounts. A mount whose ID is above all of `current` may have been
+    /// created since that list was read, and is retained.
     pub(crate) fn retain_mounts(&mut self, current: &BTreeSet<MountId>) {
-        let is_removed = |id: &MountId| !current.contains(id) && Some(id) < current.last();
-        let removed: Vec<_> = self.mounts.keys().copied().filter(is_removed).collect();
-        for mount in removed {
-            let usage = self.mounts.remove(&mount).unwrap_or_default();
-            self.add(OTHER_MOUNTS, &usage);
-        }
+        self.mounts
+            .retain(|id, _| current.contains(id) || Some(id) > current.last());
     }
 
-    /// Returns when counting started.
-    pub(crate) fn start(&self) -> Timestamp {
-        self.start
+    /// Returns the time that the totals cover.
+    pub(crate) fn period(&self, now: Instant) -> Duration {
+        now.duration_since(self.start)
     }
 
-    /// Returns the total usage of all mounts.
-    pub(crate) fn total(&self) -> ClientUsage {
-        sum(self.mounts.values())
-    }
-
-    /// Returns the total usage of `mount`.
-    pub(crate) fn total_of(&self, mount: MountId) -> ClientUsage {
-        self.mounts.get(&mount).cloned().unwrap_or_default()
+    /// Returns the total usage of all mounts, including removed ones.
+    pub(crate) fn total(&self) -> &ClientUsage {
+        &self.total
     }
 
     /// Returns the usage of the last five minutes.
@@ -198,51 +137,26 @@ impl Ledger {
         sum(self.samples.iter().rev().take(RECENT_SAMPLES))
     }
 
-    /// Returns the cache misses on `mount` that no loader has filled in the last five minutes, and
-    /// the last user who has reported one.
-    pub(crate) fn recent_unfilled_misses(
+    /// Returns the total and the recent traffic of the mount at `path`.
+    pub(crate) fn mount_traffic(
         &mut self,
         mount: MountId,
+        path: &str,
         now: Instant,
-    ) -> (u64, Option<String>) {
+    ) -> admin::MountTraffic {
         self.advance(now);
-        let samples = self.store_samples.iter().filter_map(|it| it.get(&mount));
-        let user = samples
-            .clone()
-            .rev()
-            .find_map(|it| it.unfilled_user.clone());
-        (
-            samples
-                .map(|it| it.unfilled_misses)
-                .fold(0, u64::saturating_add),
-            user,
-        )
-    }
-
-    /// Returns the store traffic of `mount` in the last five minutes.
-    pub(crate) fn recent_store_usage(&mut self, mount: MountId, now: Instant) -> StoreUsage {
-        self.advance(now);
-        let samples = self.store_samples.iter();
-        samples
-            .filter_map(|sample| sample.get(&mount))
-            .fold(StoreUsage::default(), |total, sample| {
-                total.plus(&sample.usage)
-            })
-    }
-
-    /// Returns the user who has reported the most store errors in the last five minutes.
-    pub(crate) fn top_error_user(&mut self, now: Instant) -> Option<String> {
-        self.advance(now);
-        let samples = self.store_samples.iter().flat_map(BTreeMap::values);
-        top_user(samples.flat_map(StoreSample::errors))
-    }
-
-    /// Returns the user who has reported the most errors for `mount` in the last five minutes.
-    pub(crate) fn top_error_user_of(&mut self, mount: MountId, now: Instant) -> Option<String> {
-        self.advance(now);
-        let samples = self.store_samples.iter();
-        let samples = samples.filter_map(|sample| sample.get(&mount));
-        top_user(samples.flat_map(StoreSample::errors))
+        let mut recent = StoreSample::default();
+        for sample in self.store_samples.iter().filter_map(|it| it.get(&mount)) {
+            recent.add(&sample.usage, sample.unfilled_misses);
+        }
+        admin::MountTraffic {
+            mount: mount.get(),
+            path: path.to_owned(),
+            usage: self.mounts.get(&mount).map(Into::into),
+            recent_ufs_requests: recent.usage.requests,
+            recent_ufs_errors: recent.usage.errors,
+            recent_unfilled_misses: recent.unfilled_misses,
+        }
     }
 
     /// Returns the history. `wall` is the wall-clock time at `now`.
@@ -264,33 +178,17 @@ impl Ledger {
         }
     }
 
-    /// Returns the totals and their revision, or `None` if they have not changed since
-    /// [`mark_saved`](Self::mark_saved).
-    pub(super) fn unsaved_totals(&self) -> Option<(u64, wire::UsageTotals)> {
-        let mount = |(mount, usage): (&MountId, &ClientUsage)| wire::MountUsage {
-            mount: mount.get(),
-            usage: Some(usage.into()),
-        };
-        (self.revision > self.saved_revision).then(|| {
-            let totals = wire::UsageTotals {
-                start_millis: self.start.millis(),
-                mounts: self.mounts.iter().map(mount).collect(),
-            };
-            (self.revision, totals)
-        })
-    }
-
-    pub(super) fn mark_saved(&mut self, revision: u64) {
-        self.saved_revision = revision;
-    }
-
-    /// Adds `usage` to the totals, and returns the key under which it was counted.
-    fn add(&mut self, mount: MountId, usage: &ClientUsage) -> MountId {
-        let fits = self.mounts.len() < MAX_MOUNTS || self.mounts.contains_key(&mount);
-        let mount = if fits { mount } else { OTHER_MOUNTS };
+    fn add_to_mount(&mut self, mount: MountId, usage: &ClientUsage) {
+        if self.mounts.len() >= MAX_MOUNTS && !self.mounts.contains_key(&mount) {
+            return;
+        }
         let total = self.mounts.entry(mount).or_default();
         *total = total.plus(usage);
-        mount
+        if let Some(samples) = self.store_samples.back_mut() {
+            let unfilled_misses = usage.bypasses[BypassReason::NoLoader as usize];
+            let sample = samples.entry(mount).or_default();
+            sample.add(&usage.ufs_total(), unfilled_misses);
+        }
     }
 
     /// Appends empty samples until the last one covers `now`.

@@ -91,8 +91,6 @@ pub const LAST_REMOVAL: &[u8] = b"removed";
 pub const MEMBERS: &[u8] = b"members";
 /// Key in the `meta` column family that holds the root directory's inode ID.
 pub const ROOT: &[u8] = b"root";
-/// Key in the `meta` column family that holds the totals of the clients' usage reports.
-pub const USAGE_TOTALS: &[u8] = b"usage";
 /// All valid keys of the `meta` column family.
 pub const ALL_META: &[&[u8]] = &[
     APPLIED,
@@ -103,7 +101,6 @@ pub const ALL_META: &[&[u8]] = &[
     LAST_REMOVAL,
     MEMBERS,
     ROOT,
-    USAGE_TOTALS,
 ];
 
 fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {

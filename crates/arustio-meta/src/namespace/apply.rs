@@ -164,7 +164,6 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::UpdateMount(_)
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
-        | Command::SaveUsage(_)
         | Command::Unlock { .. }
         | Command::Unpin { .. }
         | Command::Unmount { .. }
@@ -238,10 +237,6 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::ResealCredential { mount, old, new } => credential::reseal(txn, *mount, old, new),
-        Command::SaveUsage(totals) => {
-            txn.put_raw(Family::Meta, key::USAGE_TOTALS.to_vec(), totals.clone());
-            Ok(Outcome::Done)
-        }
         Command::ReserveNodeId { instance, at_least } => nodes::reserve(txn, *instance, *at_least),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
         Command::Mkdir {

@@ -69,7 +69,6 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::Mount(_) => Admin("mount a store"),
         Command::UpdateMount(_) => Admin("update a mount"),
         Command::ResealCredential { .. } => Admin("rotate the cluster key"),
-        Command::SaveUsage(_) => Server,
         Command::ReserveNodeId { .. } => Admin("add a server"),
         Command::Unmount { .. } => Admin("unmount a store"),
         Command::ChangeNode { .. } => Admin("change a block node"),

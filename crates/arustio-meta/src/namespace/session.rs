@@ -141,7 +141,6 @@ pub(crate) fn check(
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. }
         | Command::ReserveNodeId { .. }
-        | Command::SaveUsage(_)
         | Command::ResealCredential { .. }
             if id.sequence == 0 =>
         {

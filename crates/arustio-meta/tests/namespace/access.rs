@@ -155,7 +155,6 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "DDDDDUD" "access remove-s3-key 1"
         ],
         Command::RegisterNode { .. } => ["DDDDAUA" "register 78 host:2"],
-        Command::SaveUsage(_) => ["DDDDDUD" "save-usage"],
         Command::Pin(_) => ["DDDDDUA" "pin /a/f", "DDDDDUA" "pin /a/d"],
         Command::Unpin { .. } => ["DDDDDUA" "unpin /a/d"],
         Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],

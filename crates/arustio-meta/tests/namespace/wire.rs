@@ -119,7 +119,6 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         | Command::ChangeAccess(_)
         | Command::RegisterNode { .. }
         | Command::ReserveNodeId { .. }
-        | Command::SaveUsage(_)
         | Command::ResealCredential { .. }
         | Command::ChangeNode { .. } => {}
     }

@@ -425,9 +425,6 @@ pub enum Command {
     /// Changes users, their tokens or their grants. It needs no session.
     ChangeAccess(AccessChange),
 
-    /// Replaces the stored totals of the clients' usage reports with these encoded ones. Only a
-    /// metadata server can send it, and the state machine does not interpret the bytes.
-    SaveUsage(Vec<u8>),
     /// Assigns an ID to a server that joins the cluster, which uses it both as its member ID and as
     /// its block node ID. The outcome is [`Outcome::NodeRegistered`].
     ReserveNodeId {

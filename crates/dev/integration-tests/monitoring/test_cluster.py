@@ -173,22 +173,26 @@ def read(cluster, mount, *flags):
 
 
 def test_the_dashboard_shows_the_same_numbers_as_the_cli(cluster, prometheus):
+    def get_report():
+        # This also fails, and is retried, while a slow server makes the cluster degraded.
+        return json.loads(cluster.run("arustio", "admin", "report", "--json"))
+
     # Prometheus has started after the requests that mounted the stores.
-    cluster.run("arustio", "admin", "report", "reset-traffic")
+    before = wait_until(get_report)
     for _ in range(4):
         read(cluster, TEAM)
 
     def check():
-        # This also fails, and is retried, while a slow server makes the cluster degraded.
-        report = json.loads(cluster.run("arustio", "admin", "report", "--json"))
+        report = get_report()
         assert 0 < (report["hit_ratio"] or 0) < 1
         for title, key in [
             ("Hit ratio", "hit_ratio"),
             ("Bytes saved", "saved_bytes"),
             ("Requests saved", "saved_requests"),
         ]:
+            expected = report[key] - (before[key] or 0)
             # `increase` extrapolates by up to one scrape interval.
-            assert stat(prometheus, title) == pytest.approx(report[key], rel=0.1), title
+            assert stat(prometheus, title) == pytest.approx(expected, rel=0.1), title
 
     wait_until(check)
 

@@ -35,16 +35,6 @@ pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<u8, FsErr
     })
 }
 
-/// Sets the traffic totals to zero, and prints a confirmation.
-pub(super) async fn reset_traffic(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
-    admin.reset_traffic().await?;
-    if out.is_json() {
-        out.object(&json!({"reset": true}))
-    } else {
-        out.line("reset the traffic totals and the history")
-    }
-}
-
 fn lines(overview: &ClusterOverview) -> Vec<(&'static str, String)> {
     let mut lines = vec![("health", overview.health.status.name().to_owned())];
     for reason in &overview.health.reasons {

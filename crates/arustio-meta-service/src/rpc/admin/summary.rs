@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use super::AdminHandler;
 use crate::node::MetadataNode;
 use crate::rpc::{map_store_result, node, require_leader};
-use crate::usage::Ledger;
 
 /// The maximum number of mounts in a summary, which keeps it below gRPC's limit of 4 MiB.
 const MAX_LISTED_MOUNTS: usize = 800;
@@ -26,35 +25,20 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl AdminHandler {
     pub(super) async fn summary(&self) -> Result<wire::GetSummaryResponse, Failure> {
-        let metadata = self.node.get_or_unavailable()?;
-        let summary = summary_of(metadata).await?;
-        // Totals that an operator has seen must not decrease if this server crashes.
-        metadata.usage.save(&metadata.store).await;
-        Ok(summary)
+        summary_of(self.node.get_or_unavailable()?).await
     }
 
     pub(super) async fn clients(&self) -> Result<wire::ListClientsResponse, Failure> {
         let metadata = self.node.get_or_unavailable()?;
         let live_nodes = live_nodes(metadata).await?;
-        with_ledger(metadata, |ledger| {
-            ledger.clients.list(&live_nodes, Instant::now())
-        })
-        .await
+        let ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
+        Ok(ledger.clients.list(&live_nodes, Instant::now()))
     }
 
-    pub(super) async fn history(&self) -> Result<wire::GetHistoryResponse, Failure> {
+    pub(super) fn history(&self) -> Result<wire::GetHistoryResponse, Failure> {
         let metadata = self.node.get_or_unavailable()?;
-        with_ledger(metadata, |ledger| {
-            ledger.history(Instant::now(), SystemClock.now())
-        })
-        .await
-    }
-
-    pub(super) async fn reset_totals(&self) -> Result<wire::ResetTrafficResponse, Failure> {
-        let metadata = self.node.get_or_unavailable()?;
-        let result = metadata.usage.reset(&metadata.store).await;
-        map_store_result(&metadata.store, result)?;
-        Ok(wire::ResetTrafficResponse {})
+        let mut ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
+        Ok(ledger.history(Instant::now(), SystemClock.now()))
     }
 }
 
@@ -91,48 +75,35 @@ pub(crate) async fn summary_of(
     let mut mounts = mounts(metadata).await?;
     mounts.sort_by_key(|entry| entry.id);
     mounts.truncate(MAX_LISTED_MOUNTS);
-    with_ledger(metadata, |ledger| {
-        let now = Instant::now();
-        ledger.effects.observe(&effects, now);
-        let moves = effects.iter().filter(|it| is_move(it) && !it.held);
-        let stalled = moves.filter(|it| ledger.effects.is_stalled(it.id, STALL_TIMEOUT, now));
-        let stalled_moves = stalled.count() as u64;
-        let recent = ledger.recent(now);
-        let mount = |entry: &MountEntry| {
-            let recent_store = ledger.recent_store_usage(entry.id, now);
-            let (recent_unfilled_misses, unfilled_user) =
-                ledger.recent_unfilled_misses(entry.id, now);
-            wire::MountTraffic {
-                mount: entry.id.get(),
-                path: entry.spec.path.as_str().to_owned(),
-                usage: Some((&ledger.total_of(entry.id)).into()),
-                recent_ufs_requests: recent_store.requests,
-                recent_ufs_errors: recent_store.errors,
-                recent_unfilled_misses,
-                unfilled_user,
-                top_error_user: ledger.top_error_user_of(entry.id, now),
-            }
-        };
-        let traffic = mounts.iter().map(mount).collect();
-        wire::GetSummaryResponse {
-            used: Some((&ledger.total()).into()),
-            since: Some(SystemClock.now().since(ledger.start()).into()),
-            pending: (intents.len() + effects.len()) as u64,
-            pending_more: next.is_some(),
-            failing_pending,
-            stalled_moves,
-            failed_publishes: ledger.clients.failed_publishes(),
-            clients_serving_expired: ledger.clients.count_serving_expired(now),
-            disk_full: store.is_disk_full(),
-            mounts: traffic,
-            recent: Some((&recent).into()),
-            active_clients: ledger.clients.active_by_kind(now).iter().sum(),
-            cache_unreachable_clients: ledger.clients.count_active_cut_off(&live_nodes, now),
-            top_unreachable_user: ledger.clients.top_cut_off_user(&live_nodes, now),
-            top_error_user: ledger.top_error_user(now),
-        }
+    let mut ledger = metadata.usage.ledger(require_leader(store)?.term);
+    let now = Instant::now();
+    ledger.effects.observe(&effects, now);
+    let moves = effects.iter().filter(|it| is_move(it) && !it.held);
+    let stalled = moves.filter(|it| ledger.effects.is_stalled(it.id, STALL_TIMEOUT, now));
+    let stalled_moves = stalled.count() as u64;
+    let recent = ledger.recent(now);
+    let traffic = mounts
+        .iter()
+        .map(|entry| ledger.mount_traffic(entry.id, entry.spec.path.as_str(), now))
+        .collect();
+    let cut_off = ledger.clients.cut_off_by_user(&live_nodes, now);
+    let top_cut_off = cut_off.iter().max_by_key(|(_, clients)| **clients);
+    Ok(wire::GetSummaryResponse {
+        used: Some(ledger.total().into()),
+        since: Some(ledger.period(now).into()),
+        pending: (intents.len() + effects.len()) as u64,
+        pending_more: next.is_some(),
+        failing_pending,
+        stalled_moves,
+        failed_publishes: ledger.clients.failed_publishes(),
+        clients_serving_expired: ledger.clients.count_serving_expired(now),
+        disk_full: store.is_disk_full(),
+        mounts: traffic,
+        recent: Some((&recent).into()),
+        active_clients: ledger.clients.active_by_kind(now).iter().sum(),
+        cache_unreachable_clients: cut_off.values().sum(),
+        top_unreachable_user: top_cut_off.map(|(user, _)| (*user).to_owned()),
     })
-    .await
 }
 
 /// Returns the mounts in this server's state, which may be outdated.
@@ -145,14 +116,6 @@ pub(crate) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, F
         return Err(Failure::new(ErrorKind::Internal, message));
     };
     Ok(mounts)
-}
-
-pub(crate) async fn with_ledger<T>(
-    metadata: &MetadataNode,
-    work: impl FnOnce(&mut Ledger) -> T,
-) -> Result<T, Failure> {
-    let result = metadata.usage.with_ledger(&metadata.store, work).await;
-    map_store_result(&metadata.store, result)
 }
 
 pub(crate) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {

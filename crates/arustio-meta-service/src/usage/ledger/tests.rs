@@ -7,7 +7,7 @@ use crate::usage::clients::{MAX_CLIENTS, MAX_LISTED_CLIENTS};
 
 fn ledger() -> (Ledger, Instant) {
     let now = Instant::now();
-    (Ledger::new(None, now, Timestamp::from_millis(7)), now)
+    (Ledger::new(now), now)
 }
 
 /// Returns a report that `client` has read `cache_bytes` from `mount` in five seconds.
@@ -29,7 +29,7 @@ fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::Te
 }
 
 #[test]
-fn o2_a_repeated_report_is_counted_once() {
+fn o1_a_repeated_report_is_counted_once() {
     let (mut ledger, now) = ledger();
     for (user, sequence) in [("ann", 1), ("ann", 1), ("ann", 2), ("ann", 1), ("bob", 1)] {
         ledger.record(user, &Permissions::Admin, report(1, sequence, 1, 10), now);
@@ -60,39 +60,18 @@ fn a_report_that_lists_a_mount_twice_is_ignored() {
 }
 
 #[test]
-fn totals_are_saved_only_after_a_change_and_include_removed_mounts() {
+fn the_total_includes_removed_mounts() {
     let (mut ledger, now) = ledger();
-    ledger.record("ann", &Permissions::Admin, report(9, 1, 1, 0), now);
-    assert_eq!(ledger.unsaved_totals(), None);
     for mount in 1..=3 {
         ledger.record("ann", &Permissions::Admin, report(1, mount, mount, 10), now);
     }
     ledger.retain_mounts(&[MountId::new(2)].into());
-    let (revision, totals) = ledger.unsaved_totals().unwrap();
-    ledger.mark_saved(revision);
-    assert_eq!(ledger.unsaved_totals(), None);
-
-    let loaded = Ledger::new(Some(totals), now, Timestamp::from_millis(99));
-    assert_eq!(
-        (loaded.start().millis(), loaded.total().cache_bytes),
-        (7, 30)
-    );
-    let bytes = [1, 2, 3].map(|mount| loaded.total_of(MountId::new(mount)).cache_bytes);
+    assert_eq!(ledger.total().cache_bytes, 30);
+    let bytes = [1, 2, 3].map(|mount| {
+        let traffic = ledger.mount_traffic(MountId::new(mount), "/data", now);
+        traffic.usage.unwrap_or_default().cache_bytes
+    });
     assert_eq!(bytes, [0, 10, 10]);
-}
-
-#[test]
-fn a_reset_clears_the_totals_and_the_history_and_is_saved() {
-    let (mut ledger, now) = ledger();
-    ledger.record("ann", &Permissions::Admin, report(1, 1, 1, 10), now);
-    let (revision, _) = ledger.unsaved_totals().unwrap();
-    ledger.reset(now, Timestamp::from_millis(99));
-    // A save that was in flight completes, and the client repeats its report.
-    ledger.mark_saved(revision);
-    ledger.record("ann", &Permissions::Admin, report(1, 1, 1, 10), now);
-    assert!(ledger.total().is_zero() && ledger.recent(now).is_zero());
-    let (_, totals) = ledger.unsaved_totals().unwrap();
-    assert_eq!((totals.start_millis, totals.mounts.len()), (99, 0));
 }
 
 #[test]
@@ -139,8 +118,11 @@ fn store_errors_are_recent_for_five_minutes_and_only_for_their_mount() {
         (2, 300, (7, 6)),
         (2, 400, (0, 0)),
     ] {
-        let recent = ledger.recent_store_usage(MountId::new(mount), at(seconds));
-        assert_eq!((recent.requests, recent.errors), expected);
+        let traffic = ledger.mount_traffic(MountId::new(mount), "/data", at(seconds));
+        assert_eq!(
+            (traffic.recent_ufs_requests, traffic.recent_ufs_errors),
+            expected
+        );
     }
 }
 
@@ -191,30 +173,10 @@ fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
     let failed = ledger.clients.failed_publishes().remove(0);
     assert_eq!(failed.user, "ann");
     assert_eq!(failed.files.unwrap().path.len(), 512);
-    for user in [
-        ledger.clients.top_cut_off_user(&live, now),
-        ledger.top_error_user(now),
-        ledger.top_error_user_of(MountId::new(1), now),
-    ] {
-        assert_eq!(user.as_deref(), Some("ann"));
-    }
-    assert_eq!(ledger.top_error_user_of(MountId::new(2), now), None);
-}
-
-#[test]
-fn the_user_with_the_most_errors_is_named_although_others_reported_first() {
-    let (mut ledger, now) = ledger();
-    let others = (0..MAX_ERROR_USERS).map(|number| (format!("user{number}"), 1));
-    for (user, errors) in others.chain([("eve".to_owned(), 50)]) {
-        let mut usage = ClientUsage::default();
-        (usage.ufs[0].requests, usage.ufs[0].errors) = (50, errors);
-        let mut failures = report(1, 1, 1, 0);
-        failures.mounts[0].usage = Some((&usage).into());
-        ledger.record(&user, &Permissions::Admin, failures, now);
-    }
-    assert_eq!(ledger.top_error_user(now).as_deref(), Some("eve"));
-    let sample = &ledger.store_samples[0][&MountId::new(1)];
-    assert_eq!(sample.errors_by_user.len(), MAX_ERROR_USERS);
+    assert_eq!(
+        ledger.clients.cut_off_by_user(&live, now),
+        [("ann", 1)].into()
+    );
 }
 
 #[test]
@@ -247,8 +209,8 @@ fn o5_memory_is_bounded_for_any_number_of_clients_and_mounts() {
         }
     }
     assert_eq!(ledger.total().cache_bytes, 20_000);
-    assert!(ledger.mounts.len() <= MAX_MOUNTS + 1);
-    assert!(ledger.store_samples[0].len() <= MAX_MOUNTS + 1);
+    assert!(ledger.mounts.len() <= MAX_MOUNTS);
+    assert!(ledger.store_samples[0].len() <= MAX_MOUNTS);
     let list = ledger.clients.list(&BTreeSet::new(), now);
     assert!(list.total <= MAX_CLIENTS as u64);
     assert_eq!(list.clients.len(), MAX_LISTED_CLIENTS);

@@ -143,7 +143,6 @@ pub(super) fn node_or_session_command(args: &ScriptLine<'_>) -> Option<Command> 
             key: lock_key(args.at(2)),
             keep: args.flag("shared").then_some(LockMode::Shared),
         },
-        "save-usage" => Command::SaveUsage(Vec::new()),
         "pin" => Command::Pin(PinRequest {
             path: path(args.at(2)),
             files: args.number("files").unwrap_or(0),

@@ -162,66 +162,41 @@ async fn o1_reads_from_the_page_cache_of_a_fuse_mount_count_as_hits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o2_totals_survive_a_change_of_leader_and_a_restart() {
-    let mut cluster = TestCluster::bootstrapped(3).await;
+async fn totals_restart_with_the_leader() {
+    let cluster = TestCluster::bootstrapped(3).await;
     let fs = cluster.client().await;
     cluster
         .mount(&fs, "/data", "s3://test-bucket")
         .await
         .unwrap();
-    fs.write("/data/file", "text").await.unwrap();
     close(&cluster, fs).await;
     let admin = cluster.admin();
-    let requests = cluster.s3.stats().snapshot().total().requests;
-    let reported = async || {
-        admin
-            .summary()
-            .await
-            .unwrap()
-            .client_usage
+    let written = async || {
+        admin.summary().await.unwrap().mounts[0]
+            .usage
             .ufs_total()
-            .requests
+            .bytes_out
     };
-
-    admin.transfer(None).await.unwrap();
-    assert_eq!(reported().await, requests);
-    // An election also advances the commit index, but not during every summary.
-    eventually(async || {
-        let commit = admin.group().await.unwrap().commit;
-        let summary = admin.summary().await.unwrap();
-        assert_eq!(summary.client_usage.ufs_total().requests, requests);
-        let is_unchanged = admin.group().await.unwrap().commit == commit;
-        is_unchanged
-            .then_some(())
-            .ok_or("unchanged totals were saved")
+    // An unplanned election also restarts the totals.
+    let leader = eventually(async || {
+        let fs = cluster.client().await;
+        fs.write("/data/file", "text").await.unwrap();
+        close(&cluster, fs).await;
+        let leader = admin.group().await.unwrap().leader;
+        (written().await > 0)
+            .then_some(leader)
+            .ok_or("the write was not counted")
     })
     .await;
 
-    cluster.stop_all().await;
-    cluster.start_all().await;
-    let summary = cluster.admin().summary().await.unwrap();
-    assert_eq!(summary.client_usage.ufs_total().requests, requests);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn o2_totals_that_were_shown_survive_a_crash() {
-    let mut env = TestEnv::mounted().await;
-    env.put("/data/file", b"text").await;
-    let (_, before) = report(&env).await;
-    assert!(before["ufs_bytes_written"].as_u64() >= Some(4), "{before}");
-    env.crash().await;
-    assert_eq!(report(&env).await.1["mounts"], before["mounts"]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn o2_a_reset_of_the_totals_survives_a_crash() {
-    let mut env = TestEnv::mounted().await;
-    env.put("/data/file", b"text").await;
-    let (_, before) = report(&env).await;
-    assert!(before["ufs_bytes_written"].as_u64() >= Some(4), "{before}");
-    env.run(&["admin", "report", "reset-traffic"]).await.ok();
-    env.crash().await;
-    assert_eq!(report(&env).await.1["ufs_bytes_written"], 0);
+    admin.transfer(None).await.unwrap();
+    assert_eq!(written().await, 0);
+    admin.transfer(leader).await.unwrap();
+    assert_eq!(
+        written().await,
+        0,
+        "a former leader does not resume its totals"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,7 +46,6 @@ async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without
     let token = cluster.add_user("ann", false, &["ml"]).await;
     cluster.grant("ann", "/data", Access::Write).await;
     cluster.admin().snapshot().await.unwrap();
-    cluster.admin().reset_traffic().await.unwrap();
     let ann = cluster.connect_as(&token).await;
     ann.write("/data/a", "text").await.unwrap();
     ann.read("/data/a").await.unwrap();
@@ -68,7 +67,6 @@ async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without
         "system | user.add | ann --group ml | ok",
         "system | grant | ann /data write | ok",
         "system | raft.snapshot |  | ok",
-        "system | traffic.reset |  | ok",
         "ann | write.commit | /data/a | ok",
         "ann | rename | /data/a -> /data/b | ok",
         "ann | mkdir | /data/b | failed",

@@ -382,7 +382,6 @@ async fn administration(m: &Matrix) {
         "admin.v1.Admin/GetSummary",
         "admin.v1.Admin/ListClients",
         "admin.v1.Admin/GetHistory",
-        "admin.v1.Admin/ResetTraffic",
         "admin.v1.Admin/ListNodes",
         "admin.v1.Admin/TakeMark",
         "admin.v1.Admin/TakeSnapshot",
