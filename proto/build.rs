@@ -3,7 +3,7 @@
 //!
 //! The files are parsed by `protox`, a Rust library, so that users do not have to install `protoc`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::path::PathBuf;
 use std::{env, fs, io};
@@ -31,6 +31,20 @@ const PROTO_FILES: &[&str] = &[
     "proto/arustio/admin/v1/admin.proto",
 ];
 
+/// The messages of `arustio.meta.v1` that are stored as records, which the metadata dump prints.
+const STORED_MESSAGES: &[&str] = &[
+    "Effect",
+    "HeldLock",
+    "Intent",
+    "JoinTokenRecord",
+    "MountEntry",
+    "PathConf",
+    "Pin",
+    "S3KeyRecord",
+    "UploadRecord",
+    "UserRecord",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(PROTO_FILES, ["proto"])?;
@@ -41,7 +55,36 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
     fs::write(out.join("schema.rs"), schema(&pool, &indexes))?;
     fs::write(out.join("rpc_messages.rs"), rpc_messages(&pool, &indexes))?;
-    Ok(generate(files, prost_config())?)
+    let mut config = prost_config();
+    derive_serialize(&pool, &mut config);
+    Ok(generate(files, config)?)
+}
+
+/// Derives `Serialize` for the [`STORED_MESSAGES`] and their parts. It skips credentials and all
+/// `bytes` fields, which hold token hashes and sealed secrets.
+fn derive_serialize(pool: &DescriptorPool, config: &mut prost_build::Config) {
+    let find = |name| pool.get_message_by_name(&format!("arustio.meta.v1.{name}"));
+    let mut pending: Vec<_> = STORED_MESSAGES.iter().filter_map(find).collect();
+    let mut derived = BTreeSet::new();
+    while let Some(message) = pending.pop() {
+        let path = format!(".{}", message.full_name());
+        if !derived.insert(path.clone()) {
+            continue;
+        }
+        // A nested message inherits the attribute, and `Bits128` has its own implementation.
+        if message.parent_message().is_none() && message.name() != "Bits128" {
+            config.type_attribute(path, "#[derive(serde::Serialize)]");
+        }
+        for field in message.fields() {
+            match field.kind() {
+                Kind::Message(part) if part.name() != "Credential" => pending.push(part),
+                Kind::Message(_) | Kind::Bytes => {
+                    config.field_attribute(format!(".{}", field.full_name()), "#[serde(skip)]");
+                }
+                _ => {}
+            }
+        }
+    }
 }
 
 /// The position of each message in the schema, by its full name.

@@ -137,3 +137,10 @@ impl std::fmt::Debug for meta::v1::ClearSecrets {
         write!(f, "ClearSecrets({} set)", self.values.len())
     }
 }
+
+/// Serializes as 32 hexadecimal digits, which is how IDs appear in logs.
+impl serde::Serialize for common::v1::Bits128 {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{:032x}", u128::from(*self)))
+    }
+}

@@ -285,11 +285,13 @@ fn pin_reason(problem: &PinProblem) -> HealthReason {
 fn traffic_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
     let mut reasons = Vec::new();
     if summary.cache_unreachable_clients > 0 {
-        let message = match summary.cache_unreachable_clients {
+        let mut message = match summary.cache_unreachable_clients {
             1 => "1 client cannot reach a block node".to_owned(),
             count => format!("{count} clients cannot reach a block node"),
         };
-        let message = with_top_user(message, summary.top_unreachable_user.as_deref());
+        if let Some(user) = &summary.top_unreachable_user {
+            message = format!("{message} (top reporting user: {user})");
+        }
         let fix = "see `arustio admin clients`, and their logs for the cause; if the node is \
                    healthy, allow the block port (7412 by default) from their hosts";
         reasons.push(degraded("cache_unreachable", message, fix));
@@ -390,14 +392,6 @@ fn store_reason(stores: &str, errors: u64, requests: u64) -> Option<HealthReason
         let fix = "check the store and its credentials; see: arustio admin clients";
         degraded("store_errors", message, fix)
     })
-}
-
-/// Appends the user on whose reports a reason mostly rests, because reports can be false.
-fn with_top_user(message: String, user: Option<&str>) -> String {
-    match user {
-        Some(user) => format!("{message} (top reporting user: {user})"),
-        None => message,
-    }
 }
 
 #[cfg(test)]

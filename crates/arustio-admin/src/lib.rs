@@ -51,7 +51,7 @@ pub use doctor::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
 pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, JoinTokenInfo, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, DrainStatus, NodeTier, PinProblem};
-pub use state::{BackupStream, CompletedBackup, DumpStream};
+pub use state::{BackupStream, CompletedBackup};
 pub use summary::{
     ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient, TrafficHistory,
     TrafficSample,
@@ -65,7 +65,7 @@ const CHECK_GROUP_HINT: &str = "check with `arustio admin raft list`";
 
 /// A client for the administration API of the metadata servers.
 ///
-/// All RPCs except the streaming ones (backup, dump and state check) are limited by
+/// All RPCs except the streaming ones (backup and state check) are limited by
 /// [`ClientConfig::request_timeout`].
 #[derive(Debug)]
 pub struct Admin {

@@ -1,6 +1,6 @@
-//! Downloads the state of a metadata server, as a backup or as a dump of its records.
+//! Downloads the state of a metadata server as a backup.
 //!
-//! Both are streaming RPCs on which the server sends regular progress messages. Dropping a stream
+//! It is a streaming RPC on which the server sends regular progress messages. Dropping a stream
 //! cancels the work on the server and leaves nothing behind there. Data arrives in checksummed
 //! chunks, which are returned in order and without gaps; otherwise the stream fails.
 
@@ -12,10 +12,9 @@ use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::back_up_state_response::Kind as BackUp;
-use arustio_proto::admin::v1::dump_state_response::Kind as Dump;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1::SnapshotData;
-use arustio_types::{ClusterId, ErrorKind, FsPath, Incarnation, LogIndex, NodeId, Timestamp};
+use arustio_types::{ClusterId, ErrorKind, Incarnation, LogIndex, NodeId, Timestamp};
 use bytes::Bytes;
 use tonic::Streaming;
 
@@ -24,12 +23,11 @@ use crate::Admin;
 /// How long a stream may be idle before the server is considered down. A working server sends a
 /// message every second.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest chunk of a backup or dump stream that is accepted, in bytes. A larger one is treated
+/// The largest chunk of a backup stream that is accepted, in bytes. A larger one is treated
 /// as corruption.
 const MAX_CHUNK_BYTES: usize = 2 << 20;
 
 const BACKUP_OPERATION: &str = "back up the metadata";
-const DUMP_OPERATION: &str = "dump the metadata";
 
 /// A metadata backup that is being downloaded, returned by [`Admin::back_up`].
 #[derive(Debug)]
@@ -60,16 +58,6 @@ pub struct CompletedBackup {
     pub bytes: u64,
 }
 
-/// A dump of metadata records in JSON Lines format that is being downloaded, returned by
-/// [`Admin::dump`].
-#[derive(Debug)]
-pub struct DumpStream {
-    stream: Streaming<wire::DumpStateResponse>,
-    server: String,
-    verifier: ChunkVerifier,
-    records: Option<u64>,
-}
-
 impl Admin {
     /// Starts a metadata backup that includes every change acknowledged before this call.
     ///
@@ -78,7 +66,7 @@ impl Admin {
     ///
     /// # Errors
     /// Returns `Unavailable` if no server that can confirm the latest state responds, and
-    /// `Conflict` if the server is already running a backup, dump or state check.
+    /// `Conflict` if the server is already running a backup or state check.
     pub async fn back_up(&self) -> Result<BackupStream> {
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, _| async move {
@@ -94,47 +82,6 @@ impl Admin {
             server: response.server,
             verifier: ChunkVerifier::default(),
             completed: None,
-        })
-    }
-
-    /// Starts a dump of the metadata records at and below `path`, or of all records if `path` is
-    /// `None`.
-    ///
-    /// With `member`, it dumps that server's local state, which may lag behind. Otherwise it dumps
-    /// the latest state. Dropping the returned stream cancels the dump.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`back_up`](Self::back_up), and `NotFound` if `member` is not in
-    /// the group.
-    pub async fn dump(&self, path: Option<&FsPath>, member: Option<NodeId>) -> Result<DumpStream> {
-        let rpc = wire::DumpStateRequest {
-            member: member.map_or(0, NodeId::get),
-            path: path.map(ToString::to_string).unwrap_or_default(),
-        };
-        let rpc = &rpc;
-        let send = |channel, _| async move {
-            let rpc = tonic::Request::new(rpc.clone());
-            AdminClient::new(channel).dump_state(rpc).await
-        };
-        let response = match member {
-            None => {
-                let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
-                let response = self.router.call(call, send).await;
-                response.map(|response| (response.server, response.value))
-            }
-            Some(member) => {
-                let server = self.member(member).await?.known_address()?.to_owned();
-                let stream = self.router.call_server(&server, self.timeout, send).await;
-                stream.map(|stream| (server, stream))
-            }
-        };
-        let (server, stream) =
-            response.map_err(|failed| failed.into_query_error().during(DUMP_OPERATION))?;
-        Ok(DumpStream {
-            stream,
-            server,
-            verifier: ChunkVerifier::default(),
-            records: None,
         })
     }
 }
@@ -169,39 +116,6 @@ impl BackupStream {
     /// Returns the description of the backup, or `None` until all of it has been received.
     pub fn completed(&self) -> Option<&CompletedBackup> {
         self.completed.as_ref()
-    }
-}
-
-impl DumpStream {
-    /// Returns the next chunk of the dump, or `None` after the last one. A chunk may end in the
-    /// middle of a line.
-    ///
-    /// # Errors
-    /// Returns `Corrupt` if the data fails verification, `Timeout` if the server is silent for 30
-    /// seconds, `Unavailable` if the stream ends early, or the server's error.
-    pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        self.advance()
-            .await
-            .map_err(|error| error.during(DUMP_OPERATION))
-    }
-
-    async fn advance(&mut self) -> Result<Option<Bytes>> {
-        while self.records.is_none() {
-            match next_message(&mut self.stream, &self.server, |received| received.kind).await? {
-                Dump::Seen(_) => {}
-                Dump::Chunk(chunk) => return self.verifier.accept(chunk).map(Some),
-                Dump::Summary(summary) => {
-                    self.verifier.check_ended()?;
-                    self.records = Some(summary.records);
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Returns the number of records in the dump, or `None` until all of them have been received.
-    pub fn records(&self) -> Option<u64> {
-        self.records
     }
 }
 
@@ -264,17 +178,8 @@ impl ChunkVerifier {
         Ok(bytes)
     }
 
-    fn check_ended(&self) -> Result<()> {
-        if self.ended {
-            Ok(())
-        } else {
-            Err(self.corruption_error())
-        }
-    }
-
     fn complete(&self, summary: &wire::BackupSummary) -> Result<CompletedBackup> {
-        self.check_ended()?;
-        if summary.bytes != self.next_offset {
+        if !self.ended || summary.bytes != self.next_offset {
             return Err(self.corruption_error());
         }
         Ok(CompletedBackup {
@@ -314,14 +219,13 @@ mod tests {
     #[test]
     fn contiguous_chunks_with_valid_checksums_are_accepted() {
         let mut verifier = ChunkVerifier::default();
-        assert_eq!(verifier.accept(chunk(0, b"ab", None)).unwrap(), "ab");
-        assert!(verifier.check_ended().is_err());
-        assert_eq!(verifier.accept(chunk(2, b"c", Some(b"abc"))).unwrap(), "c");
-        verifier.check_ended().unwrap();
         let summary = |bytes| wire::BackupSummary {
             bytes,
             ..wire::BackupSummary::default()
         };
+        assert_eq!(verifier.accept(chunk(0, b"ab", None)).unwrap(), "ab");
+        assert!(verifier.complete(&summary(2)).is_err());
+        assert_eq!(verifier.accept(chunk(2, b"c", Some(b"abc"))).unwrap(), "c");
         assert_eq!(verifier.complete(&summary(3)).unwrap().bytes, 3);
         assert!(verifier.complete(&summary(4)).is_err());
         assert!(

@@ -812,7 +812,7 @@ pub enum AdminCommand {
     /// has stolen the key; see docs/security.md.
     #[command(after_help = examples(&["arustio admin rotate-key"]))]
     RotateKey,
-    /// Back up, verify or dump the cluster's metadata
+    /// Back up or verify the cluster's metadata
     Metadata {
         /// The `admin metadata` subcommand to run.
         #[command(subcommand)]
@@ -956,16 +956,6 @@ pub enum AdminMetadataCommand {
         /// Maximum number of problems to show per server
         #[arg(long, default_value_t = 20, value_name = "COUNT")]
         problems: u32,
-    },
-    /// Print one server's metadata records as JSON lines, without secrets
-    #[command(after_help = examples(&["arustio admin metadata dump /data/train"]))]
-    Dump {
-        /// Dump the local state of the server with this member ID, which may be stale [default: the
-        /// latest state]
-        #[arg(long, value_name = "N")]
-        member: Option<u64>,
-        /// Dump only the records at or under this namespace path
-        path: Option<OsString>,
     },
 }
 

@@ -179,8 +179,6 @@ const RPCS: &[Rpc] = &[
     rpc("admin.v1.Admin/TakeSnapshot", Callers::Admins, Local),
     rpc("admin.v1.Admin/BackUpState", Callers::Admins,
         Member(|request| Ok(admin::BackUpStateRequest::from_wire(request)?.member))).streaming(),
-    rpc("admin.v1.Admin/DumpState", Callers::Admins,
-        Member(|request| Ok(admin::DumpStateRequest::from_wire(request)?.member))).streaming(),
     rpc("admin.v1.Admin/VerifyState", Callers::Admins,
         Member(|request| Ok(admin::VerifyStateRequest::from_wire(request)?.member))).streaming(),
     rpc("admin.v1.Admin/TakeMark", Callers::Admins, Leader),

@@ -1,18 +1,15 @@
 //! Offline inspection of metadata state that has no writer: a checkpoint, or the data directory of
 //! a stopped server.
 //!
-//! [`verify`] checks every invariant, [`dump`] prints every record, and [`dump_subtree`] prints the
-//! records of one path. All three stream, so memory use does not grow with the number of files. A
-//! [`ScanMonitor`] reports their progress and can cancel them.
+//! [`verify`] checks every invariant, and [`dump`] prints every record. Both stream, so memory use
+//! does not grow with the number of files. A [`ScanMonitor`] reports progress and can cancel a scan.
 
 mod dump;
 mod monitor;
-mod subtree;
 
 pub use crate::namespace::{StateHash, VerifyProblem, VerifyReport, verify_engine as verify};
 pub use dump::{DumpError, dump};
 pub use monitor::{MonitoredEngine, ScanMonitor};
-pub use subtree::dump_subtree;
 
 use crate::engine::{Family, KvEngine, key};
 use crate::error::StateMachineError;

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_meta::backup::{self, BackupError, BackupSummary};
-use arustio_meta::engine::{EngineKind, Family, KvEngine, KvEngineExt, MemEngine, Scan};
+use arustio_meta::engine::{
+    Batch, Durability, EngineKind, Family, KvEngine, KvEngineExt, MemEngine, Scan,
+};
 use arustio_meta::inspect;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{
@@ -427,21 +429,58 @@ fn the_golden_backup_is_restored() {
     assert!(restored.verified.inodes > 0);
 }
 
+fn dump(engine: &dyn KvEngine, families: &[Family]) -> String {
+    let mut out = Vec::new();
+    inspect::dump(engine, families, &mut out).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn a_dump_does_not_depend_on_credentials_or_session_nonces() {
+    let dump_with = |credential: &str, nonce: u128| {
+        let mut world = World::default();
+        world.run(&format!(
+            "c1 mount /data s3://bucket credential={credential}"
+        ));
+        world.run(&format!("c1 open-nonce {nonce}"));
+        dump(
+            &*world.engine,
+            &[Family::Mounts, Family::Credentials, Family::Sessions],
+        )
+    };
+    let text = dump_with("hushhush", 1234);
+    assert_eq!(text.matches("first_unacked").count(), 2, "{text}");
+    assert_eq!(text, dump_with("whispers", 5678));
+}
+
+#[test]
+fn a_dump_continues_after_an_unreadable_record_and_hides_its_value() {
+    let engine = MemEngine::new(EngineKind::State);
+    let mut batch = Batch::default();
+    batch.put(Family::Access, b"\x00ann".to_vec(), b"hushhush".to_vec());
+    batch.put(Family::Access, b"\xffann".to_vec(), b"hushhush".to_vec());
+    engine.write(batch, Durability::Synced).unwrap();
+    let text = dump(&engine, &[Family::Access]);
+    assert_eq!(text.matches("unreadable").count(), 2, "{text}");
+    assert!(!text.contains("hush"), "{text}");
+}
+
 #[test]
 fn a_dump_shows_every_record_once_and_no_secret() {
     let original = populated_world();
     let families = EngineKind::State.families();
-    let mut out = Vec::new();
-    let lines = inspect::dump(&*original.engine, families, &mut out).unwrap();
+    let text = dump(&*original.engine, families);
     let count = |family: &Family| {
         let pairs = original.engine.scan_to_vec(*family, Scan::all()).unwrap();
-        pairs.len() as u64
+        pairs.len()
     };
-    assert_eq!(lines, families.iter().map(count).sum::<u64>());
-    let text = String::from_utf8(out).unwrap();
+    assert_eq!(
+        text.lines().count(),
+        families.iter().map(count).sum::<usize>()
+    );
     assert!(!text.contains("hushhush") && !text.contains("6875736868757368"));
     assert!(!text.contains("unreadable"), "{text}");
-    assert!(text.contains(r#""credential":"sealed""#));
+    assert!(text.contains(r#""family":"credentials","key":1,"value":{"redacted_bytes""#));
     let named = text
         .lines()
         .find(|line| line.contains(r#""name":"b""#))
@@ -467,17 +506,11 @@ fn a5_users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
         (2, &original.namespace.grants().unwrap())
     );
 
-    let mut out = Vec::new();
-    assert_eq!(
-        inspect::dump(&*original.engine, &[Family::Access], &mut out).unwrap(),
-        4
-    );
-    let text = String::from_utf8(out).unwrap();
-    assert!(
-        text.contains(r#""user":"ann""#) && text.contains("group:ml"),
-        "{text}"
-    );
-    for hidden in ["abab", "171", "unreadable"] {
+    let text = dump(&*original.engine, &[Family::Access]);
+    assert_eq!(text.lines().count(), 4, "{text}");
+    assert!(text.contains(r#""name":"ann""#), "{text}");
+    assert_eq!(text.matches(r#""mounts":"#).count(), 2, "{text}");
+    for hidden in ["hash", "abab", "xab", "171", "unreadable"] {
         assert!(!text.contains(hidden), "{text}");
     }
 }
@@ -496,45 +529,23 @@ fn s6_a_backup_omits_s3_keys_and_a_dump_omits_their_secrets() {
     assert!(namespace.user("ann").unwrap().is_some());
     assert_eq!(namespace.s3_keys_after("", 9).unwrap(), []);
 
-    let mut out = Vec::new();
-    inspect::dump(&*original.engine, &[Family::Access], &mut out).unwrap();
-    let text = String::from_utf8(out).unwrap();
-    assert_eq!(text.matches("00000000000000000007").count(), 2, "{text}");
-    for hidden in ["hushhush", "68757368", "104,", "abab", "171", "unreadable"] {
+    let text = dump(&*original.engine, &[Family::Access]);
+    let with_id = text
+        .lines()
+        .filter(|line| line.contains("00000000000000000007"));
+    assert_eq!(with_id.count(), 2, "{text}");
+    for hidden in [
+        "hushhush",
+        "68757368",
+        "104,",
+        "hash",
+        "abab",
+        "xab",
+        "171",
+        "unreadable",
+    ] {
         assert!(!text.contains(hidden), "{text}");
     }
-}
-
-#[test]
-fn a_dump_of_a_path_shows_only_that_subtree() {
-    let original = populated_world();
-    let dump = |path: &str| {
-        let mut out = Vec::new();
-        let path = FsPath::new(path).unwrap();
-        let lines = inspect::dump_subtree(&*original.engine, &path, &mut out)?;
-        let text = String::from_utf8(out).unwrap();
-        assert_eq!(text.lines().count() as u64, lines);
-        Ok::<_, inspect::DumpError>(text)
-    };
-    let text = dump("/data").unwrap();
-    for shown in [
-        r#""name":"data""#,
-        r#""name":"b""#,
-        r#""family":"mounts""#,
-        r#""path":"/data/open""#,
-        r#""family":"effects""#,
-        r#""settings":{"block.size""#,
-    ] {
-        assert!(text.contains(shown), "{shown} is missing: {text}");
-    }
-    for hidden in ["hushhush", "credential", "plain", "mem://b", "sessions"] {
-        assert!(!text.contains(hidden), "{hidden}: {text}");
-    }
-    let text = dump("/plain").unwrap();
-    assert_eq!(text.lines().count(), 2, "{text}");
-    assert!(dump("/").unwrap().contains(r#""name":"plain""#));
-    let error = dump("/data/never").unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::NotFound);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `arustio admin`: manages the Raft group of metadata servers and the block nodes.
 //!
 //! These commands call the metadata servers directly, without a file system client, because they
-//! must work while there is no leader. Backup, verify and dump are in `metadata`, block node
+//! must work while there is no leader. Backup and verify are in `metadata`, block node
 //! commands in `nodes`, users and grants in `users`, and the cluster overview in `report`.
 
 mod clients;

@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::raft::handshake::PeerHandshake;
 use arustio_service::tasks::Tasks;
 
-/// Maximum size of one chunk of a snapshot, backup or dump stream, in bytes.
+/// Maximum size of one chunk of a snapshot or backup stream, in bytes.
 pub(crate) const SNAPSHOT_CHUNK_SIZE: usize = 1 << 20;
 /// Backoff for reopening a broken stream. It is short so that a restarted member is reconnected
 /// before an election starts.

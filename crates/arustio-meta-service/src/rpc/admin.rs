@@ -5,7 +5,7 @@
 //! is addressed to another member. An accepted change continues even if its caller stops waiting,
 //! so this service never retries.
 //!
-//! Backup, dump and verification of the metadata are in `state`. They read a copy of the state, so
+//! Backup and verification of the metadata are in `state`. They read a copy of the state, so
 //! that they do not block the server.
 
 mod nodes;
@@ -166,19 +166,6 @@ impl AdminService for AdminHandler {
         let work = self.back_up(request);
         let work = self.audit.run(&caller, "metadata.backup", target, work);
         handle_request(&self.metrics, "back_up_state", work).await
-    }
-
-    type DumpStateStream = ResponseStream<wire::DumpStateResponse>;
-
-    async fn dump_state(
-        &self,
-        request: Request<wire::DumpStateRequest>,
-    ) -> Result<Response<Self::DumpStateStream>, Status> {
-        let (caller, request) = Caller::take(request)?;
-        let target = request.path.clone();
-        let work = self.dump(request);
-        let work = self.audit.run(&caller, "metadata.dump", target, work);
-        handle_request(&self.metrics, "dump_state", work).await
     }
 
     type VerifyStateStream = ResponseStream<wire::VerifyStateResponse>;

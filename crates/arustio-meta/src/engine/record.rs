@@ -7,6 +7,8 @@
 //!
 //! A tag is never reused. A member drops the fields that it does not know, so a new field may be
 //! written only at a new feature level (ADR 0028).
+//!
+//! The metadata dump serializes these messages, so a secret field needs `#[serde(skip)]`.
 
 pub mod headers;
 pub mod inode;

@@ -1,6 +1,6 @@
 //! An engine wrapper that counts scanned records and supports cancellation.
 //!
-//! Verifying or dumping a large state takes minutes on a separate thread. The wrapper lets the
+//! Verifying or backing up a large state takes minutes on a separate thread. The wrapper lets the
 //! caller report progress, and aborts the work at the next record once the caller has gone away.
 
 use std::ops::ControlFlow;

@@ -249,7 +249,5 @@ fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
     let mut out = BufWriter::new(io::stdout().lock());
     let dumped = inspect::dump(&*metadata.state, families, &mut out);
     dumped.map_err(ServerError::component("cannot dump the metadata"))?;
-    let flushed = out.flush();
-    flushed.map_err(ServerError::io("write to", Path::new("standard output")))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `arustio admin metadata`: backs up, verifies and dumps the metadata of a running cluster.
+//! `arustio admin metadata`: backs up and verifies the metadata of a running cluster.
 //!
 //! Results go to stdout and progress to stderr. An interrupted command leaves nothing behind,
 //! either locally or on a server.
@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 
 use crate::args::{AdminMetadataCommand, Global};
 use crate::output::{Output, counted, printable, rfc3339, size};
-use crate::path_args::fs_path;
 use crate::progress::Progress;
 
 /// Runs an `arustio admin metadata` subcommand.
@@ -32,15 +31,6 @@ pub(super) async fn run(
         AdminMetadataCommand::Verify { member, problems } => {
             let member = member.map(GroupChange::parse_member_id).transpose()?;
             verify(admin, out, global, member, problems).await
-        }
-        AdminMetadataCommand::Dump { member, path } => {
-            let member = member.map(GroupChange::parse_member_id).transpose()?;
-            let path = path.as_deref().map(fs_path).transpose()?;
-            let mut lines = admin.dump(path.as_ref(), member).await?;
-            while let Some(chunk) = lines.next().await? {
-                out.bytes(&chunk)?;
-            }
-            Ok(())
         }
     }
 }

@@ -1,25 +1,23 @@
-//! Online backup, dump and verification of the metadata.
+//! Online backup and verification of the metadata.
 //!
-//! Each operation scans a copy of the state while the server keeps running. A backup, or a dump
-//! that is not addressed to a specific member, includes every change acknowledged before the
-//! request. A dump of a specific member shows its local state as is, and works without a leader.
+//! Each operation scans a copy of the state while the server keeps running. A backup includes every
+//! change acknowledged before the request. A verification works without a leader.
 
 use arustio_meta::backup::{self, BackupSummary};
 use arustio_meta::consensus::StateCheckpoint;
-use arustio_meta::engine::{EngineKind, KvEngine};
+use arustio_meta::engine::KvEngine;
 use arustio_meta::error::StoreError;
 use arustio_meta::inspect::{self, VerifyReport};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, ReadOptions};
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::back_up_state_response::Kind as BackUp;
-use arustio_proto::admin::v1::dump_state_response::Kind as Dump;
 use arustio_proto::admin::v1::verify_state_response::Kind as Verify;
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
 use arustio_types::WallClock as _;
 use arustio_types::meta::Consistency;
-use arustio_types::{ErrorKind, FsPath, LogIndex, NodeId, SystemClock};
+use arustio_types::{ErrorKind, LogIndex, NodeId, SystemClock};
 
 use super::state_scan::{ResponseStream, ScanSink};
 use super::{AdminHandler, request_timeout};
@@ -49,32 +47,13 @@ impl AdminHandler {
         request: wire::BackUpStateRequest,
     ) -> Result<ResponseStream<wire::BackUpStateResponse>, Failure> {
         let node = self.addressed_node(request.member)?;
-        wait_until_current(node).await?;
+        let options = ReadOptions::from(Consistency::Linearizable);
+        map_store_result(&node.store, node.store.wait_until_readable(options).await)?;
         let member = node.store.identity().member;
         self.scanner.start_scan(
             node,
             |progress| backup_response(BackUp::Seen(progress)),
             move |engine, sink| write_backup(engine, sink, member),
-        )
-    }
-
-    pub(super) async fn dump(
-        &self,
-        request: wire::DumpStateRequest,
-    ) -> Result<ResponseStream<wire::DumpStateResponse>, Failure> {
-        let node = self.addressed_node(request.member)?;
-        let path = match request.path.as_str() {
-            "" => None,
-            path => Some(FsPath::new(path).map_err(failure)?),
-        };
-        if request.member == 0 {
-            wait_until_current(node).await?;
-        }
-        let member = node.store.identity().member;
-        self.scanner.start_scan(
-            node,
-            |progress| dump_response(Dump::Seen(progress)),
-            move |engine, sink| write_dump(engine, sink, path.as_ref(), member),
         )
     }
 
@@ -126,28 +105,12 @@ impl AdminHandler {
     }
 }
 
-/// Waits until the local state includes every change acknowledged before this call.
-async fn wait_until_current(node: &MetadataNode) -> Result<(), Failure> {
-    let options = ReadOptions::from(Consistency::Linearizable);
-    map_store_result(&node.store, node.store.wait_until_readable(options).await)
-}
-
 fn backup_response(kind: BackUp) -> wire::BackUpStateResponse {
     wire::BackUpStateResponse { kind: Some(kind) }
 }
 
-fn dump_response(kind: Dump) -> wire::DumpStateResponse {
-    wire::DumpStateResponse { kind: Some(kind) }
-}
-
 fn verify_response(kind: Verify) -> wire::VerifyStateResponse {
     wire::VerifyStateResponse { kind: Some(kind) }
-}
-
-/// Converts an error from writing to a response stream into a `Failure`. The client is unlikely to
-/// receive that failure, because the stream is broken.
-fn map_send_error(result: std::io::Result<()>) -> Result<(), Failure> {
-    result.map_err(|error| Failure::new(ErrorKind::Unavailable, error.to_string()))
 }
 
 fn write_backup(
@@ -158,7 +121,9 @@ fn write_backup(
     let mut writer = sink.chunk_writer(|chunk| backup_response(BackUp::Chunk(chunk)));
     let written = backup::write(engine, &mut writer, SystemClock.now());
     let summary = written.map_err(failure)?;
-    map_send_error(writer.finish())?;
+    writer
+        .finish()
+        .map_err(|error| Failure::new(ErrorKind::Unavailable, error.to_string()))?;
     Ok(backup_response(BackUp::Summary(encode_backup_summary(
         &summary, member,
     ))))
@@ -175,27 +140,6 @@ fn encode_backup_summary(summary: &BackupSummary, member: NodeId) -> wire::Backu
         records: summary.records,
         bytes: summary.bytes,
     }
-}
-
-fn write_dump(
-    engine: &dyn KvEngine,
-    sink: &ScanSink<wire::DumpStateResponse>,
-    path: Option<&FsPath>,
-    member: NodeId,
-) -> Result<wire::DumpStateResponse, Failure> {
-    let mut writer = sink.chunk_writer(|chunk| dump_response(Dump::Chunk(chunk)));
-    let dumped = match path {
-        None => inspect::dump(engine, EngineKind::State.families(), &mut writer),
-        Some(path) => inspect::dump_subtree(engine, path, &mut writer),
-    };
-    let records = dumped.map_err(failure)?;
-    map_send_error(writer.finish())?;
-    let answered_by = member.get();
-    let summary = wire::DumpSummary {
-        responder: answered_by,
-        records,
-    };
-    Ok(dump_response(Dump::Summary(summary)))
 }
 
 fn encode_report(

@@ -1,4 +1,4 @@
-//! Runs a backup, dump or verification on a copy of the metadata state, and streams the output.
+//! Runs a backup or verification on a copy of the metadata state, and streams the output.
 //!
 //! ```text
 //! request -> copy of the state -> blocking thread -> channel -> response stream
@@ -35,20 +35,20 @@ use crate::node::MetadataNode;
 use crate::raft::transport::SNAPSHOT_CHUNK_SIZE;
 use crate::rpc::{map_store_result, stopping_error};
 
-/// Timeout for creating the copy of the metadata state that a backup, dump or verification reads.
+/// Timeout for creating the copy of the metadata state that a backup or verification reads.
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of response messages buffered ahead of the network.
 const MAX_QUEUED_MESSAGES: usize = 2;
 /// A progress message is sent when the stream has been idle for this long.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// A scan of the metadata state (a backup, dump or verification) fails if the caller does not read
+/// A scan of the metadata state (a backup or verification) fails if the caller does not read
 /// any message for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The response stream of a scan of the metadata state (a backup, dump or verification).
+/// The response stream of a scan of the metadata state (a backup or verification).
 pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Runs scans (backups, dumps and verifications) on copies of the metadata state, one at a time.
+/// Runs scans (backups and verifications) on copies of the metadata state, one at a time.
 #[derive(Debug)]
 pub(crate) struct StateScanner {
     lock: Arc<Mutex<()>>,
@@ -78,7 +78,7 @@ impl StateScanner {
         job: impl FnOnce(&dyn KvEngine, &ScanSink<T>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<ResponseStream<T>, Failure> {
         let Ok(guard) = Arc::clone(&self.lock).try_lock_owned() else {
-            let message = "another backup, dump or check of the metadata is in progress on this \
+            let message = "another backup or check of the metadata is in progress on this \
                            server; retry when it has finished";
             return Err(Failure::new(ErrorKind::Conflict, message));
         };
@@ -161,7 +161,7 @@ async fn scan_copy<T: Clone + Send + 'static>(
     work.await.map_err(|_| reason)
 }
 
-/// The channel through which a scan of the metadata state (a backup, dump or verification) sends
+/// The channel through which a scan of the metadata state (a backup or verification) sends
 /// its output to the caller.
 #[derive(Debug, Clone)]
 pub(super) struct ScanSink<T> {

@@ -29,7 +29,7 @@ pub struct DentryRecord {
 }
 
 /// The stored message of a [`DentryRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredDentry {
     #[prost(uint64, tag = "1")]
     child: u64,
@@ -257,7 +257,7 @@ impl InodeRecord {
 
 /// The stored message of an [`InodeRecord`]. It is flat, so that a listing can decode every file
 /// into the same message and reuse its strings.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredInode {
     #[prost(sint64, tag = "1")]
     pub(crate) modified: i64,
@@ -318,7 +318,7 @@ pub struct StoredInode {
 }
 
 /// The fields of a [`StoredInode`] that only a directory has.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredDir {
     #[prost(uint64, tag = "1")]
     pub(crate) children: u64,

@@ -66,7 +66,7 @@ impl NodeRecord {
 }
 
 /// The stored message of a [`NodeRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredNode {
     #[prost(uint64, tag = "1")]
     id: u64,

@@ -31,9 +31,10 @@ pub struct SessionRecord {
 }
 
 /// The stored message of a [`SessionRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredSession {
     #[prost(message, optional, tag = "1")]
+    #[serde(skip)]
     nonce: Option<Bits128>,
     #[prost(uint64, tag = "2")]
     ttl: u64,
@@ -81,7 +82,7 @@ impl Record for SessionRecord {
 /// The next ID to allocate for each kind of entity. IDs are never reused.
 ///
 /// The default value holds the counters of a new cluster.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, serde::Serialize)]
 pub struct Counters {
     /// The next inode ID, for files and directories. Inode 1 is the initial root directory.
     #[prost(uint64, tag = "1", default = "2")]
@@ -129,7 +130,7 @@ pub struct IdentityRecord {
 }
 
 /// The stored message of an [`IdentityRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredIdentity {
     #[prost(message, optional, tag = "1")]
     cluster: Option<Bits128>,
@@ -157,7 +158,7 @@ impl Record for IdentityRecord {
 }
 
 /// The stored message of an [`Applied`] position.
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredApplied {
     #[prost(uint64, tag = "1")]
     index: u64,

@@ -26,7 +26,7 @@ pub struct SavedEntry {
 }
 
 /// The mode, owner and group of a directory.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, serde::Serialize)]
 pub struct SavedDir {
     /// The POSIX permission bits.
     #[prost(uint32, tag = "1")]
@@ -50,7 +50,7 @@ impl From<&Attributes> for SavedDir {
 }
 
 /// The stored message of an [`UndoRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredUndo {
     #[prost(message, optional, tag = "1")]
     file: Option<StoredInode>,

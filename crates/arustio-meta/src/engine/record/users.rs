@@ -23,7 +23,7 @@ pub struct UserEntry {
 }
 
 /// The stored message of a [`UserEntry`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredUser {
     #[prost(message, optional, tag = "1")]
     user: Option<wire::UserRecord>,
@@ -61,7 +61,7 @@ impl Record for UserEntry {
 pub struct GrantsRecord(pub BTreeMap<MountId, Access>);
 
 /// The stored message of a [`GrantsRecord`].
-#[derive(Clone, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message, serde::Serialize)]
 pub struct StoredGrants {
     #[prost(btree_map = "uint64, int32", tag = "1")]
     mounts: BTreeMap<u64, i32>,

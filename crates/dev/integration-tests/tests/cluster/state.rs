@@ -1,4 +1,4 @@
-//! Tests of the `admin metadata` commands: backing up, verifying and dumping running servers, and
+//! Tests of the `admin metadata` commands: backing up and verifying running servers, and
 //! restoring a backup.
 
 use std::path::Path;
@@ -109,6 +109,14 @@ async fn n9_backup_under_load_restores_everything_acknowledged_before_it() {
     let data = temp_dir.path().join("data");
     assert_succeeded(&run_offline(&data, &["metadata", "restore", &file]).await);
     assert_succeeded(&run_offline(&data, &["metadata", "verify"]).await);
+    let dumped = assert_succeeded(&run_offline(&data, &["metadata", "dump"]).await);
+    let records: Vec<Value> = dumped.lines().map(|line| line.parse().unwrap()).collect();
+    assert!(
+        records
+            .iter()
+            .any(|record| record["key"]["name"] == "before"),
+        "{dumped}"
+    );
     let (_daemon, address) = daemon(&data).await;
     let restored = Builder::isolated()
         .addresses([address])
@@ -162,7 +170,7 @@ async fn failed_backup_reports_the_reason_and_leaves_no_file() {
     assert!(printed.contains(&expected_command), "{printed}");
 
     cluster.down().await.unwrap();
-    for subcommand in [&["backup", file.as_str()][..], &["verify"], &["dump"]] {
+    for subcommand in [&["backup", file.as_str()][..], &["verify"]] {
         let args = [&["admin", "metadata"], subcommand].concat();
         let printed = assert_failed(&run_cli(&cluster, &args).await, 7, "Unavailable");
         assert!(printed.contains("cannot reach"), "{printed}");
@@ -247,7 +255,7 @@ async fn backup_leaves_no_files_after_ctrl_c_or_a_server_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn verify_and_dump_work_on_running_servers() {
+async fn verify_works_on_running_servers() {
     let mut cluster = start(3, 0).await;
     let fs = client(&cluster).await;
     create_dir(&fs, "/a").await.unwrap();
@@ -269,18 +277,6 @@ async fn verify_and_dump_work_on_running_servers() {
     assert_eq!(report["member"], 2);
     assert_eq!(report["sound"], true);
     assert_eq!(report["sum"].as_str().unwrap().len(), 32);
-
-    let printed = assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "dump"]).await);
-    let lines = printed.lines().map(serde_json::from_str::<Value>);
-    let families: Vec<_> = lines.map(|line| line.unwrap()["family"].clone()).collect();
-    assert!(families.contains(&Value::from("sessions")), "{printed}");
-    let printed =
-        assert_succeeded(&run_cli(&cluster, &["admin", "metadata", "dump", "/a/b"]).await);
-    assert_eq!(printed.lines().count(), 2, "{printed}");
-    let output = run_cli(&cluster, &["admin", "metadata", "dump", "/never"]).await;
-    assert_failed(&output, 3, "NotFound");
-    let output = run_cli(&cluster, &["admin", "metadata", "dump", "--member", "9"]).await;
-    assert_failed(&output, 3, "NotFound");
 
     let leader = leader(&cluster).await;
     let victim = ["meta-1", "meta-2", "meta-3"];

@@ -1,4 +1,4 @@
-//! Tests of backing up, verifying and dumping the state of running metadata servers.
+//! Tests of backing up, verifying and dumping the state of metadata servers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arustio_admin::{Admin, BackupStream, Verification};
 use arustio_client::{ClientConfig, FsError};
 use arustio_meta::MemberIdentity;
-use arustio_meta::backup;
 use arustio_meta::engine::{
     Batch, Durability, EngineKind, Family, KvEngine, KvEngineExt as _, MemEngine, Scan,
 };
 use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{FeatureLevel, LogEntry, StateMachine as _};
 use arustio_meta::store::MetadataStore as _;
+use arustio_meta::{backup, inspect};
 use arustio_server::Engine;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster};
 use arustio_types::meta::credential::{Credential, SecretOptions};
@@ -159,7 +159,6 @@ async fn canceled_backup_is_cleaned_up_and_the_next_one_can_start() {
     assert_eq!(count_state_copies(&data), 1);
     let error = admin.back_up().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    let error = admin.dump(None, None).await.unwrap_err();
     assert!(error.message().contains("in progress"), "{error}");
     // The server keeps serving other requests during a backup.
     Client::for_cluster(&cluster).mkdir("/meanwhile").await;
@@ -357,24 +356,8 @@ async fn verify_reports_a_stopped_member_and_checks_the_others() {
     cluster.stop_all().await;
 }
 
-async fn dump_text(
-    admin: &Admin,
-    path: Option<&str>,
-    member: Option<u64>,
-) -> Result<String, FsError> {
-    let path = path.map(|path| FsPath::new(path).unwrap());
-    let mut dump = admin.dump(path.as_ref(), member.map(NodeId::new)).await?;
-    let mut text = Vec::new();
-    while let Some(chunk) = dump.next().await? {
-        text.extend_from_slice(&chunk);
-    }
-    let text = String::from_utf8(text).unwrap();
-    assert_eq!(dump.records(), Some(text.lines().count() as u64));
-    Ok(text)
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn dump_shows_the_latest_records_and_no_secrets() {
+async fn dump_of_a_stopped_member_shows_its_records_and_no_secrets() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let mut client = Client::for_cluster(&cluster);
     let secrets = [("secret_access_key".to_owned(), SECRET.to_owned())];
@@ -390,29 +373,26 @@ async fn dump_shows_the_latest_records_and_no_secrets() {
     let mounted = client.propose(&mount).await;
     assert!(matches!(mounted, Outcome::Mounted { .. }), "{mounted:?}");
     client.mkdir("/seen/now").await;
-    let admin = admin_client(&cluster);
-    let text = dump_text(&admin, None, None).await.unwrap();
-    assert!(text.contains(r#""name":"now""#) && text.contains("s3://bucket/prefix"));
-    assert!(text.contains(r#""credential":"sealed""#), "{text}");
-    let hex: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
-    assert!(!text.contains(SECRET) && !text.contains(&hex), "{text}");
-    let part = dump_text(&admin, Some("/seen"), None).await.unwrap();
-    assert_eq!(part.lines().count(), 4, "{part}");
-    for index in 0..3 {
-        wait_until_visible(&cluster.servers[index], "/seen/now").await;
-        let member_id = cluster.servers[index].member_id();
-        let one = dump_text(&admin, None, Some(member_id)).await.unwrap();
-        assert!(one.contains(r#""name":"now""#), "{one}");
+    for server in &cluster.servers {
+        wait_until_visible(server, "/seen/now").await;
     }
-    let error = dump_text(&admin, Some("/never"), None).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::NotFound);
-    let error = dump_text(&admin, None, Some(9)).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::NotFound);
     cluster.stop_all().await;
+    let hex: String = SECRET.bytes().map(|byte| format!("{byte:02x}")).collect();
+    for server in &cluster.servers {
+        let Engine::Retained { state, .. } = &server.engine else {
+            panic!("the engines do not outlive the server");
+        };
+        let mut dumped = Vec::new();
+        inspect::dump(&**state, EngineKind::State.families(), &mut dumped).unwrap();
+        let text = String::from_utf8(dumped).unwrap();
+        assert!(text.contains(r#""name":"now""#) && text.contains("s3://bucket/prefix"));
+        assert!(text.contains(r#""family":"credentials""#), "{text}");
+        assert!(!text.contains(SECRET) && !text.contains(&hex), "{text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn single_member_can_be_verified_and_dumped_without_a_leader() {
+async fn single_member_can_be_verified_without_a_leader() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     Client::for_cluster(&cluster).mkdir("/a").await;
     let survivor = cluster.follower().await;
@@ -424,9 +404,5 @@ async fn single_member_can_be_verified_and_dumped_without_a_leader() {
     let member_id = NodeId::new(cluster.servers[survivor].member_id());
     let verification = admin.verify(Some(member_id), 20, |_, _| {}).await.unwrap();
     verification.verdict().unwrap();
-    let text = dump_text(&admin, Some("/a"), Some(member_id.get()))
-        .await
-        .unwrap();
-    assert_eq!(text.lines().count(), 2, "{text}");
     cluster.stop_all().await;
 }

@@ -386,7 +386,6 @@ async fn administration(m: &Matrix) {
         "admin.v1.Admin/TakeMark",
         "admin.v1.Admin/TakeSnapshot",
         "admin.v1.Admin/BackUpState",
-        "admin.v1.Admin/DumpState",
         "admin.v1.Admin/VerifyState",
     ] {
         m.row(rpc, ADMINS, async |c| c.call(()).await).await;

@@ -9,10 +9,12 @@ use arustio_client::{
     CacheControl as _, Client, IssuedS3Key, ResolvedS3Key, S3KeyControl as _, S3KeyOptions,
     S3KeyOwners,
 };
+use arustio_meta::engine::{EngineKind, RocksConfig, RocksEngine};
+use arustio_meta::inspect;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_server::Engine;
-use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, eventually, p};
 use arustio_types::ErrorKind;
 use arustio_types::access::Access;
 use arustio_types::token::BearerToken;
@@ -321,19 +323,24 @@ async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() 
         .metadata()
         .with_state(|state| state.s3_key(id));
     let debug = format!("{key:?} {resolved:?} {record:?} {delegate:?}");
-    let mut dumped = Vec::new();
     let mut backed_up = Vec::new();
     let mut stored = Vec::new();
     let admin = cluster.admin();
-    let mut dump = admin.dump(None, None).await.unwrap();
-    while let Some(bytes) = dump.next().await.unwrap() {
-        dumped.extend(bytes);
-    }
     let mut backup = admin.back_up().await.unwrap();
     while let Some(bytes) = backup.next().await.unwrap() {
         backed_up.extend(bytes);
     }
-    drop((dump, backup));
+    drop(backup);
+    let copy = cluster.servers[0]
+        .metadata()
+        .copy(HANG_TIMEOUT)
+        .await
+        .unwrap();
+    let config = RocksConfig::default_for(EngineKind::State);
+    let state = RocksEngine::open(EngineKind::State, copy.dir.path(), config).unwrap();
+    let mut dumped = Vec::new();
+    inspect::dump(&state, EngineKind::State.families(), &mut dumped).unwrap();
+    drop((state, copy));
     ann.revoke_s3_key(id).await.unwrap();
     cluster.stop_all().await;
     read_tree(cluster.servers[0].data_dir(), &mut stored);

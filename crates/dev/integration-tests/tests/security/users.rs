@@ -5,7 +5,9 @@ use std::time::Duration;
 use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, CallerIdentity, ClientConfig, FsError};
 use arustio_proto::admin::v1::admin_client::AdminClient;
-use arustio_proto::admin::v1::{DumpStateRequest, TakeSnapshotRequest, TakeSnapshotResponse};
+use arustio_proto::admin::v1::{
+    BackUpStateRequest, TakeSnapshotRequest, TakeSnapshotResponse, VerifyStateRequest,
+};
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_CALLER;
 use arustio_proto::meta::v1 as meta;
@@ -142,17 +144,15 @@ async fn a7_without_a_leader_a_token_gets_only_the_member_list() {
         cluster.servers[index].stop().await;
     }
     let mut service = AdminClient::new(channel);
-    let request = DumpStateRequest {
+    let request = VerifyStateRequest {
         member: cluster.servers[survivor].member_id(),
-        ..DumpStateRequest::default()
+        ..VerifyStateRequest::default()
     };
     // The survivor may be the leader until it notices that it has lost its quorum.
-    let failure = eventually(
-        async || match service.clone().dump_state(request.clone()).await {
-            Err(status) if Failure::from(&status).not_leader => Ok(Failure::from(status)),
-            _ => Err("the request is admitted"),
-        },
-    );
+    let failure = eventually(async || match service.clone().verify_state(request).await {
+        Err(status) if Failure::from(&status).not_leader => Ok(Failure::from(status)),
+        _ => Err("the request is admitted"),
+    });
     let failure = failure.await;
     assert!(failure.message.contains("cannot verify"), "{failure}");
     let group = service.get_group(arustio_proto::admin::v1::GetGroupRequest {});
@@ -350,7 +350,7 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
         config.metadata.raft.snapshot_rate = ByteSize::kib(64);
     })
     .await;
-    // The dump has several chunks, and flow control stops it until the test reads them.
+    // The backup has several chunks, and flow control stops it until the test reads them.
     let root = cluster.client().await;
     let tail = format!("/{}", "x".repeat(200)).repeat(4);
     let paths =
@@ -360,14 +360,14 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
     let endpoint = endpoint(&cluster.servers[0].address()).initial_stream_window_size(16 << 10);
     let credentials = cluster.config_as(&token).credentials().unwrap();
     let mut service = AdminClient::new(net::channel(&endpoint, &credentials));
-    let response = service.dump_state(DumpStateRequest::default()).await;
+    let response = service.back_up_state(BackUpStateRequest::default()).await;
     let mut stream = response.unwrap().into_inner();
     stream.message().await.unwrap().unwrap();
     cluster.admin().remove_user("ops").await.unwrap();
     sleep(REVALIDATION_DELAY).await;
     let status = loop {
         match stream.message().await {
-            Ok(message) => assert!(message.is_some(), "the dump was completed"),
+            Ok(message) => assert!(message.is_some(), "the backup was completed"),
             Err(status) => break status,
         }
     };
