@@ -13,7 +13,7 @@ use arustio_client::{
     Builder, Client, ClientConfig, FsError, MountControl as _, RecoveryControl as _, Result,
 };
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::node::v1::ServerStatus;
 use arustio_types::{ErrorKind, WallClock};
 use futures::future::join_all;
@@ -205,12 +205,14 @@ impl Admin {
         } else {
             member.known_address()?
         };
-        let message = wire::InspectServerRequest {
+        let message = wire::GetServerStatusRequest {
             member: member.id.get(),
         };
         let send = |channel, time_left| async move {
             let rpc = request(message, time_left);
-            AdminClient::new(channel).inspect_server(rpc).await
+            AdminServiceClient::new(channel)
+                .get_server_status(rpc)
+                .await
         };
         let sent = clock.now().millis();
         let response = self.router.call_server(address, self.timeout, send).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use arustio_client::Result;
 use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_types::Timestamp;
 use arustio_types::meta::join_tokens::JoinTokenChange;
 use arustio_types::meta::users::AccessChange;
@@ -102,7 +102,7 @@ impl Admin {
                 s3: !matches!(roles, JoinRoles::Metadata | JoinRoles::Block),
                 lifetime: Some(lifetime.into()),
             };
-            let mut client = ClusterClient::new(channel);
+            let mut client = ClusterServiceClient::new(channel);
             client.create_join_token(request(rpc, time_left)).await
         });
         let response = response
@@ -126,7 +126,9 @@ impl Admin {
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::ListJoinTokensRequest {}, time_left);
-            ClusterClient::new(channel).list_join_tokens(rpc).await
+            ClusterServiceClient::new(channel)
+                .list_join_tokens(rpc)
+                .await
         });
         let response = response
             .await
@@ -166,7 +168,7 @@ impl Admin {
         let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::RotateKeyRequest {}, time_left);
-            ClusterClient::new(channel).rotate_key(rpc).await
+            ClusterServiceClient::new(channel).rotate_key(rpc).await
         });
         let hint = "it is safe to run `arustio admin rotate-key` again";
         let response = response

@@ -40,8 +40,8 @@ use arustio_client::internal::metadata::leader_router::{
 };
 use arustio_client::{ClientConfig, FsError, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
-use arustio_proto::admin::v1::change_group_request::Change as WireChange;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
+use arustio_proto::admin::v1::change_membership_request::Change as WireChange;
 use arustio_proto::common::v1::Caller;
 use arustio_transport::credentials::Credentials;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
@@ -246,7 +246,7 @@ impl Admin {
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::GetGroupRequest {}, time_left);
-            AdminClient::new(channel).get_group(rpc).await
+            AdminServiceClient::new(channel).get_group(rpc).await
         });
         let response = response.await;
         let response = response.map_err(|failed| {
@@ -269,13 +269,13 @@ impl Admin {
         let caller = self.caller();
         let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
-            let rpc = wire::ChangeGroupRequest {
+            let rpc = wire::ChangeMembershipRequest {
                 caller: Some(caller),
                 change: Some(change.into()),
                 deadline_millis: deadline_millis(time_left),
             };
-            let mut admin = AdminClient::new(channel);
-            admin.change_group(request(rpc, time_left)).await
+            let mut admin = AdminServiceClient::new(channel);
+            admin.change_membership(request(rpc, time_left)).await
         });
         let response = response.await;
         let response = response.map_err(|failed| {
@@ -303,7 +303,7 @@ impl Admin {
                 to: to.map_or(0, NodeId::get),
                 deadline_millis: deadline_millis(time_left),
             };
-            let mut admin = AdminClient::new(channel);
+            let mut admin = AdminServiceClient::new(channel);
             admin.transfer_leadership(request(rpc, time_left)).await
         });
         let operation_name = "transfer leadership";
@@ -327,12 +327,12 @@ impl Admin {
         let caller = self.caller();
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
-            let rpc = wire::TakeSnapshotRequest {
+            let rpc = wire::CreateSnapshotRequest {
                 caller: Some(caller),
                 deadline_millis: deadline_millis(time_left),
             };
-            let mut admin = AdminClient::new(channel);
-            admin.take_snapshot(request(rpc, time_left)).await
+            let mut admin = AdminServiceClient::new(channel);
+            admin.create_snapshot(request(rpc, time_left)).await
         });
         let response = response.await;
         let response = response.map_err(|failed| {

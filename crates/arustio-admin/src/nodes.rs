@@ -10,7 +10,7 @@ use std::time::Duration;
 use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::convert;
 use arustio_types::cluster::{NodeChange, NodeEntry};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
@@ -144,7 +144,7 @@ impl Admin {
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::ListNodesRequest {}, time_left);
-            AdminClient::new(channel).list_nodes(rpc).await
+            AdminServiceClient::new(channel).list_nodes(rpc).await
         });
         let response = response.await;
         let response =
@@ -205,7 +205,7 @@ impl Admin {
                 change: Some(convert::encode_node_change(node, change)),
                 deadline_millis: deadline_millis(time_left),
             };
-            let mut admin = AdminClient::new(channel);
+            let mut admin = AdminServiceClient::new(channel);
             admin.change_node(request(rpc, time_left)).await
         });
         let response = response.await;

@@ -10,7 +10,7 @@ use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget
 use arustio_client::internal::metadata::request_error::error_from_failure;
 use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::back_up_state_response::Kind as BackUp;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1::SnapshotData;
@@ -72,7 +72,7 @@ impl Admin {
         let response = self.router.call(call, |channel, _| async move {
             // No deadline, because the duration depends on the size of the state.
             let rpc = tonic::Request::new(wire::BackUpStateRequest::default());
-            AdminClient::new(channel).back_up_state(rpc).await
+            AdminServiceClient::new(channel).back_up_state(rpc).await
         });
         let response = response.await;
         let response =

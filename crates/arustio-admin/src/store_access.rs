@@ -2,7 +2,7 @@
 
 use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_client::{FsError, Result};
-use arustio_proto::meta::v1::DescribeWriteAccessRequest;
+use arustio_proto::meta::v1::GetWriteAccessRequest;
 use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::WriteAccess;
@@ -20,9 +20,9 @@ impl Admin {
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let path = path.to_string();
-            let rpc = request(DescribeWriteAccessRequest { path }, time_left);
+            let rpc = request(GetWriteAccessRequest { path }, time_left);
             StoreAccessServiceClient::new(channel)
-                .describe_write_access(rpc)
+                .get_write_access(rpc)
                 .await
         });
         let response = response.await.map_err(|failed| failed.into_query_error())?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_client::{ClientKind, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::meta::v1 as meta;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId, Timestamp};
@@ -161,7 +161,7 @@ impl Admin {
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::GetSummaryRequest {}, time_left);
-            AdminClient::new(channel).get_summary(rpc).await
+            AdminServiceClient::new(channel).get_summary(rpc).await
         });
         let response = response.await;
         let response =
@@ -179,7 +179,7 @@ impl Admin {
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::ListClientsRequest {}, time_left);
-            AdminClient::new(channel).list_clients(rpc).await
+            AdminServiceClient::new(channel).list_clients(rpc).await
         });
         let response = response.await;
         let response = response
@@ -198,8 +198,10 @@ impl Admin {
     pub async fn history(&self) -> Result<TrafficHistory> {
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
-            let rpc = request(wire::GetHistoryRequest {}, time_left);
-            AdminClient::new(channel).get_history(rpc).await
+            let rpc = request(wire::GetTrafficHistoryRequest {}, time_left);
+            AdminServiceClient::new(channel)
+                .get_traffic_history(rpc)
+                .await
         });
         let response = response.await;
         let response = response

@@ -17,7 +17,7 @@ use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget
 use arustio_client::internal::metadata::request_error::RequestFailure;
 use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::verify_state_response::Kind;
 use arustio_proto::common::v1::Bits128;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
@@ -248,7 +248,7 @@ impl Admin {
         let send = |channel, _| {
             // No deadline, because the duration depends on the size of the state.
             let rpc = tonic::Request::new(rpc);
-            async move { AdminClient::new(channel).verify_state(rpc).await }
+            async move { AdminServiceClient::new(channel).verify_state(rpc).await }
         };
         let started = self.router.call_server(server, self.timeout, send).await;
         let mut stream = started.map_err(RequestFailure::into_query_error)?;
@@ -298,12 +298,12 @@ impl Admin {
         // A duplicate checkpoint is harmless, so the request can always be retried.
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
-            let rpc = wire::TakeMarkRequest {
+            let rpc = wire::CreateCheckpointRequest {
                 caller: Some(caller),
                 deadline_millis: deadline_millis(time_left),
             };
-            let mut admin = AdminClient::new(channel);
-            admin.take_mark(request(rpc, time_left)).await
+            let mut admin = AdminServiceClient::new(channel);
+            admin.create_checkpoint(request(rpc, time_left)).await
         });
         let response = response.await;
         let response = response.map_err(|failed| failed.into_query_error().during(operation))?;
@@ -324,13 +324,13 @@ impl Admin {
 
     async fn checkpoint_hash_at(&self, member: &MemberCheck, index: LogIndex) -> Result<u128> {
         let send = |channel, time_left: Duration| {
-            let rpc = wire::GetMarkRequest {
+            let rpc = wire::GetCheckpointRequest {
                 member: member.id.get(),
                 index: index.get(),
                 deadline_millis: deadline_millis(time_left),
             };
             let rpc = request(rpc, time_left);
-            async move { AdminClient::new(channel).get_mark(rpc).await }
+            async move { AdminServiceClient::new(channel).get_checkpoint(rpc).await }
         };
         let response = self
             .router

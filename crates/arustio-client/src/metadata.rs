@@ -102,11 +102,11 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
 
     /// Tries to acquire or renew the sync lock, which lets one client at a time refresh a path from
     /// the store (guarantee L4).
-    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult>;
+    async fn acquire_sync_lock(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
     /// Releases the sync lock (the right to refresh `target` from the store) that was granted with
     /// `ticket`. `coverage` reports what the sync completed.
-    async fn end_sync(
+    async fn release_sync_lock(
         &self,
         target: SyncTarget,
         ticket: u64,

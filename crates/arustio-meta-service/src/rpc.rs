@@ -27,8 +27,8 @@ use arustio_meta::Consensus;
 use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{MetadataStore as _, RaftRole, StoreStatus};
-use arustio_proto::admin::v1::admin_server::AdminServer;
-use arustio_proto::cluster::v1::cluster_server::ClusterServer;
+use arustio_proto::admin::v1::admin_service_server::AdminServiceServer;
+use arustio_proto::cluster::v1::cluster_service_server::ClusterServiceServer;
 use arustio_proto::convert::MAX_OUTCOME_BYTES;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
@@ -101,14 +101,14 @@ impl Services {
             .max_decoding_message_size(max_request_bytes("node.v1.BlockTokenService"));
         let raft = RaftServiceServer::new(self.raft)
             .max_decoding_message_size(max_request_bytes("raft.v1.RaftService"));
-        let cluster = ClusterServer::new(self.cluster)
-            .max_decoding_message_size(max_request_bytes("cluster.v1.Cluster"));
+        let cluster = ClusterServiceServer::new(self.cluster)
+            .max_decoding_message_size(max_request_bytes("cluster.v1.ClusterService"));
         Routes::new(metadata)
             .add_service(UserServiceServer::new(self.users))
             .add_service(s3_keys)
             .add_service(StoreAccessServiceServer::new(self.store_access))
             .add_service(NodeServiceServer::new(self.node))
-            .add_service(AdminServer::new(self.admin))
+            .add_service(AdminServiceServer::new(self.admin))
             .add_service(block_tokens)
             .add_service(raft)
             .add_service(cluster)

@@ -139,16 +139,16 @@ const RPCS: &[Rpc] = &[
         .inspected(Inspection::Registration),
     rpc("meta.v1.MetadataService/Hello", Callers::Authenticated, Local)
         .and_s3_servers().without_leader(),
-    rpc("meta.v1.MetadataService/BeginSync", Callers::Users, Leader),
-    rpc("meta.v1.MetadataService/EndSync", Callers::Users, Leader),
-    rpc("meta.v1.MetadataService/TellUsed", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/AcquireSyncLock", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/ReleaseSyncLock", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/ReportUsage", Callers::Users, Leader),
 
     rpc("meta.v1.StoreAccessService/SignReads", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/SignLoads", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/RecordOpens", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/Refresh", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/IssueCredential", Callers::Users, Leader),
-    rpc("meta.v1.StoreAccessService/DescribeWriteAccess", Callers::Admins, Leader),
+    rpc("meta.v1.StoreAccessService/GetWriteAccess", Callers::Admins, Leader),
 
     rpc("node.v1.NodeService/Heartbeat", Callers::BlockNodes, Leader)
         .inspected(Inspection::Heartbeat),
@@ -168,44 +168,44 @@ const RPCS: &[Rpc] = &[
     rpc("users.v1.S3KeyService/ListS3Keys", Callers::DirectUsers, Local),
     rpc("users.v1.S3KeyService/RevokeS3Key", Callers::DirectUsers, LeaderWithoutRetry),
     rpc("users.v1.S3KeyService/ResolveS3Key", Callers::S3Endpoints, Local),
-    rpc("users.v1.S3KeyService/DescribeS3Endpoint", Callers::Users, Local),
+    rpc("users.v1.S3KeyService/GetS3Endpoint", Callers::Users, Local),
 
-    rpc("admin.v1.Admin/GetGroup", Callers::Admins, Leader).without_leader(),
-    rpc("admin.v1.Admin/InspectServer", Callers::Admins,
-        Member(|request| Ok(admin::InspectServerRequest::from_wire(request)?.member)))
+    rpc("admin.v1.AdminService/GetGroup", Callers::Admins, Leader).without_leader(),
+    rpc("admin.v1.AdminService/GetServerStatus", Callers::Admins,
+        Member(|request| Ok(admin::GetServerStatusRequest::from_wire(request)?.member)))
         .without_leader(),
-    rpc("admin.v1.Admin/ChangeGroup", Callers::Admins, LeaderWithoutRetry),
-    rpc("admin.v1.Admin/TransferLeadership", Callers::Admins, LeaderWithoutRetry),
-    rpc("admin.v1.Admin/TakeSnapshot", Callers::Admins, Local),
-    rpc("admin.v1.Admin/BackUpState", Callers::Admins,
+    rpc("admin.v1.AdminService/ChangeMembership", Callers::Admins, LeaderWithoutRetry),
+    rpc("admin.v1.AdminService/TransferLeadership", Callers::Admins, LeaderWithoutRetry),
+    rpc("admin.v1.AdminService/CreateSnapshot", Callers::Admins, Local),
+    rpc("admin.v1.AdminService/BackUpState", Callers::Admins,
         Member(|request| Ok(admin::BackUpStateRequest::from_wire(request)?.member))).streaming(),
-    rpc("admin.v1.Admin/VerifyState", Callers::Admins,
+    rpc("admin.v1.AdminService/VerifyState", Callers::Admins,
         Member(|request| Ok(admin::VerifyStateRequest::from_wire(request)?.member))).streaming(),
-    rpc("admin.v1.Admin/TakeMark", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/GetMark", Callers::Admins,
-        Member(|request| Ok(admin::GetMarkRequest::from_wire(request)?.member))),
-    rpc("admin.v1.Admin/ListNodes", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/ChangeNode", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/GetSummary", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/ListClients", Callers::Admins, Leader),
-    rpc("admin.v1.Admin/GetHistory", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/CreateCheckpoint", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/GetCheckpoint", Callers::Admins,
+        Member(|request| Ok(admin::GetCheckpointRequest::from_wire(request)?.member))),
+    rpc("admin.v1.AdminService/ListNodes", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/ChangeNode", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/GetSummary", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/ListClients", Callers::Admins, Leader),
+    rpc("admin.v1.AdminService/GetTrafficHistory", Callers::Admins, Leader),
 
-    rpc("cluster.v1.Cluster/Join", Callers::Anyone, Local),
-    rpc("cluster.v1.Cluster/RenewCertificate", Callers::BlockNodes, Local).and_s3_servers(),
-    rpc("cluster.v1.Cluster/IssueS3Certificate", Callers::S3Endpoints, Local),
-    rpc("cluster.v1.Cluster/CreateJoinToken", Callers::Admins, Leader),
-    rpc("cluster.v1.Cluster/ListJoinTokens", Callers::Admins, Local),
-    rpc("cluster.v1.Cluster/RotateKey", Callers::Admins, LeaderWithoutRetry),
-    rpc("cluster.v1.Cluster/RequestPromotion", Callers::Members, Local),
-    rpc("cluster.v1.Cluster/UpdateKeys", Callers::Members, Local),
+    rpc("cluster.v1.ClusterService/Join", Callers::Anyone, Local),
+    rpc("cluster.v1.ClusterService/RenewCertificate", Callers::BlockNodes, Local).and_s3_servers(),
+    rpc("cluster.v1.ClusterService/IssueS3Certificate", Callers::S3Endpoints, Local),
+    rpc("cluster.v1.ClusterService/CreateJoinToken", Callers::Admins, Leader),
+    rpc("cluster.v1.ClusterService/ListJoinTokens", Callers::Admins, Local),
+    rpc("cluster.v1.ClusterService/RotateKey", Callers::Admins, LeaderWithoutRetry),
+    rpc("cluster.v1.ClusterService/RequestPromotion", Callers::Members, Local),
+    rpc("cluster.v1.ClusterService/UpdateKeys", Callers::Members, Local),
 
     rpc("raft.v1.RaftService/Hello", Callers::Members, Local),
-    rpc("raft.v1.RaftService/Bind", Callers::Members, Local),
-    rpc("raft.v1.RaftService/Messages", Callers::Members, Local),
-    rpc("raft.v1.RaftService/Snapshot", Callers::Members, Local).streaming(),
+    rpc("raft.v1.RaftService/BindMember", Callers::Members, Local),
+    rpc("raft.v1.RaftService/SendMessages", Callers::Members, Local),
+    rpc("raft.v1.RaftService/InstallSnapshot", Callers::Members, Local).streaming(),
 ];
 
-/// Returns the row for a request path, such as `/arustio.admin.v1.Admin/GetGroup`.
+/// Returns the row for a request path, such as `/arustio.admin.v1.AdminService/GetGroup`.
 pub(crate) fn find(path: &str) -> Option<&'static Rpc> {
     let name = path.strip_prefix("/arustio.")?;
     RPCS.iter().find(|rpc| rpc.name == name)
@@ -217,7 +217,7 @@ pub(crate) fn max_request_bytes(name: &str) -> usize {
     match name.split_once('/').map_or(name, |(service, _)| service) {
         "meta.v1.MetadataService" => MAX_COMMAND_BYTES + MESSAGE_OVERHEAD,
         "raft.v1.RaftService" => MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD,
-        "users.v1.S3KeyService" | "node.v1.BlockTokenService" | "cluster.v1.Cluster" => {
+        "users.v1.S3KeyService" | "node.v1.BlockTokenService" | "cluster.v1.ClusterService" => {
             MESSAGE_OVERHEAD
         }
         _ => TONIC_MAX_MESSAGE_SIZE,

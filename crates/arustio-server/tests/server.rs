@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use arustio_proto::admin::v1::GetGroupRequest;
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
@@ -390,7 +390,7 @@ async fn every_service_rejects_requests_without_a_valid_token() {
     let mut nodes = NodeServiceClient::new(anonymous.clone());
     let heartbeat = HeartbeatRequest::default();
     errors.push(nodes.heartbeat(heartbeat).await.unwrap_err());
-    let mut admin = AdminClient::new(anonymous);
+    let mut admin = AdminServiceClient::new(anonymous);
     let request = GetGroupRequest::default();
     errors.push(admin.get_group(request).await.unwrap_err());
     for status in errors {

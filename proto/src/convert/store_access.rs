@@ -226,9 +226,9 @@ impl TryFrom<wire::IssueCredentialResponse> for Result<IssuedCredential, Rejecti
     }
 }
 
-impl From<Result<WriteAccess, Rejection>> for wire::DescribeWriteAccessResponse {
+impl From<Result<WriteAccess, Rejection>> for wire::GetWriteAccessResponse {
     fn from(result: Result<WriteAccess, Rejection>) -> Self {
-        use wire::describe_write_access_response::Kind;
+        use wire::get_write_access_response::Kind;
         let kind = match result {
             Ok(access) => Kind::Access(write_access_code(access)),
             Err(rejection) => Kind::Rejected((&rejection).into()),
@@ -237,11 +237,11 @@ impl From<Result<WriteAccess, Rejection>> for wire::DescribeWriteAccessResponse 
     }
 }
 
-impl TryFrom<wire::DescribeWriteAccessResponse> for Result<WriteAccess, Rejection> {
+impl TryFrom<wire::GetWriteAccessResponse> for Result<WriteAccess, Rejection> {
     type Error = ConvertError;
-    fn try_from(response: wire::DescribeWriteAccessResponse) -> Result<Self, ConvertError> {
+    fn try_from(response: wire::GetWriteAccessResponse) -> Result<Self, ConvertError> {
         use WriteAccess::{MountCredentials, OwnCredentials, Temporary};
-        use wire::describe_write_access_response::Kind;
+        use wire::get_write_access_response::Kind;
         let accesses = [Temporary, MountCredentials, OwnCredentials];
         Ok(match required(response.kind, "result")? {
             Kind::Access(code) => Ok(enum_from_code(

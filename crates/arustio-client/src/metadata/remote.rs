@@ -487,17 +487,19 @@ impl MetadataClient for RemoteMetadata {
             .await
     }
 
-    async fn begin_sync(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {
+    async fn acquire_sync_lock(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {
         let caller = self.caller();
         let sync_request = &sync_request;
         let result = self
             .router
             .call(self.leader_call(), |channel, time_left| async move {
-                let begin = wire::BeginSyncRequest {
+                let begin = wire::AcquireSyncLockRequest {
                     caller: Some(caller),
                     request: Some(sync_request.into()),
                 };
-                service(channel).begin_sync(request(begin, time_left)).await
+                service(channel)
+                    .acquire_sync_lock(request(begin, time_left))
+                    .await
             });
         let lock = result
             .await
@@ -508,7 +510,7 @@ impl MetadataClient for RemoteMetadata {
         SyncLockResult::try_from(lock).map_err(invalid_response)
     }
 
-    async fn end_sync(
+    async fn release_sync_lock(
         &self,
         target: SyncTarget,
         ticket: u64,
@@ -519,7 +521,7 @@ impl MetadataClient for RemoteMetadata {
         let result = self
             .router
             .call(self.leader_call(), |channel, time_left| async move {
-                let end = wire::EndSyncRequest {
+                let end = wire::ReleaseSyncLockRequest {
                     caller: Some(caller),
                     target: Some(target.into()),
                     ticket,
@@ -528,7 +530,9 @@ impl MetadataClient for RemoteMetadata {
                     found_directory: coverage.found_directory,
                     newest_age: coverage.newest_age.map(Into::into),
                 };
-                service(channel).end_sync(request(end, time_left)).await
+                service(channel)
+                    .release_sync_lock(request(end, time_left))
+                    .await
             });
         result
             .await
@@ -543,7 +547,7 @@ impl MetadataClient for RemoteMetadata {
             .call(self.leader_call(), |channel, time_left| async move {
                 let message = report.to_request(caller);
                 service(channel)
-                    .tell_used(request(message, time_left))
+                    .report_usage(request(message, time_left))
                     .await
             });
         result

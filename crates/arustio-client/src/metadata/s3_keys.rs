@@ -144,9 +144,9 @@ impl S3KeyControl for S3KeyClient {
     async fn s3_endpoint(&self) -> Result<S3EndpointInfo> {
         let call = self.query();
         let sent = self.router.call(call, |channel, time_left| async move {
-            let rpc = request(wire::DescribeS3EndpointRequest {}, time_left);
+            let rpc = request(wire::GetS3EndpointRequest {}, time_left);
             let mut service = S3KeyServiceClient::new(channel);
-            service.describe_s3_endpoint(rpc).await
+            service.get_s3_endpoint(rpc).await
         });
         let response = sent.await.map_err(RequestFailure::into_query_error)?;
         let server = response.server;

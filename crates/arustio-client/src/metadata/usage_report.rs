@@ -35,7 +35,7 @@ pub struct UsageReport {
 
 impl UsageReport {
     /// Returns the request that sends this report from this process.
-    pub(super) fn to_request(&self, caller: Caller) -> wire::TellUsedRequest {
+    pub(super) fn to_request(&self, caller: Caller) -> wire::ReportUsageRequest {
         let mount = |(mount, usage): &(MountId, ClientUsage)| wire::MountUsage {
             mount: mount.get(),
             usage: Some(usage.into()),
@@ -46,7 +46,7 @@ impl UsageReport {
             staging_file: failed.staging_file,
         };
         let system = rustix::system::uname();
-        wire::TellUsedRequest {
+        wire::ReportUsageRequest {
             caller: Some(caller),
             sequence: self.sequence,
             description: Some(wire::ClientDescription {

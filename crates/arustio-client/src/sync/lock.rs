@@ -95,7 +95,7 @@ impl SyncLocks {
                 if let Some(lookup) = &mut attempt.lookup {
                     lookup.elapsed = lookup.elapsed.saturating_add(started.elapsed());
                 }
-                let result = self.metadata.begin_sync(attempt).await;
+                let result = self.metadata.acquire_sync_lock(attempt).await;
                 if matches!(&result, Err(error) if error.kind() == ErrorKind::PermissionDenied) {
                     // A write grant has been reduced or revoked since its mount was opened.
                     self.mounts.invalidate_all();
@@ -221,7 +221,10 @@ impl SyncLockGuard {
             number,
             ..
         } = &self.ticket;
-        if let Err(error) = metadata.end_sync(target.clone(), *number, coverage).await {
+        if let Err(error) = metadata
+            .release_sync_lock(target.clone(), *number, coverage)
+            .await
+        {
             tracing::debug!(%error, "failed to release the sync lock");
         }
     }
@@ -239,7 +242,7 @@ impl LockTicket {
             progress,
             ..SyncRequest::new(self.target.clone(), Some(Duration::ZERO))
         };
-        let result = self.metadata.begin_sync(request).await?;
+        let result = self.metadata.acquire_sync_lock(request).await?;
         Ok(matches!(result, SyncLockResult::Acquired { .. }))
     }
 

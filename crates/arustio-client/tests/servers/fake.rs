@@ -353,24 +353,24 @@ impl MetadataService for FakeService {
         }))
     }
 
-    async fn begin_sync(
+    async fn acquire_sync_lock(
         &self,
-        _: Request<wire::BeginSyncRequest>,
-    ) -> Result<Response<wire::BeginSyncResponse>, Status> {
+        _: Request<wire::AcquireSyncLockRequest>,
+    ) -> Result<Response<wire::AcquireSyncLockResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 
-    async fn end_sync(
+    async fn release_sync_lock(
         &self,
-        _: Request<wire::EndSyncRequest>,
-    ) -> Result<Response<wire::EndSyncResponse>, Status> {
+        _: Request<wire::ReleaseSyncLockRequest>,
+    ) -> Result<Response<wire::ReleaseSyncLockResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 
-    async fn tell_used(
+    async fn report_usage(
         &self,
-        _: Request<wire::TellUsedRequest>,
-    ) -> Result<Response<wire::TellUsedResponse>, Status> {
+        _: Request<wire::ReportUsageRequest>,
+    ) -> Result<Response<wire::ReportUsageResponse>, Status> {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 }

@@ -134,13 +134,13 @@ impl PeerHandshake {
     ) -> Result<(), Failure> {
         let call = async {
             let channel = self.connect(address).await?;
-            let request = wire::BindRequest {
+            let request = wire::BindMemberRequest {
                 from: Some(encode_peer(identity)),
                 instance: Some(self.me.instance.into()),
                 address: self.me.address.clone(),
                 level: Limits::NEWEST.get(),
             };
-            RaftServiceClient::new(channel).bind(request).await?;
+            RaftServiceClient::new(channel).bind_member(request).await?;
             Ok(())
         };
         with_timeout(Duration::from_secs(10), call).await

@@ -12,7 +12,7 @@ use arustio_meta::consensus::{Membership, MembershipChange};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::failure::Failure;
 use arustio_service::tasks::{Tick, Ticker};
 use arustio_types::{Backoff, NodeId};
@@ -87,7 +87,7 @@ async fn request(store: &Consensus<Namespace>, handshake: &PeerHandshake) -> Res
     let Some(address) = leader.and_then(|leader| members.address(leader)) else {
         return Ok(());
     };
-    let mut client = ClusterClient::new(handshake.connect(address).await?);
+    let mut client = ClusterServiceClient::new(handshake.connect(address).await?);
     let member = handshake.me.member.get();
     client
         .request_promotion(wire::RequestPromotionRequest { member })

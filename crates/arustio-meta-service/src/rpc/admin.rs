@@ -20,8 +20,8 @@ use arustio_meta::Consensus;
 use arustio_meta::consensus::{GroupStatus, Membership, MembershipChange};
 use arustio_meta::namespace::Namespace;
 use arustio_proto::admin::v1 as wire;
-use arustio_proto::admin::v1::admin_server::Admin as AdminService;
-use arustio_proto::admin::v1::change_group_request::Change as WireChange;
+use arustio_proto::admin::v1::admin_service_server::AdminService;
+use arustio_proto::admin::v1::change_membership_request::Change as WireChange;
 use arustio_proto::failure::Failure;
 use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
@@ -73,28 +73,28 @@ impl AdminService for AdminHandler {
         handle_request(&self.metrics, "get_group", work).await
     }
 
-    async fn inspect_server(
+    async fn get_server_status(
         &self,
-        request: Request<wire::InspectServerRequest>,
-    ) -> Result<Response<wire::InspectServerResponse>, Status> {
+        request: Request<wire::GetServerStatusRequest>,
+    ) -> Result<Response<wire::GetServerStatusResponse>, Status> {
         let member = request.get_ref().member;
         let work = async {
             let own = self.store()?.identity().member;
             if member != 0 && member != own.get() {
                 return Err(super::wrong_member_error(own, member));
             }
-            Ok(wire::InspectServerResponse {
+            Ok(wire::GetServerStatusResponse {
                 own: Some(self.status.status().await),
                 others: self.reports.recent(),
             })
         };
-        handle_request(&self.metrics, "inspect_server", work).await
+        handle_request(&self.metrics, "get_server_status", work).await
     }
 
-    async fn change_group(
+    async fn change_membership(
         &self,
-        request: Request<wire::ChangeGroupRequest>,
-    ) -> Result<Response<wire::ChangeGroupResponse>, Status> {
+        request: Request<wire::ChangeMembershipRequest>,
+    ) -> Result<Response<wire::ChangeMembershipResponse>, Status> {
         let (caller, request) = Caller::take(request)?;
         let (action, target) = describe_change(request.change.as_ref());
         let work = async {
@@ -112,10 +112,10 @@ impl AdminService for AdminHandler {
                     ..wire::GetGroupResponse::default()
                 },
             };
-            Ok(wire::ChangeGroupResponse { group: Some(group) })
+            Ok(wire::ChangeMembershipResponse { group: Some(group) })
         };
         let work = self.audit.run(&caller, action, target, work);
-        handle_request(&self.metrics, "change_group", work).await
+        handle_request(&self.metrics, "change_membership", work).await
     }
 
     async fn transfer_leadership(
@@ -137,22 +137,22 @@ impl AdminService for AdminHandler {
         handle_request(&self.metrics, "transfer_leadership", work).await
     }
 
-    async fn take_snapshot(
+    async fn create_snapshot(
         &self,
-        request: Request<wire::TakeSnapshotRequest>,
-    ) -> Result<Response<wire::TakeSnapshotResponse>, Status> {
+        request: Request<wire::CreateSnapshotRequest>,
+    ) -> Result<Response<wire::CreateSnapshotResponse>, Status> {
         let deadline = request_timeout(request.get_ref().deadline_millis);
         let work = async {
             let store = self.store()?;
             let position = map_store_result(store, store.snapshot(deadline).await)?;
-            Ok(wire::TakeSnapshotResponse {
+            Ok(wire::CreateSnapshotResponse {
                 responder: store.identity().member.get(),
                 index: position.index.get(),
             })
         };
         let caller = Caller::of(&request)?;
         let work = self.audit.run(caller, "raft.snapshot", String::new(), work);
-        handle_request(&self.metrics, "take_snapshot", work).await
+        handle_request(&self.metrics, "create_snapshot", work).await
     }
 
     type BackUpStateStream = ResponseStream<wire::BackUpStateResponse>;
@@ -181,22 +181,27 @@ impl AdminService for AdminHandler {
         handle_request(&self.metrics, "verify_state", work).await
     }
 
-    async fn take_mark(
+    async fn create_checkpoint(
         &self,
-        request: Request<wire::TakeMarkRequest>,
-    ) -> Result<Response<wire::TakeMarkResponse>, Status> {
+        request: Request<wire::CreateCheckpointRequest>,
+    ) -> Result<Response<wire::CreateCheckpointResponse>, Status> {
         let (caller, request) = Caller::take(request)?;
-        let work = self.take_checkpoint(request);
+        let work = self.append_checkpoint(request);
         let work = (self.audit).run(&caller, "metadata.checkpoint", String::new(), work);
-        handle_request(&self.metrics, "take_mark", work).await
+        handle_request(&self.metrics, "create_checkpoint", work).await
     }
 
-    async fn get_mark(
+    async fn get_checkpoint(
         &self,
-        request: Request<wire::GetMarkRequest>,
-    ) -> Result<Response<wire::GetMarkResponse>, Status> {
+        request: Request<wire::GetCheckpointRequest>,
+    ) -> Result<Response<wire::GetCheckpointResponse>, Status> {
         let request = request.into_inner();
-        handle_request(&self.metrics, "get_mark", self.get_checkpoint(request)).await
+        handle_request(
+            &self.metrics,
+            "get_checkpoint",
+            self.read_checkpoint(request),
+        )
+        .await
     }
 
     async fn list_nodes(
@@ -229,11 +234,14 @@ impl AdminService for AdminHandler {
         handle_request(&self.metrics, "list_clients", self.clients()).await
     }
 
-    async fn get_history(
+    async fn get_traffic_history(
         &self,
-        _: Request<wire::GetHistoryRequest>,
-    ) -> Result<Response<wire::GetHistoryResponse>, Status> {
-        handle_request(&self.metrics, "get_history", async { self.history() }).await
+        _: Request<wire::GetTrafficHistoryRequest>,
+    ) -> Result<Response<wire::GetTrafficHistoryResponse>, Status> {
+        handle_request(&self.metrics, "get_traffic_history", async {
+            self.history()
+        })
+        .await
     }
 }
 

@@ -77,7 +77,6 @@ fn privilege_to_cause(caller: &Caller, command: &Command) -> Privilege {
         | Command::Unmount { .. }
         | Command::ResealCredential { .. }
         | Command::ReserveNodeId { .. }
-        | Command::SaveUsage(_)
         | Command::Pin(_)
         | Command::Unpin { .. }
         | Command::ChangeNode { .. }
@@ -109,7 +108,6 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::Mount(spec) => ("mount", spec.path.to_string()),
         Command::UpdateMount(spec) => ("mount.update", spec.path.to_string()),
         Command::ResealCredential { mount, .. } => ("mount.reseal", format!("mount {mount}")),
-        Command::SaveUsage(_) => ("usage.save", String::new()),
         Command::ReserveNodeId { at_least, .. } => ("node.reserve", at_least.to_string()),
         Command::Unmount { path, .. } => ("unmount", path.to_string()),
         Command::Mkdir { path, .. } => ("mkdir", path.to_string()),

@@ -17,7 +17,7 @@ use arustio_auth::join_token::{self, JoinRole};
 use arustio_meta::consensus::Membership;
 use arustio_meta::store::ReadOptions;
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_server::Cluster as ClusterService;
+use arustio_proto::cluster::v1::cluster_service_server::ClusterService;
 use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
 use arustio_proto::failure::Failure;

@@ -109,22 +109,22 @@ impl MetadataService for MetadataHandler {
         handle_request(&self.metrics, "query", work).await
     }
 
-    async fn begin_sync(
+    async fn acquire_sync_lock(
         &self,
-        request: Request<wire::BeginSyncRequest>,
-    ) -> Result<Response<wire::BeginSyncResponse>, Status> {
+        request: Request<wire::AcquireSyncLockRequest>,
+    ) -> Result<Response<wire::AcquireSyncLockResponse>, Status> {
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
-            node.begin_sync(&self.audit, &caller, request)
+            node.handle_sync_request(&self.audit, &caller, request)
         };
-        handle_request(&self.metrics, "begin_sync", work).await
+        handle_request(&self.metrics, "acquire_sync_lock", work).await
     }
 
-    async fn end_sync(
+    async fn release_sync_lock(
         &self,
-        request: Request<wire::EndSyncRequest>,
-    ) -> Result<Response<wire::EndSyncResponse>, Status> {
+        request: Request<wire::ReleaseSyncLockRequest>,
+    ) -> Result<Response<wire::ReleaseSyncLockResponse>, Status> {
         let work = async {
             let (caller, request) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
@@ -142,23 +142,23 @@ impl MetadataService for MetadataHandler {
                 (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
             }
             released.result?;
-            Ok(wire::EndSyncResponse {})
+            Ok(wire::ReleaseSyncLockResponse {})
         };
-        handle_request(&self.metrics, "end_sync", work).await
+        handle_request(&self.metrics, "release_sync_lock", work).await
     }
 
-    async fn tell_used(
+    async fn report_usage(
         &self,
-        request: Request<wire::TellUsedRequest>,
-    ) -> Result<Response<wire::TellUsedResponse>, Status> {
+        request: Request<wire::ReportUsageRequest>,
+    ) -> Result<Response<wire::ReportUsageResponse>, Status> {
         let work = async {
             let (caller, report) = Caller::take(request)?;
             let node = self.node.get_or_unavailable()?;
             let counted = node.record_usage(&caller.principal, report)?;
             node.metrics.clients.record(&counted);
-            Ok(wire::TellUsedResponse {})
+            Ok(wire::ReportUsageResponse {})
         };
-        handle_request(&self.metrics, "tell_used", work).await
+        handle_request(&self.metrics, "report_usage", work).await
     }
 }
 
@@ -184,7 +184,7 @@ impl MetadataNode {
     fn record_usage(
         &self,
         principal: &Principal,
-        report: wire::TellUsedRequest,
+        report: wire::ReportUsageRequest,
     ) -> Result<Vec<(MountId, ClientUsage)>, Failure> {
         let permissions = self.store.with_state(|state| state.permissions(principal));
         let permissions = permissions.map_err(failure)?;
@@ -508,12 +508,12 @@ impl MetadataNode {
         }
     }
 
-    fn begin_sync(
+    fn handle_sync_request(
         &self,
         audit: &Audit,
         caller: &Caller,
-        request: wire::BeginSyncRequest,
-    ) -> Result<wire::BeginSyncResponse, Failure> {
+        request: wire::AcquireSyncLockRequest,
+    ) -> Result<wire::AcquireSyncLockResponse, Failure> {
         let mut request = decode_required(request.request, "the sync request")?;
         require_leader(&self.store)?;
         let checked = self.acquire_sync_lock(&caller.principal, &mut request, self.now())?;
@@ -522,7 +522,7 @@ impl MetadataNode {
             audit.record(caller, "sync.lock", &target, AuditOutcome::Denied);
         }
         let lock_result = checked.result?;
-        Ok(wire::BeginSyncResponse {
+        Ok(wire::AcquireSyncLockResponse {
             turn: Some((&lock_result).into()),
         })
     }

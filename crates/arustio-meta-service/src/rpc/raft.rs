@@ -15,9 +15,9 @@ use arustio_meta::state_machine::FeatureLevel;
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as wire;
+use arustio_proto::raft::v1::install_snapshot_request::Kind;
+use arustio_proto::raft::v1::install_snapshot_response::Kind as Answer;
 use arustio_proto::raft::v1::raft_service_server::RaftService;
-use arustio_proto::raft::v1::snapshot_request::Kind;
-use arustio_proto::raft::v1::snapshot_response::Kind as Answer;
 use arustio_service::auth::peer::Peer;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::metrics::Metrics;
@@ -80,21 +80,21 @@ impl RaftService for RaftHandler {
         handle_request(&self.metrics, "raft_hello", work).await
     }
 
-    async fn bind(
+    async fn bind_member(
         &self,
-        request: Request<wire::BindRequest>,
-    ) -> Result<Response<wire::BindResponse>, Status> {
+        request: Request<wire::BindMemberRequest>,
+    ) -> Result<Response<wire::BindMemberResponse>, Status> {
         let work = async {
             Peer::of(&request)?.require_member()?;
-            self.bind_member(request.into_inner()).await
+            self.record_binding(request.into_inner()).await
         };
-        handle_request(&self.metrics, "raft_bind", work).await
+        handle_request(&self.metrics, "raft_bind_member", work).await
     }
 
-    async fn messages(
+    async fn send_messages(
         &self,
-        request: Request<Streaming<wire::MessagesRequest>>,
-    ) -> Result<Response<wire::MessagesResponse>, Status> {
+        request: Request<Streaming<wire::SendMessagesRequest>>,
+    ) -> Result<Response<wire::SendMessagesResponse>, Status> {
         let work = async {
             Peer::of(&request)?.require_member()?;
             tokio::select! {
@@ -102,21 +102,21 @@ impl RaftService for RaftHandler {
                 () = self.stop.cancelled() => Err(stopping_error()),
             }
         };
-        handle_stream_request(&self.metrics, "raft_messages", work).await
+        handle_stream_request(&self.metrics, "raft_send_messages", work).await
     }
 
-    type SnapshotStream = BoxStream<'static, Result<wire::SnapshotResponse, Status>>;
+    type InstallSnapshotStream = BoxStream<'static, Result<wire::InstallSnapshotResponse, Status>>;
 
-    async fn snapshot(
+    async fn install_snapshot(
         &self,
-        request: Request<Streaming<wire::SnapshotRequest>>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        request: Request<Streaming<wire::InstallSnapshotRequest>>,
+    ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let work = async {
             Peer::of(&request)?.require_member()?;
             self.begin_snapshot(Peer::of(&request)?, request.into_inner())
                 .await
         };
-        handle_request(&self.metrics, "raft_snapshot", work).await
+        handle_request(&self.metrics, "raft_install_snapshot", work).await
     }
 }
 
@@ -132,7 +132,10 @@ fn invalid_argument(message: impl Into<String>) -> Failure {
 }
 
 impl RaftHandler {
-    async fn bind_member(&self, request: wire::BindRequest) -> Result<wire::BindResponse, Failure> {
+    async fn record_binding(
+        &self,
+        request: wire::BindMemberRequest,
+    ) -> Result<wire::BindMemberResponse, Failure> {
         let metadata_node = self.node.get_or_unavailable()?;
         let from = check_peer(request.from, metadata_node.store.identity())?;
         let instance = required(request.instance.map(u128::from), "the instance")?;
@@ -151,7 +154,7 @@ impl RaftHandler {
         let changing =
             async { map_store_result(store, store.change_membership(change, BIND_TIMEOUT).await) };
         unless_stopped(&self.stop, store, changing).await?;
-        Ok(wire::BindResponse {})
+        Ok(wire::BindMemberResponse {})
     }
 
     /// Checks that the sender belongs to this cluster and that `to` is this member. Returns the
@@ -180,8 +183,8 @@ impl RaftHandler {
     async fn receive_messages(
         &self,
         peer: Peer,
-        mut messages: Streaming<wire::MessagesRequest>,
-    ) -> Result<wire::MessagesResponse, Failure> {
+        mut messages: Streaming<wire::SendMessagesRequest>,
+    ) -> Result<wire::SendMessagesResponse, Failure> {
         let first = messages.message().await?;
         let first = first.ok_or_else(|| invalid_argument("the message stream is empty"))?;
         let (metadata_node, from, removed) = self.validate_peer(first.from, first.to)?;
@@ -200,7 +203,7 @@ impl RaftHandler {
                 .removed
                 .contains(&from.member)
             {
-                return Ok(wire::MessagesResponse { removed: true });
+                return Ok(wire::SendMessagesResponse { removed: true });
             }
             for bytes in request.messages {
                 let bytes = bytes.into();
@@ -208,14 +211,14 @@ impl RaftHandler {
             }
             batch = messages.message().await?;
         }
-        Ok(wire::MessagesResponse { removed: false })
+        Ok(wire::SendMessagesResponse { removed: false })
     }
 
     async fn begin_snapshot(
         &self,
         peer: Peer,
-        mut chunks: Streaming<wire::SnapshotRequest>,
-    ) -> Result<<Self as RaftService>::SnapshotStream, Failure> {
+        mut chunks: Streaming<wire::InstallSnapshotRequest>,
+    ) -> Result<<Self as RaftService>::InstallSnapshotStream, Failure> {
         let Some(Kind::Header(header)) = next_chunk(&mut chunks).await? else {
             return Err(invalid_argument(
                 "a snapshot stream must start with a header",
@@ -256,8 +259,8 @@ impl RaftHandler {
     }
 }
 
-fn snapshot_response(kind: Answer) -> wire::SnapshotResponse {
-    wire::SnapshotResponse { kind: Some(kind) }
+fn snapshot_response(kind: Answer) -> wire::InstallSnapshotResponse {
+    wire::InstallSnapshotResponse { kind: Some(kind) }
 }
 
 /// Writes the remaining chunks of a snapshot to disk, then passes the complete snapshot to the
@@ -266,9 +269,9 @@ async fn receive_snapshot(
     node: &Deferred<MetadataNode>,
     envelope: Envelope,
     mut snapshot: IncomingSnapshot,
-    mut chunks: Streaming<wire::SnapshotRequest>,
+    mut chunks: Streaming<wire::InstallSnapshotRequest>,
     check_sender: impl FnOnce() -> Result<(), Failure>,
-) -> Result<wire::SnapshotResponse, Failure> {
+) -> Result<wire::InstallSnapshotResponse, Failure> {
     let from = envelope.from.member;
     while let Some(kind) = next_chunk(&mut chunks).await? {
         let Kind::Data(chunk) = kind else {
@@ -289,7 +292,7 @@ async fn receive_snapshot(
 }
 
 async fn next_chunk(
-    chunks: &mut Streaming<wire::SnapshotRequest>,
+    chunks: &mut Streaming<wire::InstallSnapshotRequest>,
 ) -> Result<Option<Kind>, Failure> {
     let timed_out = |_| Failure::new(ErrorKind::Timeout, "no snapshot data was received for 60 s");
     let chunk = tokio::time::timeout(STALL_TIMEOUT, chunks.message()).await;

@@ -147,19 +147,19 @@ impl S3KeyService for S3KeyHandler {
         handle_request(&self.metrics, "resolve_s3_key", work).await
     }
 
-    async fn describe_s3_endpoint(
+    async fn get_s3_endpoint(
         &self,
-        _: Request<wire::DescribeS3EndpointRequest>,
-    ) -> Result<Response<wire::DescribeS3EndpointResponse>, Status> {
+        _: Request<wire::GetS3EndpointRequest>,
+    ) -> Result<Response<wire::GetS3EndpointResponse>, Status> {
         let work = async {
-            Ok(wire::DescribeS3EndpointResponse {
+            Ok(wire::GetS3EndpointResponse {
                 public_url: self.public_url.clone(),
                 port: self.listener_port.map(u32::from),
                 is_plaintext: self.is_plaintext,
                 ca_pem: s3_key::certificate_pem(self.tls.ca_certificate()),
             })
         };
-        handle_request(&self.metrics, "describe_s3_endpoint", work).await
+        handle_request(&self.metrics, "get_s3_endpoint", work).await
     }
 }
 

@@ -233,10 +233,10 @@ impl StoreAccessService for StoreAccessHandler {
         handle_request(&self.metrics, "issue_credential", work).await
     }
 
-    async fn describe_write_access(
+    async fn get_write_access(
         &self,
-        request: Request<wire::DescribeWriteAccessRequest>,
-    ) -> Result<Response<wire::DescribeWriteAccessResponse>, Status> {
+        request: Request<wire::GetWriteAccessRequest>,
+    ) -> Result<Response<wire::GetWriteAccessResponse>, Status> {
         let work = async {
             // The table of RPCs admits only administrators.
             let (node, caller, _) = self.identify(&request).await?;
@@ -254,7 +254,7 @@ impl StoreAccessService for StoreAccessHandler {
                 .await;
             Ok(issued.map(|(_, access)| access).into())
         };
-        handle_request(&self.metrics, "describe_write_access", work).await
+        handle_request(&self.metrics, "get_write_access", work).await
     }
 }
 

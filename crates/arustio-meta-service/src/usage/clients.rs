@@ -60,7 +60,7 @@ impl ClientTable {
     pub(super) fn record(
         &mut self,
         user: &str,
-        report: wire::TellUsedRequest,
+        report: wire::ReportUsageRequest,
         delta: &ClientUsage,
         now: Instant,
     ) -> bool {

@@ -78,7 +78,7 @@ impl Ledger {
         &mut self,
         user: &str,
         permissions: &Permissions,
-        mut report: wire::TellUsedRequest,
+        mut report: wire::ReportUsageRequest,
         now: Instant,
     ) -> Vec<(MountId, ClientUsage)> {
         // Repeating a mount would multiply `MAX_REPORTED_COUNT`.
@@ -160,7 +160,11 @@ impl Ledger {
     }
 
     /// Returns the history. `wall` is the wall-clock time at `now`.
-    pub(crate) fn history(&mut self, now: Instant, wall: Timestamp) -> admin::GetHistoryResponse {
+    pub(crate) fn history(
+        &mut self,
+        now: Instant,
+        wall: Timestamp,
+    ) -> admin::GetTrafficHistoryResponse {
         self.advance(now);
         let last_age = now.duration_since(self.sample_start);
         let sample = |(usage, index): (&ClientUsage, u32)| {
@@ -172,7 +176,7 @@ impl Ledger {
         };
         let mut samples: Vec<_> = self.samples.iter().rev().zip(0..).map(sample).collect();
         samples.reverse();
-        admin::GetHistoryResponse {
+        admin::GetTrafficHistoryResponse {
             interval: Some(SAMPLE_INTERVAL.into()),
             samples,
         }

@@ -20,7 +20,6 @@ use super::{
     mount_table, nodes, pending_ops, pins, removals, rename, session, settings, tree, uploads,
     users,
 };
-use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;

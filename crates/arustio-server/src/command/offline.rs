@@ -4,7 +4,7 @@
 //! stdout. A backup is written under a temporary name, synced and then renamed.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Write as _};
+use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use arustio_auth::ca::LeafKey;
 use arustio_auth::join_token;
 use arustio_auth::rotation::StoredKeys;
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
 use arustio_proto::failure::Failure;
@@ -284,7 +284,7 @@ async fn send(
         }
         None => Failure::new(ErrorKind::Unavailable, root_cause(&error).to_string()),
     })?;
-    let mut client = ClusterClient::new(channel);
+    let mut client = ClusterServiceClient::new(channel);
     let response = timeout(REQUEST_TIMEOUT, client.join(request)).await;
     let timed_out = |_| Failure::new(ErrorKind::Timeout, "the join request timed out");
     Ok(response.map_err(timed_out)??.into_inner())

@@ -11,7 +11,7 @@ use arustio_client::{
     S3KeyControl as _,
 };
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::failure::Failure;
 use arustio_service::error::ServerError;
 use arustio_service::net::dial::connect;
@@ -149,7 +149,8 @@ impl ClusterLink {
         let mut result = Err(Failure::new(ErrorKind::Unavailable, "no server is known"));
         for server in self.servers() {
             let call = async {
-                let mut client = ClusterClient::new(connect(&server, &self.credentials).await?);
+                let mut client =
+                    ClusterServiceClient::new(connect(&server, &self.credentials).await?);
                 Ok(client
                     .issue_s3_certificate(request.clone())
                     .await?

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arustio_auth::ca::{LeafKey, block_instance};
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::failure::Failure;
 use arustio_transport::tls::{TlsSide, Trust};
 use arustio_types::token::{BLOCK_NAME, S3_NAME};
@@ -237,7 +237,7 @@ impl Renewer {
         let request = wire::RenewCertificateRequest {
             public_key: key.public_key().into(),
         };
-        let mut client = ClusterClient::new(channel);
+        let mut client = ClusterServiceClient::new(channel);
         let response = timeout(REQUEST_TIMEOUT, client.renew_certificate(request)).await;
         let timed_out = |_| Failure::new(ErrorKind::Timeout, "the request timed out");
         Ok(response.map_err(timed_out)??.into_inner())

@@ -114,11 +114,11 @@ impl MetadataClient for OrderedMetadata {
         })
     }
 
-    async fn begin_sync(&self, _: SyncRequest) -> Result<SyncLockResult> {
+    async fn acquire_sync_lock(&self, _: SyncRequest) -> Result<SyncLockResult> {
         Err(outside_order())
     }
 
-    async fn end_sync(&self, _: SyncTarget, _: u64, _: SyncCompletion) -> Result<()> {
+    async fn release_sync_lock(&self, _: SyncTarget, _: u64, _: SyncCompletion) -> Result<()> {
         Err(outside_order())
     }
 

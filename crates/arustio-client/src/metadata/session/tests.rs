@@ -115,14 +115,14 @@ impl MetadataClient for FakeService {
         }))
     }
 
-    async fn begin_sync(&self, _: SyncRequest) -> Result<SyncLockResult> {
+    async fn acquire_sync_lock(&self, _: SyncRequest) -> Result<SyncLockResult> {
         Err(FsError::new(
             ErrorKind::Unsupported,
             "not used in these tests",
         ))
     }
 
-    async fn end_sync(&self, _: SyncTarget, _: u64, _: SyncCompletion) -> Result<()> {
+    async fn release_sync_lock(&self, _: SyncTarget, _: u64, _: SyncCompletion) -> Result<()> {
         Ok(())
     }
 

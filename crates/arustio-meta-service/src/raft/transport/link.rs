@@ -178,14 +178,14 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
         Ok(channel) => channel,
         Err(failure) => return StreamEnd::Failed(LinkFailure::Connect(failure.message)),
     };
-    let first = wire::MessagesRequest {
+    let first = wire::SendMessagesRequest {
         from: Some(encode_peer(inner.identity)),
         to: link.to.get(),
         messages: Vec::new(),
         address: inner.handshake.me.address.clone(),
     };
     let mut client = RaftServiceClient::new(channel);
-    let streamed = client.messages(requests(Arc::clone(inner), Arc::clone(link), first));
+    let streamed = client.send_messages(requests(Arc::clone(inner), Arc::clone(link), first));
     tokio::pin!(streamed);
     let healthy_timer = tokio::time::sleep(HEALTHY_STREAM_AGE);
     tokio::pin!(healthy_timer);
@@ -216,8 +216,8 @@ async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> Stre
 fn requests(
     inner: Arc<Inner>,
     link: Arc<Link>,
-    first: wire::MessagesRequest,
-) -> impl Stream<Item = wire::MessagesRequest> + Send + 'static {
+    first: wire::SendMessagesRequest,
+) -> impl Stream<Item = wire::SendMessagesRequest> + Send + 'static {
     stream::unfold(Some(first), move |first| {
         let inner = Arc::clone(&inner);
         let link = Arc::clone(&link);
@@ -231,9 +231,9 @@ fn requests(
             {
                 local_member.report_unreachable(link.to);
             }
-            let batch = wire::MessagesRequest {
+            let batch = wire::SendMessagesRequest {
                 messages,
-                ..wire::MessagesRequest::default()
+                ..wire::SendMessagesRequest::default()
             };
             Some((batch, None))
         }

@@ -13,9 +13,9 @@ use arustio_meta::consensus::OutgoingSnapshot;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as wire;
+use arustio_proto::raft::v1::install_snapshot_request::Kind;
+use arustio_proto::raft::v1::install_snapshot_response::Kind as Answer;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
-use arustio_proto::raft::v1::snapshot_request::Kind;
-use arustio_proto::raft::v1::snapshot_response::Kind as Answer;
 use arustio_service::tasks::blocking;
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::ErrorKind;
@@ -106,7 +106,7 @@ async fn try_send(
     };
     // Cannot fail for lack of capacity, because the channel is empty.
     let _ = chunks.try_send(request(Kind::Header(header)));
-    let call = client.snapshot(ReceiverStream::new(outgoing));
+    let call = client.install_snapshot(ReceiverStream::new(outgoing));
     let mut responses = with_stall_timeout(call).await??.into_inner();
     let received = match next_response(&mut responses).await? {
         Answer::Have(received) if received.removed => {
@@ -140,8 +140,8 @@ async fn try_send(
     }
 }
 
-fn request(kind: Kind) -> wire::SnapshotRequest {
-    wire::SnapshotRequest { kind: Some(kind) }
+fn request(kind: Kind) -> wire::InstallSnapshotRequest {
+    wire::InstallSnapshotRequest { kind: Some(kind) }
 }
 
 async fn with_stall_timeout<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
@@ -157,7 +157,7 @@ async fn with_stall_timeout<T>(work: impl Future<Output = T>) -> Result<T, Failu
 }
 
 async fn next_response(
-    responses: &mut Streaming<wire::SnapshotResponse>,
+    responses: &mut Streaming<wire::InstallSnapshotResponse>,
 ) -> Result<Answer, Failure> {
     let response = with_stall_timeout(responses.message()).await??;
     let kind = response.and_then(|response| response.kind);
@@ -202,7 +202,7 @@ async fn send_files(
     dir: &Path,
     files: Vec<wire::SnapshotFile>,
     received: &[wire::SnapshotPart],
-    chunks: &mpsc::Sender<wire::SnapshotRequest>,
+    chunks: &mpsc::Sender<wire::InstallSnapshotRequest>,
     rate_limiter: &BandwidthLimiter,
 ) -> Result<(), Failure> {
     for (file, expected) in (0_u32..).zip(files) {

@@ -79,29 +79,29 @@ impl AdminHandler {
         )
     }
 
-    pub(super) async fn take_checkpoint(
+    pub(super) async fn append_checkpoint(
         &self,
-        request: wire::TakeMarkRequest,
-    ) -> Result<wire::TakeMarkResponse, Failure> {
+        request: wire::CreateCheckpointRequest,
+    ) -> Result<wire::CreateCheckpointResponse, Failure> {
         let store = self.store()?;
         let state_checkpoint = store
             .create_checkpoint(request_timeout(request.deadline_millis))
             .await;
         let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
-        Ok(wire::TakeMarkResponse { checkpoint })
+        Ok(wire::CreateCheckpointResponse { checkpoint })
     }
 
-    pub(super) async fn get_checkpoint(
+    pub(super) async fn read_checkpoint(
         &self,
-        request: wire::GetMarkRequest,
-    ) -> Result<wire::GetMarkResponse, Failure> {
+        request: wire::GetCheckpointRequest,
+    ) -> Result<wire::GetCheckpointResponse, Failure> {
         let store = &self.addressed_node(request.member)?.store;
         let index = LogIndex::new(request.index);
         let state_checkpoint = store
             .checkpoint_at(index, request_timeout(request.deadline_millis))
             .await;
         let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
-        Ok(wire::GetMarkResponse { checkpoint })
+        Ok(wire::GetCheckpointResponse { checkpoint })
     }
 }
 

@@ -35,7 +35,7 @@ impl AdminHandler {
         Ok(ledger.clients.list(&live_nodes, Instant::now()))
     }
 
-    pub(super) fn history(&self) -> Result<wire::GetHistoryResponse, Failure> {
+    pub(super) fn history(&self) -> Result<wire::GetTrafficHistoryResponse, Failure> {
         let metadata = self.node.get_or_unavailable()?;
         let mut ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
         Ok(ledger.history(Instant::now(), SystemClock.now()))

@@ -21,7 +21,7 @@ use arustio_meta::MetadataStore as _;
 use arustio_meta::consensus::Membership;
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::Step;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::failure::Failure;
 use arustio_service::auth::peer::Peer;
 use arustio_service::error::failure;
@@ -203,7 +203,7 @@ impl ClusterHandler {
         if request.member == node.store.identity().member.get() {
             return self.apply_step(&request, None).await;
         }
-        let mut client = ClusterClient::new(self.handshake.connect(address).await?);
+        let mut client = ClusterServiceClient::new(self.handshake.connect(address).await?);
         Ok(client.update_keys(request).await?.into_inner())
     }
 }

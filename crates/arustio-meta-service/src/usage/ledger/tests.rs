@@ -11,12 +11,12 @@ fn ledger() -> (Ledger, Instant) {
 }
 
 /// Returns a report that `client` has read `cache_bytes` from `mount` in five seconds.
-fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::TellUsedRequest {
+fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::ReportUsageRequest {
     let usage = Some(wire::ClientUsage {
         cache_bytes,
         ..wire::ClientUsage::default()
     });
-    wire::TellUsedRequest {
+    wire::ReportUsageRequest {
         caller: Some(Caller {
             client: Some(client.into()),
             request: 0,
@@ -24,7 +24,7 @@ fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::Te
         sequence,
         mounts: vec![wire::MountUsage { mount, usage }],
         period: Some(Duration::from_secs(5).into()),
-        ..wire::TellUsedRequest::default()
+        ..wire::ReportUsageRequest::default()
     }
 }
 

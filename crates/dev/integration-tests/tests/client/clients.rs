@@ -522,19 +522,21 @@ impl MetadataClient for InterceptedMetadata {
         self.inner.stat_many(paths).await
     }
 
-    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult> {
+    async fn acquire_sync_lock(&self, request: SyncRequest) -> Result<SyncLockResult> {
         self.link.wait_until_up().await;
-        self.inner.begin_sync(request).await
+        self.inner.acquire_sync_lock(request).await
     }
 
-    async fn end_sync(
+    async fn release_sync_lock(
         &self,
         target: SyncTarget,
         ticket: u64,
         sync_result: SyncCompletion,
     ) -> Result<()> {
         self.link.wait_until_up().await;
-        self.inner.end_sync(target, ticket, sync_result).await
+        self.inner
+            .release_sync_lock(target, ticket, sync_result)
+            .await
     }
 
     async fn cluster_view(&self) -> Result<Arc<ClusterView>> {

@@ -298,14 +298,15 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     let metadata =
         RemoteMetadata::new(&cluster.client_config(), Default::default(), entropy).unwrap();
     let request = SyncRequest::new(SyncTarget::directory(dir.inode), Some(Duration::ZERO));
-    let ticket = eventually(
-        async || match metadata.begin_sync(request.clone()).await.unwrap() {
-            SyncLockResult::Acquired { ticket, .. } => Ok(ticket),
-            other => Err(format!("{other:?}")),
-        },
-    )
-    .await;
-    let released = metadata.end_sync(request.target, ticket, SyncCompletion::default());
+    let ticket =
+        eventually(
+            async || match metadata.acquire_sync_lock(request.clone()).await.unwrap() {
+                SyncLockResult::Acquired { ticket, .. } => Ok(ticket),
+                other => Err(format!("{other:?}")),
+            },
+        )
+        .await;
+    let released = metadata.release_sync_lock(request.target, ticket, SyncCompletion::default());
     released.await.unwrap();
 
     // Some of these are in the pages that the paused listing has fetched and not merged.

@@ -49,29 +49,29 @@ async fn peer_that_impersonates_a_member_without_the_key_is_rejected() {
         member: cluster.servers[follower].member_id(),
     };
     assert_unauthenticated(client.hello(hello).await);
-    let bind = raft::BindRequest {
+    let bind = raft::BindMemberRequest {
         from,
         instance: Some(99.into()),
         address: "127.0.0.1:1".to_owned(),
         level: 1,
     };
-    assert_unauthenticated(client.bind(bind).await);
-    let messages = raft::MessagesRequest {
+    assert_unauthenticated(client.bind_member(bind).await);
+    let messages = raft::SendMessagesRequest {
         from,
         to: identity.member.get(),
         messages: vec![b"\x08\x12".to_vec().into()],
         address: "127.0.0.1:1".to_owned(),
     };
-    assert_unauthenticated(client.messages(stream::iter([messages])).await);
+    assert_unauthenticated(client.send_messages(stream::iter([messages])).await);
     let header = raft::SnapshotHeader {
         from,
         to: identity.member.get(),
         ..raft::SnapshotHeader::default()
     };
-    let header = raft::SnapshotRequest {
-        kind: Some(raft::snapshot_request::Kind::Header(header)),
+    let header = raft::InstallSnapshotRequest {
+        kind: Some(raft::install_snapshot_request::Kind::Header(header)),
     };
-    assert_unauthenticated(client.snapshot(stream::iter([header])).await);
+    assert_unauthenticated(client.install_snapshot(stream::iter([header])).await);
     assert_eq!(leader_store.membership(), before);
     Client::for_cluster(&cluster).mkdir("/still").await;
     cluster.stop_all().await;

@@ -236,7 +236,7 @@ async fn unknown_keys_evict_no_known_key_and_malformed_ones_are_not_looked_up() 
 async fn an_evicted_client_finishes_its_requests_and_is_then_closed() {
     let fixture = Fixture::start_with(|config| config.s3.active_keys = 1).await;
     let server = &fixture.cluster.servers[0];
-    let closed = "arustio_server_requests_total{method=\"tell_used\",kind=\"ok\"}";
+    let closed = "arustio_server_requests_total{method=\"report_usage\",kind=\"ok\"}";
     let body = vec![7; 32 << 20];
     fixture.cluster.put("bucket/large", body.clone());
     let mut download = fixture.request("GET", "/bucket/large").start().await;

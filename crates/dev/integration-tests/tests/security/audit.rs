@@ -150,7 +150,7 @@ async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records()
         let peer = RawClient::new(&cluster.servers[0].address(), &anonymous(&cluster));
         for _ in 0..100 {
             let response =
-                peer.send::<JoinResponse>("cluster.v1.Cluster/Join", JoinRequest::default());
+                peer.send::<JoinResponse>("cluster.v1.ClusterService/Join", JoinRequest::default());
             assert_eq!(response.await.unwrap_err().kind, ErrorKind::InvalidArgument);
         }
     }

@@ -146,12 +146,15 @@ async fn long_and_nested_lists_are_rejected_before_a_request_is_decoded() {
         listed_ranges: vec![wire::ListedRange::default(); 100_000],
         ..Default::default()
     };
-    let begin_sync = wire::BeginSyncRequest {
+    let acquire_sync_lock = wire::AcquireSyncLockRequest {
         request: Some(request),
         caller: None,
     };
     assert_exceeds(
-        metadata.begin_sync(begin_sync).await.unwrap_err(),
+        metadata
+            .acquire_sync_lock(acquire_sync_lock)
+            .await
+            .unwrap_err(),
         "listed_ranges",
     );
     let objects = vec![wire::ObjectToSign::default(); 100_000];
@@ -192,7 +195,7 @@ async fn an_anonymous_peer_cannot_hold_many_requests_open() {
             grpc.ready().await.unwrap();
             grpc.client_streaming(
                 tonic::Request::new(futures::stream::pending()),
-                "/arustio.cluster.v1.Cluster/Join".parse().unwrap(),
+                "/arustio.cluster.v1.ClusterService/Join".parse().unwrap(),
                 ProstCodec::<JoinRequest, JoinResponse>::default(),
             )
             .await

@@ -156,15 +156,15 @@ impl RawClient {
     async fn lock(&mut self, dir: InodeId) -> Result<SyncLockResult, Failure> {
         let request =
             SyncRequest::new(SyncTarget::directory(dir), Some(Duration::from_secs(3_600)));
-        self.begin_sync(request).await
+        self.acquire_sync_lock(request).await
     }
 
-    async fn begin_sync(&mut self, request: SyncRequest) -> Result<SyncLockResult, Failure> {
-        let request = wire::BeginSyncRequest {
+    async fn acquire_sync_lock(&mut self, request: SyncRequest) -> Result<SyncLockResult, Failure> {
+        let request = wire::AcquireSyncLockRequest {
             request: Some((&request).into()),
-            ..wire::BeginSyncRequest::default()
+            ..wire::AcquireSyncLockRequest::default()
         };
-        let response = self.0.begin_sync(request).await?.into_inner();
+        let response = self.0.acquire_sync_lock(request).await?.into_inner();
         Ok(response.turn.unwrap().try_into().unwrap())
     }
 
@@ -181,12 +181,12 @@ impl RawClient {
     }
 
     async fn complete(&mut self, ticket: u64) {
-        let request = wire::EndSyncRequest {
+        let request = wire::ReleaseSyncLockRequest {
             ticket,
             completed: true,
-            ..wire::EndSyncRequest::default()
+            ..wire::ReleaseSyncLockRequest::default()
         };
-        self.0.end_sync(request).await.unwrap();
+        self.0.release_sync_lock(request).await.unwrap();
     }
 }
 
@@ -226,7 +226,7 @@ async fn a6_sync_locks_and_secrets_belong_to_their_mount() {
         keys: 1,
         delay: Duration::ZERO,
     });
-    eve.begin_sync(renewal).await.unwrap();
+    eve.acquire_sync_lock(renewal).await.unwrap();
     eve.complete(ticket).await;
     assert!(admin.is_fresh(team).await);
     for (path, is_covered) in [

@@ -11,7 +11,7 @@ use arustio_auth::ca::LeafKey;
 use arustio_auth::join_token::{self, JoinRole};
 use arustio_auth::rotation::StoredKeys;
 use arustio_proto::cluster::v1 as wire;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::cluster::v1::join_request::Role;
 use arustio_proto::cluster::v1::join_response::Credentials as Granted;
 use arustio_proto::convert;
@@ -50,7 +50,7 @@ impl Machine {
             role: Some(role),
             has_certificate_files: false,
         };
-        let response = ClusterClient::new(self.channel(&credentials))
+        let response = ClusterServiceClient::new(self.channel(&credentials))
             .join(request)
             .await?;
         Ok(response.into_inner().credentials.unwrap())
@@ -308,7 +308,7 @@ async fn a3_a_block_certificate_acts_for_one_node_and_only_until_it_is_removed()
     let renew = async || {
         let public_key = key.public_key().into();
         let request = wire::RenewCertificateRequest { public_key };
-        let response = ClusterClient::new(channel.clone())
+        let response = ClusterServiceClient::new(channel.clone())
             .renew_certificate(request)
             .await;
         response

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arustio_admin::{Admin, JoinRoles};
 use arustio_client::{FileSystem as _, MountControl as _, OpenOptions};
 use arustio_proto::cluster::v1::Step;
-use arustio_proto::cluster::v1::cluster_client::ClusterClient;
+use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::cluster::v1::{UpdateKeysRequest, UpdateKeysResponse};
 use arustio_proto::failure::Failure;
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, TestServer, eventually, p};
@@ -67,7 +67,9 @@ async fn send(
     channel: Channel,
     request: UpdateKeysRequest,
 ) -> Result<UpdateKeysResponse, ErrorKind> {
-    let response = ClusterClient::new(channel).update_keys(request).await;
+    let response = ClusterServiceClient::new(channel)
+        .update_keys(request)
+        .await;
     response
         .map(tonic::Response::into_inner)
         .map_err(|status| Failure::from(status).kind)

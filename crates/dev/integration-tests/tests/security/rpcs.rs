@@ -47,8 +47,8 @@ const MEMBERS: &str = "UUU U UUUU UA";
 
 const QUERY: &str = "meta.v1.MetadataService/Query";
 const PROPOSE: &str = "meta.v1.MetadataService/Propose";
-const BEGIN_SYNC: &str = "meta.v1.MetadataService/BeginSync";
-const END_SYNC: &str = "meta.v1.MetadataService/EndSync";
+const BEGIN_SYNC: &str = "meta.v1.MetadataService/AcquireSyncLock";
+const END_SYNC: &str = "meta.v1.MetadataService/ReleaseSyncLock";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a7_every_rpc_is_authorized_for_every_kind_of_caller() {
@@ -93,8 +93,8 @@ async fn queries(m: &Matrix, file: &FileStatus) {
     let rpc = "meta.v1.MetadataService/Hello";
     m.row(rpc, "UUU A AAAA AA", async |c| c.call(hello.clone()).await)
         .await;
-    let usage = meta::TellUsedRequest::default();
-    let rpc = "meta.v1.MetadataService/TellUsed";
+    let usage = meta::ReportUsageRequest::default();
+    let rpc = "meta.v1.MetadataService/ReportUsage";
     m.row(rpc, USERS, async |c| c.call(usage.clone()).await)
         .await;
 
@@ -187,11 +187,11 @@ async fn commands(m: &Matrix, foreign_file: &FileStatus) {
 /// Requests the sync lock of `dir`, and returns the ticket if the caller now holds the lock.
 async fn lock(client: &RawClient, dir: InodeId) -> Result<Option<u64>, Failure> {
     let request = SyncRequest::new(SyncTarget::directory(dir), Some(Duration::ZERO));
-    let request = meta::BeginSyncRequest {
+    let request = meta::AcquireSyncLockRequest {
         caller: None,
         request: Some((&request).into()),
     };
-    let response: meta::BeginSyncResponse = client.send(BEGIN_SYNC, request).await?;
+    let response: meta::AcquireSyncLockResponse = client.send(BEGIN_SYNC, request).await?;
     Ok(match response.turn.unwrap().try_into().unwrap() {
         SyncLockResult::Acquired { ticket, .. } if ticket != 0 => Some(ticket),
         _ => None,
@@ -199,9 +199,9 @@ async fn lock(client: &RawClient, dir: InodeId) -> Result<Option<u64>, Failure> 
 }
 
 async fn unlock(client: &RawClient, ticket: Option<u64>) -> Result<(), Failure> {
-    let request = meta::EndSyncRequest {
+    let request = meta::ReleaseSyncLockRequest {
         ticket: ticket.unwrap_or_default(),
-        ..meta::EndSyncRequest::default()
+        ..meta::ReleaseSyncLockRequest::default()
     };
     client.send(END_SYNC, request).await
 }
@@ -291,8 +291,8 @@ async fn access_to_data(m: &Matrix, file: &FileStatus) {
     })
     .await;
     let path = "/a".to_owned();
-    let describe = meta::DescribeWriteAccessRequest { path };
-    let rpc = "meta.v1.StoreAccessService/DescribeWriteAccess";
+    let describe = meta::GetWriteAccessRequest { path };
+    let rpc = "meta.v1.StoreAccessService/GetWriteAccess";
     m.row(rpc, ADMINS, async |c| c.call(describe.clone()).await)
         .await;
 
@@ -354,7 +354,7 @@ async fn block_nodes(m: &Matrix) {
         .await;
     let public_key = LeafKey::generate().unwrap().public_key().into();
     let renew = cluster::RenewCertificateRequest { public_key };
-    let rpc = "cluster.v1.Cluster/RenewCertificate";
+    let rpc = "cluster.v1.ClusterService/RenewCertificate";
     m.row(rpc, "UUU A DDDD DD", async |c| c.call(renew.clone()).await)
         .await;
     let change = admin::ChangeNodeRequest {
@@ -364,7 +364,7 @@ async fn block_nodes(m: &Matrix) {
         }),
         ..admin::ChangeNodeRequest::default()
     };
-    let rpc = "admin.v1.Admin/ChangeNode";
+    let rpc = "admin.v1.AdminService/ChangeNode";
     m.row(rpc, ADMINS, async |c| c.call(change).await).await;
 }
 
@@ -377,16 +377,16 @@ async fn administration(m: &Matrix) {
     for rpc in [
         "users.v1.UserService/ListUsers",
         "users.v1.UserService/ListGrants",
-        "admin.v1.Admin/GetGroup",
-        "admin.v1.Admin/InspectServer",
-        "admin.v1.Admin/GetSummary",
-        "admin.v1.Admin/ListClients",
-        "admin.v1.Admin/GetHistory",
-        "admin.v1.Admin/ListNodes",
-        "admin.v1.Admin/TakeMark",
-        "admin.v1.Admin/TakeSnapshot",
-        "admin.v1.Admin/BackUpState",
-        "admin.v1.Admin/VerifyState",
+        "admin.v1.AdminService/GetGroup",
+        "admin.v1.AdminService/GetServerStatus",
+        "admin.v1.AdminService/GetSummary",
+        "admin.v1.AdminService/ListClients",
+        "admin.v1.AdminService/GetTrafficHistory",
+        "admin.v1.AdminService/ListNodes",
+        "admin.v1.AdminService/CreateCheckpoint",
+        "admin.v1.AdminService/CreateSnapshot",
+        "admin.v1.AdminService/BackUpState",
+        "admin.v1.AdminService/VerifyState",
     ] {
         m.row(rpc, ADMINS, async |c| c.call(()).await).await;
     }
@@ -407,23 +407,29 @@ async fn administration(m: &Matrix) {
     let rpc = "users.v1.UserService/RotateToken";
     m.row(rpc, ADMINS, async |c| c.call(rotate.clone()).await)
         .await;
-    m.row("admin.v1.Admin/GetMark", ADMINS, async |c| {
+    m.row("admin.v1.AdminService/GetCheckpoint", ADMINS, async |c| {
         let operator = m.connect(Caller::Admin, c.server);
-        let taken: admin::TakeMarkResponse = operator.send("admin.v1.Admin/TakeMark", ()).await?;
-        let request = admin::GetMarkRequest {
+        let taken: admin::CreateCheckpointResponse = operator
+            .send("admin.v1.AdminService/CreateCheckpoint", ())
+            .await?;
+        let request = admin::GetCheckpointRequest {
             index: taken.checkpoint.unwrap().index,
-            ..admin::GetMarkRequest::default()
+            ..admin::GetCheckpointRequest::default()
         };
         c.call(request).await
     })
     .await;
-    m.row("admin.v1.Admin/TransferLeadership", ADMINS, async |c| {
-        let request = admin::TransferLeadershipRequest {
-            to: m.cluster.servers[m.cluster.leader().await].member_id(),
-            ..admin::TransferLeadershipRequest::default()
-        };
-        c.call(request).await
-    })
+    m.row(
+        "admin.v1.AdminService/TransferLeadership",
+        ADMINS,
+        async |c| {
+            let request = admin::TransferLeadershipRequest {
+                to: m.cluster.servers[m.cluster.leader().await].member_id(),
+                ..admin::TransferLeadershipRequest::default()
+            };
+            c.call(request).await
+        },
+    )
     .await;
 }
 
@@ -432,7 +438,7 @@ async fn s3_keys(m: &Matrix) {
     const LIST: &str = "users.v1.S3KeyService/ListS3Keys";
     m.row(CREATE, "UUU D DAAA AA", async |c| c.call(()).await)
         .await;
-    for rpc in [LIST, "users.v1.S3KeyService/DescribeS3Endpoint"] {
+    for rpc in [LIST, "users.v1.S3KeyService/GetS3Endpoint"] {
         m.row(rpc, USERS, async |c| c.call(()).await).await;
     }
     for (user, expected) in [("reader", "UUU D DDAD AA"), ("system", "UUU D DDDD DA")] {
@@ -496,7 +502,7 @@ async fn joins_and_keys(m: &Matrix) {
         ("UUU U UUUU UU", without_token),
         ("DDU D DDDD DD", as_member),
     ] {
-        let rpc = "cluster.v1.Cluster/Join";
+        let rpc = "cluster.v1.ClusterService/Join";
         m.row(rpc, expected, async |c| c.call(request.clone()).await)
             .await;
     }
@@ -506,15 +512,15 @@ async fn joins_and_keys(m: &Matrix) {
         s3: true,
         lifetime: Some(Duration::from_secs(1).into()),
     };
-    let rpc = "cluster.v1.Cluster/CreateJoinToken";
+    let rpc = "cluster.v1.ClusterService/CreateJoinToken";
     m.row(rpc, ADMINS, async |c| c.call(create).await).await;
-    let rpc = "cluster.v1.Cluster/ListJoinTokens";
+    let rpc = "cluster.v1.ClusterService/ListJoinTokens";
     m.row(rpc, ADMINS, async |c| c.call(()).await).await;
     let certify = |name: &str| cluster::IssueS3CertificateRequest {
         public_key: S3TlsKey::generate().unwrap().public_key().to_vec().into(),
         names: vec![name.to_owned()],
     };
-    let rpc = "cluster.v1.Cluster/IssueS3Certificate";
+    let rpc = "cluster.v1.ClusterService/IssueS3Certificate";
     m.row(rpc, "UUU D DDDD DA", async |c| {
         c.call(certify("s3.example.com")).await
     })
@@ -523,9 +529,9 @@ async fn joins_and_keys(m: &Matrix) {
         c.call(certify(METADATA_NAME)).await
     })
     .await;
-    let rpc = "cluster.v1.Cluster/RotateKey";
+    let rpc = "cluster.v1.ClusterService/RotateKey";
     m.row(rpc, ADMINS, async |c| c.call(()).await).await;
-    m.row("cluster.v1.Cluster/UpdateKeys", MEMBERS, async |c| {
+    m.row("cluster.v1.ClusterService/UpdateKeys", MEMBERS, async |c| {
         let request = cluster::UpdateKeysRequest {
             member: c.server.member_id(),
             cluster: peer(c.server).cluster,
@@ -536,19 +542,24 @@ async fn joins_and_keys(m: &Matrix) {
     })
     .await;
     let promote = cluster::RequestPromotionRequest { member: 1 };
-    let rpc = "cluster.v1.Cluster/RequestPromotion";
+    let rpc = "cluster.v1.ClusterService/RequestPromotion";
     m.row(rpc, MEMBERS, async |c| c.call(promote).await).await;
     // This adds learners that never run, so no rotation can follow it.
-    m.row("admin.v1.Admin/ChangeGroup", ADMINS, async |c| {
-        let id = u64::from(rand::random::<u32>()) + 100;
-        let address = arustio_testkit::test_cluster::free_address();
-        let add = admin::change_group_request::Change::Add(admin::AddMember { id, address });
-        let request = admin::ChangeGroupRequest {
-            change: Some(add),
-            ..admin::ChangeGroupRequest::default()
-        };
-        c.call(request).await
-    })
+    m.row(
+        "admin.v1.AdminService/ChangeMembership",
+        ADMINS,
+        async |c| {
+            let id = u64::from(rand::random::<u32>()) + 100;
+            let address = arustio_testkit::test_cluster::free_address();
+            let add =
+                admin::change_membership_request::Change::Add(admin::AddMember { id, address });
+            let request = admin::ChangeMembershipRequest {
+                change: Some(add),
+                ..admin::ChangeMembershipRequest::default()
+            };
+            c.call(request).await
+        },
+    )
     .await;
 }
 
@@ -573,11 +584,11 @@ async fn raft_service(m: &Matrix) {
     let servers = &m.cluster.servers;
     let sender_for =
         |receiver: &TestServer| &servers[receiver.member_id() as usize % servers.len()];
-    m.row("raft.v1.RaftService/Bind", MEMBERS, async |c| {
+    m.row("raft.v1.RaftService/BindMember", MEMBERS, async |c| {
         let sender = sender_for(c.server);
         let member = m.connect(Caller::Member, sender);
         let identity: raft::HelloResponse = member.send(HELLO, hello).await?;
-        let request = raft::BindRequest {
+        let request = raft::BindMemberRequest {
             from: Some(peer(sender)),
             instance: identity.instance,
             address: sender.address(),
@@ -586,8 +597,8 @@ async fn raft_service(m: &Matrix) {
         c.call(request).await
     })
     .await;
-    m.row("raft.v1.RaftService/Messages", MEMBERS, async |c| {
-        let request = raft::MessagesRequest {
+    m.row("raft.v1.RaftService/SendMessages", MEMBERS, async |c| {
+        let request = raft::SendMessagesRequest {
             from: Some(peer(sender_for(c.server))),
             to: c.server.member_id(),
             messages: Vec::new(),
@@ -596,7 +607,7 @@ async fn raft_service(m: &Matrix) {
         c.call(request).await
     })
     .await;
-    m.row("raft.v1.RaftService/Snapshot", MEMBERS, async |c| {
+    m.row("raft.v1.RaftService/InstallSnapshot", MEMBERS, async |c| {
         let name = "CURRENT".to_owned();
         let header = raft::SnapshotHeader {
             from: Some(peer(sender_for(c.server))),
@@ -604,8 +615,8 @@ async fn raft_service(m: &Matrix) {
             files: vec![raft::SnapshotFile { name, bytes: 1 }],
             ..raft::SnapshotHeader::default()
         };
-        let kind = Some(raft::snapshot_request::Kind::Header(header));
-        c.call(raft::SnapshotRequest { kind }).await
+        let kind = Some(raft::install_snapshot_request::Kind::Header(header));
+        c.call(raft::InstallSnapshotRequest { kind }).await
     })
     .await;
 }

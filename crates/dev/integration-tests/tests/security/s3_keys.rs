@@ -143,9 +143,9 @@ async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
                 "users.v1.S3KeyService/ResolveS3Key",
                 "users.v1.UserService/AddUser",
                 "users.v1.UserService/CreateConsoleLogin",
-                "admin.v1.Admin/BackUpState",
-                "cluster.v1.Cluster/CreateJoinToken",
-                "cluster.v1.Cluster/RenewCertificate",
+                "admin.v1.AdminService/BackUpState",
+                "cluster.v1.ClusterService/CreateJoinToken",
+                "cluster.v1.ClusterService/RenewCertificate",
                 "node.v1.NodeService/Heartbeat",
             ] {
                 let kind = error_kind(&client, rpc).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use arustio_admin::{Admin, NewUser};
 use arustio_client::{Builder, CallerIdentity, ClientConfig, FsError};
-use arustio_proto::admin::v1::admin_client::AdminClient;
+use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::{
-    BackUpStateRequest, TakeSnapshotRequest, TakeSnapshotResponse, VerifyStateRequest,
+    BackUpStateRequest, CreateSnapshotRequest, CreateSnapshotResponse, VerifyStateRequest,
 };
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_CALLER;
@@ -143,7 +143,7 @@ async fn a7_without_a_leader_a_token_gets_only_the_member_list() {
     for index in (0..3).filter(|index| *index != survivor) {
         cluster.servers[index].stop().await;
     }
-    let mut service = AdminClient::new(channel);
+    let mut service = AdminServiceClient::new(channel);
     let request = VerifyStateRequest {
         member: cluster.servers[survivor].member_id(),
         ..VerifyStateRequest::default()
@@ -293,7 +293,7 @@ async fn a7_only_a_member_can_assert_a_caller() {
     );
 }
 
-/// Sends the headers of a request now, and a `TakeSnapshot` message when `release` completes.
+/// Sends the headers of a request now, and a `CreateSnapshot` message when `release` completes.
 async fn send_delayed(
     channel: Channel,
     path: &'static str,
@@ -303,8 +303,8 @@ async fn send_delayed(
     grpc.ready().await.unwrap();
     let body = release
         .into_stream()
-        .map(|_| TakeSnapshotRequest::default());
-    let codec = ProstCodec::<_, TakeSnapshotResponse>::default();
+        .map(|_| CreateSnapshotRequest::default());
+    let codec = ProstCodec::<_, CreateSnapshotResponse>::default();
     let response = grpc.client_streaming(Request::new(body), path.parse().unwrap(), codec);
     let response = with_timeout(response).await;
     response
@@ -314,7 +314,7 @@ async fn send_delayed(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a7_a_request_is_rejected_before_its_body_and_checked_again_if_the_body_is_late() {
-    const SNAPSHOT: &str = "/arustio.admin.v1.Admin/TakeSnapshot";
+    const SNAPSHOT: &str = "/arustio.admin.v1.AdminService/CreateSnapshot";
     let cluster = TestCluster::start().await;
     let connect = async |name, is_admin| {
         let token = cluster.add_user(name, is_admin, &[]).await;
@@ -322,7 +322,10 @@ async fn a7_a_request_is_rejected_before_its_body_and_checked_again_if_the_body_
     };
     let user = connect("ann", false).await;
     let admin = connect("ops", true).await;
-    for (channel, path) in [(&user, SNAPSHOT), (&admin, "/arustio.admin.v1.Admin/New")] {
+    for (channel, path) in [
+        (&user, SNAPSHOT),
+        (&admin, "/arustio.admin.v1.AdminService/New"),
+    ] {
         let (_never, release) = oneshot::channel();
         let result = send_delayed(channel.clone(), path, release).await;
         assert_eq!(result, Err(ErrorKind::PermissionDenied));
@@ -359,7 +362,7 @@ async fn a7_a_stream_ends_when_its_administrator_is_removed() {
     let token = cluster.add_user("ops", true, &[]).await;
     let endpoint = endpoint(&cluster.servers[0].address()).initial_stream_window_size(16 << 10);
     let credentials = cluster.config_as(&token).credentials().unwrap();
-    let mut service = AdminClient::new(net::channel(&endpoint, &credentials));
+    let mut service = AdminServiceClient::new(net::channel(&endpoint, &credentials));
     let response = service.back_up_state(BackUpStateRequest::default()).await;
     let mut stream = response.unwrap().into_inner();
     stream.message().await.unwrap().unwrap();

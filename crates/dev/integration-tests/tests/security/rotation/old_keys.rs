@@ -136,7 +136,9 @@ async fn a4_a_request_that_is_held_open_during_a_rotation_cannot_plant_a_key() {
     grpc.ready().await.unwrap();
     let held = grpc.client_streaming(
         Request::new(body.into_stream().map(Result::unwrap)),
-        "/arustio.cluster.v1.Cluster/UpdateKeys".parse().unwrap(),
+        "/arustio.cluster.v1.ClusterService/UpdateKeys"
+            .parse()
+            .unwrap(),
         ProstCodec::<UpdateKeysRequest, UpdateKeysResponse>::default(),
     );
     let rotate = async {

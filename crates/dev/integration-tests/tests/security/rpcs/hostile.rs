@@ -177,7 +177,7 @@ pub(crate) async fn join_as_block_node(cluster: &TestCluster, instance: u128) ->
     let request = join_request(cluster, instance, &key).await;
     let client = RawClient::new(&cluster.servers[0].address(), &anonymous(cluster));
     let response: JoinResponse =
-        eventually(|| client.send("cluster.v1.Cluster/Join", request.clone())).await;
+        eventually(|| client.send("cluster.v1.ClusterService/Join", request.clone())).await;
     let Some(Granted::Block(issued)) = response.credentials else {
         panic!("a block node must get only a certificate");
     };

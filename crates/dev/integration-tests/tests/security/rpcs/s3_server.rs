@@ -16,7 +16,7 @@ use arustio_types::cluster::NodeChange;
 use super::hostile::{RawClient, anonymous, join_request};
 use super::matrix::collect_rpcs;
 
-const JOIN: &str = "cluster.v1.Cluster/Join";
+const JOIN: &str = "cluster.v1.ClusterService/Join";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a7_an_s3_server_may_only_resolve_keys_and_get_certificates_until_it_is_removed() {
