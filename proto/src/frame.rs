@@ -10,11 +10,13 @@
 
 pub mod batch;
 pub mod body;
+mod error;
 mod header;
 #[cfg(test)]
 mod tests;
 
-pub use header::{Flags, FrameError, FrameOperation, Header, Status};
+pub use error::FrameError;
+pub use header::{Flags, FrameOperation, Header, Status};
 
 /// The magic bytes at the start of every frame (a message of the block data protocol).
 pub const MAGIC: [u8; 4] = *b"ARFR";

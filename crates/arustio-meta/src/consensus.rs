@@ -63,8 +63,8 @@ pub use log::committed;
 pub use log::read_identity;
 pub use membership::{MemberInfo, Membership, MembershipChange};
 pub use peer::MemberProgress;
-pub use snapshot::{OutgoingSnapshot, SnapshotDir, StateCopy};
-pub use transport::{Envelope, NullTransport, RaftTransport};
+pub use snapshot::{SnapshotDir, StateCopy};
+pub use transport::{Envelope, NullTransport, OutgoingSnapshot, RaftTransport};
 
 use crate::blocking;
 use crate::config::CheckedMetaConfig;

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 
 use crate::id::MountId;
 
+/// The prefix of the names of OIDC users and groups in grants and user records.
+pub const OIDC_PREFIX: &str = "oidc:";
+
 /// The level of access that a grant gives on one mount. Each level includes the lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub enum Access {

@@ -4,6 +4,7 @@
 //! every replica, even if it is a rejection. A [`Query`] only reads. Both resolve their paths on
 //! the server, atomically with the operation.
 
+mod attributes;
 pub mod command;
 pub mod credential;
 pub mod effect;
@@ -16,6 +17,7 @@ pub mod merge;
 pub mod mount;
 pub mod pin;
 pub mod query;
+mod rejection;
 pub mod s3_keys;
 pub mod setting;
 pub mod status;
@@ -24,8 +26,9 @@ pub mod sync;
 pub mod upload;
 pub mod users;
 
-pub use command::{Command, Outcome, Rejection, RequestContext};
+pub use command::{Command, Outcome, RequestContext};
 pub use guard::Guard;
 pub use lock::{LockKey, LockMode};
 pub use query::{Consistency, Query, QueryResponse};
+pub use rejection::Rejection;
 pub use status::{FileKind, FileStatus, FreshnessInfo, mode_without_privileges};

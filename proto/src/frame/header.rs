@@ -12,8 +12,8 @@
 use arustio_types::{BlockKey, BlockSize, ContentId, ErrorKind, MountId};
 
 use super::{
-    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_INLINE_FILE_BYTES, MAX_PAYLOAD_LEN, MAX_TEXT_LEN,
-    MIN_VERSION, VERSION, batch, body,
+    FrameError, HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_INLINE_FILE_BYTES, MAX_PAYLOAD_LEN,
+    MAX_TEXT_LEN, MIN_VERSION, VERSION, batch, body,
 };
 
 /// Added to an error kind's code to form the wire code of `Status::Failed`. Lower codes are the
@@ -325,52 +325,6 @@ pub struct Header {
     /// The CRC32C of the payload or the attached file. In a `Read` response, the node does not
     /// recompute it, but sends the checksum that it recorded when it cached the data.
     pub payload_crc32c: u32,
-}
-
-/// An error from decoding a malformed or unsupported frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
-    /// The header does not start with the magic bytes.
-    #[error("the peer does not use the frame protocol")]
-    NotAFrame,
-    /// The frame's protocol version is not supported.
-    #[error("the frame protocol version is not supported")]
-    Version {
-        /// The version in the header.
-        found: u8,
-    },
-    /// The header does not match its checksum.
-    #[error("the frame header does not match its checksum")]
-    ChecksumMismatch,
-    /// The operation code is unknown.
-    #[error("operation {code} is not known here")]
-    FrameOperation {
-        /// The operation code in the header.
-        code: u8,
-        /// The frame's request ID.
-        request_id: u64,
-    },
-    /// The status code is unknown.
-    #[error("unknown status code {code}")]
-    Status {
-        /// The status code in the header.
-        code: u16,
-        /// The frame's request ID.
-        request_id: u64,
-    },
-    /// The payload length exceeds the limit for the frame's operation and status.
-    #[error("a payload of {length} bytes exceeds the limit of {limit}")]
-    TooLong {
-        /// The payload length in the header, in bytes.
-        length: u32,
-        /// The maximum allowed payload length, in bytes.
-        limit: usize,
-        /// The frame's request ID.
-        request_id: u64,
-    },
-    /// The payload is malformed. The string describes what was expected.
-    #[error("the payload is not a valid {0}")]
-    InvalidBody(&'static str),
 }
 
 impl Default for Header {

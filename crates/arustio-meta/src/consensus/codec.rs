@@ -182,71 +182,73 @@ pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2, FatalErro
     ConfChangeV2::decode(bytes).map_err(|error| corrupt("a membership change", &error.to_string()))
 }
 
-pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
-    let mut bytes = vec![FORMAT, u8::from(group.auto_leave)];
-    let sets = [
-        &group.voters,
-        &group.outgoing,
-        &group.learners,
-        &group.learners_next,
-        &group.removed,
-    ];
-    for set in sets {
-        bytes.extend_from_slice(&(set.len() as u64).to_be_bytes());
-        for id in set {
-            bytes.extend_from_slice(&id.get().to_be_bytes());
+impl Membership {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = vec![FORMAT, u8::from(self.auto_leave)];
+        let sets = [
+            &self.voters,
+            &self.outgoing,
+            &self.learners,
+            &self.learners_next,
+            &self.removed,
+        ];
+        for set in sets {
+            bytes.extend_from_slice(&(set.len() as u64).to_be_bytes());
+            for id in set {
+                bytes.extend_from_slice(&id.get().to_be_bytes());
+            }
         }
+        bytes.extend_from_slice(&(self.members.len() as u64).to_be_bytes());
+        for (id, info) in &self.members {
+            bytes.extend_from_slice(&id.get().to_be_bytes());
+            bytes.extend_from_slice(&info.instance.to_be_bytes());
+            put_text(&mut bytes, &info.address);
+        }
+        put_level(&mut bytes, self.level);
+        bytes.extend_from_slice(&(self.levels.len() as u64).to_be_bytes());
+        for (id, level) in &self.levels {
+            bytes.extend_from_slice(&id.get().to_be_bytes());
+            put_level(&mut bytes, *level);
+        }
+        bytes
     }
-    bytes.extend_from_slice(&(group.members.len() as u64).to_be_bytes());
-    for (id, info) in &group.members {
-        bytes.extend_from_slice(&id.get().to_be_bytes());
-        bytes.extend_from_slice(&info.instance.to_be_bytes());
-        put_text(&mut bytes, &info.address);
-    }
-    put_level(&mut bytes, group.level);
-    bytes.extend_from_slice(&(group.levels.len() as u64).to_be_bytes());
-    for (id, level) in &group.levels {
-        bytes.extend_from_slice(&id.get().to_be_bytes());
-        put_level(&mut bytes, *level);
-    }
-    bytes
-}
 
-pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, FatalError> {
-    let mut reader = FieldReader::new("the membership", bytes)?;
-    let mut group = Membership {
-        auto_leave: reader.byte()? != 0,
-        voters: reader.ids()?,
-        outgoing: reader.ids()?,
-        learners: reader.ids()?,
-        learners_next: reader.ids()?,
-        removed: reader.ids()?,
-        ..Membership::default()
-    };
-    for _ in 0..reader.read_u64()? {
-        let id = reader.id()?;
-        let instance = reader.read_u128()?;
-        let address = reader.text()?;
-        let info = MemberInfo { address, instance };
-        group.members.insert(id, info);
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FatalError> {
+        let mut reader = FieldReader::new("the membership", bytes)?;
+        let mut group = Self {
+            auto_leave: reader.byte()? != 0,
+            voters: reader.ids()?,
+            outgoing: reader.ids()?,
+            learners: reader.ids()?,
+            learners_next: reader.ids()?,
+            removed: reader.ids()?,
+            ..Self::default()
+        };
+        for _ in 0..reader.read_u64()? {
+            let id = reader.id()?;
+            let instance = reader.read_u128()?;
+            let address = reader.text()?;
+            let info = MemberInfo { address, instance };
+            group.members.insert(id, info);
+        }
+        group.level = reader.level()?;
+        for _ in 0..reader.read_u64()? {
+            group.levels.insert(reader.id()?, reader.level()?);
+        }
+        reader.end()?;
+        Ok(group)
     }
-    group.level = reader.level()?;
-    for _ in 0..reader.read_u64()? {
-        group.levels.insert(reader.id()?, reader.level()?);
-    }
-    reader.end()?;
-    Ok(group)
 }
 
 /// Encodes a snapshot installation marker: the snapshot's position and membership, which are needed
 /// to complete the installation after a crash.
 pub(crate) fn encode_installation(position: LogPosition, group: &Membership) -> Vec<u8> {
-    [encode_position(position), encode_membership(group)].concat()
+    [encode_position(position), group.encode()].concat()
 }
 
 pub(crate) fn decode_installation(bytes: &[u8]) -> Result<(LogPosition, Membership), FatalError> {
     let mut reader = FieldReader::new("the snapshot installation marker", bytes)?;
-    Ok((reader.position()?, decode_membership(reader.rest)?))
+    Ok((reader.position()?, Membership::decode(reader.rest)?))
 }
 
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
@@ -583,7 +585,7 @@ mod tests {
         #[test]
         fn decoders_do_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_entry(&bytes);
-            let _ = decode_membership(&bytes);
+            let _ = Membership::decode(&bytes);
             let _ = decode_installation(&bytes);
             let _ = decode_change(&bytes);
             let _ = decode_conf_change(&bytes);

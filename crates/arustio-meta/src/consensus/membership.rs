@@ -19,9 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use arustio_types::{ErrorKind, NodeId};
 use raft::eraftpb::ConfState;
 
-use crate::error::FatalError;
-
-use super::codec;
 use crate::state_machine::FeatureLevel;
 
 pub use arustio_types::cluster::MemberInfo;
@@ -170,16 +167,6 @@ impl Membership {
             .map(|id| self.supported_level(*id))
             .min();
         self.level = self.level.max(min_level.unwrap_or_default());
-    }
-
-    /// Encodes the membership for storage in the state machine.
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        codec::encode_membership(self)
-    }
-
-    /// Decodes a membership written by `encode`.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FatalError> {
-        codec::decode_membership(bytes)
     }
 
     /// Converts the membership to a raft-rs `ConfState`.

@@ -22,10 +22,9 @@ use std::sync::Arc;
 #[cfg(any(test, feature = "testing"))]
 use parking_lot::{Mutex, RwLock};
 
-use crate::consensus::transport::Envelope;
 #[cfg(any(test, feature = "testing"))]
 use crate::state_machine::StateMachine;
-use crate::state_machine::{Applied, LogPosition, StateMachineError};
+use crate::state_machine::{Applied, StateMachineError};
 
 /// A snapshot directory that is deleted when this value is dropped.
 #[derive(derive_more::Debug)]
@@ -53,17 +52,6 @@ impl Drop for SnapshotDir {
             tracing::warn!(%path, "failed to remove an unused snapshot: {error}");
         }
     }
-}
-
-/// A snapshot to send to another member. The directory must be delivered before the message.
-#[derive(Debug, Clone)]
-pub struct OutgoingSnapshot {
-    /// The Raft message to deliver to the receiver together with the directory.
-    pub envelope: Envelope,
-    /// The directory with the snapshot's data. It is deleted when the last reference is dropped.
-    pub dir: Arc<SnapshotDir>,
-    /// Position of the last log entry that the snapshot includes.
-    pub position: LogPosition,
 }
 
 /// A point-in-time copy of the state, for inspection. Its directory is deleted when the last clone

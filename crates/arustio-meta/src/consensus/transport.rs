@@ -5,12 +5,14 @@
 //! rejected before it is decoded.
 
 use std::fmt;
+use std::sync::Arc;
 
 use arustio_types::NodeId;
 
 use crate::consensus::MemberIdentity;
 use crate::consensus::membership::Membership;
-use crate::consensus::snapshot::OutgoingSnapshot;
+use crate::consensus::snapshot::SnapshotDir;
+use crate::state_machine::LogPosition;
 
 /// An encoded Raft message with its sender and recipient.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
@@ -22,6 +24,17 @@ pub struct Envelope {
     pub to: NodeId,
     /// The encoded Raft message.
     pub bytes: Vec<u8>,
+}
+
+/// A snapshot to send to another member. The directory must be delivered before the message.
+#[derive(Debug, Clone)]
+pub struct OutgoingSnapshot {
+    /// The Raft message to deliver to the receiver together with the directory.
+    pub envelope: Envelope,
+    /// The directory with the snapshot's data. It is deleted when the last reference is dropped.
+    pub dir: Arc<SnapshotDir>,
+    /// Position of the last log entry that the snapshot includes.
+    pub position: LogPosition,
 }
 
 /// Sends Raft messages and snapshots to other members.

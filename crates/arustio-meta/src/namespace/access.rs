@@ -4,12 +4,12 @@
 
 use std::collections::BTreeSet;
 
-use arustio_types::access::Permissions;
+use arustio_types::access::{OIDC_PREFIX, Permissions};
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::join_tokens::JoinTokenRecord;
 use arustio_types::meta::merge::Merge;
 use arustio_types::meta::s3_keys::S3KeyRecord;
-use arustio_types::meta::users::{Grant, Grantee, MAX_USER_GROUPS, OIDC_PREFIX, TokenRecord, User};
+use arustio_types::meta::users::{Grant, Grantee, MAX_USER_GROUPS, TokenRecord, User};
 use arustio_types::meta::{
     Command, FileKind, Outcome, Query, QueryResponse, Rejection, RequestContext,
 };

@@ -8,11 +8,11 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use arustio_types::access::{Access, Authority, Permissions};
+use arustio_types::access::{Access, Authority, OIDC_PREFIX, Permissions};
 use arustio_types::meta::Rejection;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
-use arustio_types::meta::users::{Grantee, OIDC_PREFIX};
+use arustio_types::meta::users::Grantee;
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, Timestamp};
 
 use super::resolve::{self, MissingPath, Resolution, ResolvedPath};

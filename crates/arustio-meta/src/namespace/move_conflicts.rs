@@ -20,7 +20,7 @@ use arustio_types::{ErrorKind, FsPath, UfsKey};
 use super::proof::{Proofs, first_missing};
 use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
-use super::{inode, pending_ops, permission, rename};
+use super::{inode, object_move, pending_ops, permission};
 use crate::engine::record::{InodeRecord, Loaded};
 
 /// A large directory move in progress. Its objects are moved in batches, and some batches have not
@@ -111,7 +111,7 @@ pub(crate) fn await_key_free(
         if moving.tree.queued && twin.path != *path && is_stored_at(&twin, path) {
             await_key_free(txn, ctx, mount_ctx, &twin.path)?;
         }
-        if let Some(effect) = rename::move_early(txn, ctx, moving.effect, twin)? {
+        if let Some(effect) = object_move::move_early(txn, ctx, moving.effect, twin)? {
             let pending = pending_ops::pending_outcome(txn, ctx, PendingOp::Effect(effect))?;
             return Err(CommandAbort::RespondKeepingChanges(Box::new(pending)));
         }

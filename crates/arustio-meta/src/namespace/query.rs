@@ -1,5 +1,7 @@
 //! Serves read-only queries from the current state. The rules themselves are in the other modules.
 
+mod listing;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
@@ -23,8 +25,7 @@ use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::session::locks;
 use super::txn::{Read, Txn};
 use super::{
-    guard, inode, listing, mount_table, nodes, parents, pending_ops, pins, settings, tree, uploads,
-    usage,
+    guard, inode, mount_table, nodes, parents, pending_ops, pins, settings, tree, uploads, usage,
 };
 use crate::engine::record::{IdentityRecord, InodeRecord, Loaded, Record as _};
 use crate::engine::{Family, key};

@@ -16,6 +16,7 @@ use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
 
+use super::object_move::{TreeMove, join, pin_source};
 use super::proof::Proofs;
 use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::tree::TreeEntry;
@@ -23,9 +24,9 @@ use super::txn::{Context, Read, Step, Txn};
 use super::{
     delete, dentry, directory, inode, move_conflicts, pending_ops, permission, tree, undo_record,
 };
-use crate::engine::record::{InodeRecord, Loaded, Marker, UndoRecord};
+use crate::engine::record::{InodeRecord, Loaded, UndoRecord};
 
-pub(crate) use large::{expand, move_early};
+pub(crate) use large::expand;
 
 /// The arguments of a command that renames a file or directory.
 #[derive(Debug)]
@@ -410,91 +411,4 @@ fn resolve_node(
         parent: Some(node.parent),
         mount_ctx,
     })
-}
-
-fn join(path: &FsPath, relative: &str) -> Step<FsPath> {
-    path.join_relative(relative).map_err(|error| {
-        let message = format!("a path under the destination would be too long: {error}");
-        Rejection::on(ErrorKind::InvalidPath, path, message).into()
-    })
-}
-
-/// The parameters of a directory move.
-struct TreeMove<'t> {
-    mount_ctx: &'t MountContext,
-    /// The directory's path before the move.
-    old: &'t FsPath,
-    /// The directory's path after the move.
-    new: &'t FsPath,
-    /// The base value for the write ids of the copied objects. A write id is stored with an object
-    /// to identify the write attempt that created it.
-    write_id: WriteId,
-}
-
-/// Stores the current key of an inode's object in its record, and returns the store operation that
-/// moves the object to its new key, with what is needed to undo it. Returns `None` if the inode has no
-/// object or needs no move.
-///
-/// `resolved` has the inode's old path. `sequence` is added to the move's base write id to give
-/// this copy a unique id.
-fn pin_source(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    tree: &TreeMove<'_>,
-    resolved: ResolvedPath,
-    sequence: u64,
-) -> Step<Option<(EffectKind, UndoRecord)>> {
-    let mount_ctx = tree.mount_ctx;
-    let relative = resolved.path.relative_to(tree.old).unwrap_or_default();
-    let new_path = join(tree.new, relative)?;
-    let kind = resolved
-        .dir()
-        .map_or(FileKind::File, |_| FileKind::Directory);
-    mount_ctx.check_new_key(&new_path, kind)?;
-    let mut inode = resolved.inode.clone();
-    let (source, to) = match &mut inode {
-        InodeRecord::File(file) => {
-            let source = inode::source_of(file, &resolved.path, mount_ctx);
-            file.content = inode::content_of(file, &resolved.path, mount_ctx, ctx.incarnation);
-            file.key = source.as_ref().map(|source| source.key.clone());
-            file.parent = resolved.parent_pointer();
-            inode::advance_last_modified(file, ctx.now);
-            (source, mount_ctx.file_key(&new_path))
-        }
-        InodeRecord::Dir(dir) => {
-            let source = inode::marker_of(dir, &resolved.path, mount_ctx);
-            dir.marker = source.clone().map(|source| Marker {
-                version: source.version,
-                key: Some(source.key),
-            });
-            (source, mount_ctx.dir_key(&new_path))
-        }
-    };
-    let Some(source) = source else {
-        return Ok(None);
-    };
-    // The object was created at the new path, or it has been moved early.
-    if source.key == to || pending_ops::has_effect(txn, mount_ctx.id(), &to)? {
-        return Ok(None);
-    }
-    txn.put_inode(resolved.id, &inode);
-    let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
-    let ancestors = resolved.path.depth().saturating_sub(tree.old.depth());
-    let undo = UndoRecord {
-        source: undo_record::save(txn, &inode, resolved.parent, ancestors)?,
-        replaced: None,
-    };
-    let size = resolved.file().map_or(0, |file| file.size);
-    let kind = EffectKind::Rename {
-        progress: MoveProgress::new(size),
-        from: source.key,
-        version: source.version,
-        to,
-        expected: None,
-        write_id,
-        inode: resolved.id,
-        old_path: resolved.path,
-        new_path,
-    };
-    Ok(Some((kind, undo)))
 }

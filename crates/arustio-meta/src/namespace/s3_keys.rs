@@ -7,11 +7,11 @@
 use std::cmp::Reverse;
 
 use arustio_types::ErrorKind;
+use arustio_types::access::OIDC_PREFIX;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::s3_keys::{
     MAX_USER_S3_KEYS, S3KeyChange, S3KeyRecord, SYSTEM_USER, is_s3_key_id,
 };
-use arustio_types::meta::users::OIDC_PREFIX;
 
 use super::txn::{Context, Read, Step, Txn};
 use crate::engine::key::AccessKey;

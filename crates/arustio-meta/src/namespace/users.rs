@@ -6,11 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use arustio_types::access::Access;
+use arustio_types::access::{Access, OIDC_PREFIX};
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::users::{
-    AccessChange, Grant, Grantee, MAX_USER_GROUPS, MAX_USER_TOKENS, OIDC_PREFIX, TokenRecord, User,
-    check_name,
+    AccessChange, Grant, Grantee, MAX_USER_GROUPS, MAX_USER_TOKENS, TokenRecord, User, check_name,
 };
 use arustio_types::meta::{Outcome, Rejection};
 use arustio_types::{ErrorKind, FsPath, MountId};

@@ -64,7 +64,7 @@ pub struct CheckedCluster {
 
 impl ClusterConfig {
     pub(super) fn check(&self, is_metadata: bool) -> Result<CheckedCluster, ServerError> {
-        let mut join = JoinSettings::check(self, is_metadata)?;
+        let mut join = self.check_join(is_metadata)?;
         let listed = self.parse_members()?;
         if self.member == Some(0) {
             return Err(invalid_setting(
@@ -101,6 +101,27 @@ impl ClusterConfig {
             metadata,
             join,
         })
+    }
+
+    fn check_join(&self, is_metadata: bool) -> Result<JoinSettings, ServerError> {
+        let joins = !self.join.is_empty();
+        let has_token = self.token.is_some() || self.token_file.is_some();
+        let has_list = self.member.is_some() || !self.members.is_empty();
+        let conflict = if self.init && joins {
+            Some("a server either creates a cluster (--init) or joins one (--join), not both")
+        } else if self.init && !is_metadata {
+            Some("only a metadata server can create a cluster; remove --init or --role")
+        } else if is_metadata && has_list && (self.init || joins) {
+            Some("--init and --join assign member IDs; remove cluster.member and cluster.members")
+        } else if is_metadata && has_token && !(self.init || joins || has_list) {
+            Some("a join token needs the address of a metadata server; pass --join HOST:PORT")
+        } else {
+            None
+        };
+        if let Some(reason) = conflict {
+            return Err(invalid_setting("cluster.init, cluster.join", reason));
+        }
+        JoinSettings::new(&self.join, self.token.clone(), self.token_file.clone())
     }
 
     fn parse_members(&self) -> Result<BTreeMap<NodeId, String>, ServerError> {

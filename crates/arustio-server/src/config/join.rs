@@ -13,7 +13,6 @@ use arustio_service::error::ServerError;
 use arustio_service::net::dial::is_address;
 use serde::Deserialize;
 
-use super::cluster::ClusterConfig;
 use super::invalid_setting;
 
 /// The name of the file in the data directory that holds the remembered settings.
@@ -55,24 +54,12 @@ pub(crate) struct JoinSettings {
 }
 
 impl JoinSettings {
-    pub(super) fn check(config: &ClusterConfig, is_metadata: bool) -> Result<Self, ServerError> {
-        let joins = !config.join.is_empty();
-        let has_token = config.token.is_some() || config.token_file.is_some();
-        let has_list = config.member.is_some() || !config.members.is_empty();
-        let conflict = if config.init && joins {
-            Some("a server either creates a cluster (--init) or joins one (--join), not both")
-        } else if config.init && !is_metadata {
-            Some("only a metadata server can create a cluster; remove --init or --role")
-        } else if is_metadata && has_list && (config.init || joins) {
-            Some("--init and --join assign member IDs; remove cluster.member and cluster.members")
-        } else if is_metadata && has_token && !(config.init || joins || has_list) {
-            Some("a join token needs the address of a metadata server; pass --join HOST:PORT")
-        } else {
-            None
-        };
-        if let Some(reason) = conflict {
-            return Err(invalid_setting("cluster.init, cluster.join", reason));
-        }
+    /// Validates the addresses in `servers`, and adds the default port to those that have none.
+    pub(super) fn new(
+        servers: &[String],
+        token: Option<JoinTokenText>,
+        token_file: Option<PathBuf>,
+    ) -> Result<Self, ServerError> {
         let address = |text: &String| {
             let address = with_default_port(text, DEFAULT_PORT);
             let reason = "not a valid list of addresses: expected HOST or HOST:PORT";
@@ -80,9 +67,9 @@ impl JoinSettings {
             is_address(&address).then_some(address).ok_or_else(invalid)
         };
         Ok(Self {
-            servers: config.join.iter().map(address).collect::<Result<_, _>>()?,
-            token: config.token.clone(),
-            token_file: config.token_file.clone(),
+            servers: servers.iter().map(address).collect::<Result<_, _>>()?,
+            token,
+            token_file,
         })
     }
 

@@ -21,8 +21,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use arustio_proto::failure::Failure;
-use arustio_types::access::Authority;
-use arustio_types::meta::users::OIDC_PREFIX;
+use arustio_types::access::{Authority, OIDC_PREFIX};
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use chrono::{DateTime, SecondsFormat};
 use prometheus_client::metrics::counter::Counter;

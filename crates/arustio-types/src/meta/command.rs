@@ -10,16 +10,16 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::Authority;
+use crate::access::{Authority, OIDC_PREFIX};
 use crate::block::BlockSize;
 use crate::cluster::{DataEndpoints, NodeChange};
 use crate::content::{ContentId, ContentMd5, ObjectVersion, UfsKey, WriteId};
-use crate::error::ErrorKind;
 use crate::headers::ObjectHeaders;
 use crate::id::{
     ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
     NodeId, RequestId, SessionId,
 };
+pub use crate::meta::attributes::AttributeChange;
 use crate::meta::credential::Credential;
 use crate::meta::effect::{Effect, HeldDecision, RestoreMode};
 use crate::meta::guard::Guard;
@@ -28,10 +28,11 @@ use crate::meta::lock::{LockKey, LockMode, LockRequest};
 use crate::meta::merge::{Merge, MergeReport};
 use crate::meta::mount::{MountEntry, MountSpec, WriteType};
 use crate::meta::pin::PinRequest;
+pub use crate::meta::rejection::Rejection;
 use crate::meta::setting::PathConf;
 use crate::meta::status::FileStatus;
 use crate::meta::upload::UploadChange;
-use crate::meta::users::{AccessChange, OIDC_PREFIX};
+use crate::meta::users::AccessChange;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
@@ -577,19 +578,6 @@ pub struct WriteGrant {
     pub replicas: Option<u8>,
 }
 
-/// A change to the attributes of a file or directory. Fields that are `None` are left unchanged.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct AttributeChange {
-    /// The new permission bits.
-    pub mode: Option<u32>,
-    /// The name of the new owner.
-    pub owner: Option<String>,
-    /// The name of the new group.
-    pub group: Option<String>,
-    /// The new modification time.
-    pub modified: Option<Timestamp>,
-}
-
 /// The result of applying a [`Command`]. It is the same on every replica.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
@@ -720,36 +708,4 @@ pub struct PendingOn {
     /// How long until another session can take over the blocking operation, which is when its
     /// owner's lease expires. Zero if it can be taken over now.
     pub claimable_in: Duration,
-}
-
-/// The reason why the metadata service rejected a command or query. A rejected command changes
-/// nothing.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rejection {
-    /// The error kind, which indicates what the caller should do next.
-    pub kind: ErrorKind,
-    /// The path that the rejection concerns, if any.
-    pub path: Option<FsPath>,
-    /// One sentence that explains what went wrong and what to do. It is not prefixed with the path.
-    pub message: String,
-}
-
-impl Rejection {
-    /// Creates a rejection that concerns `path`.
-    pub fn on(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            path: Some(path.clone()),
-            message: message.into(),
-        }
-    }
-
-    /// Creates a rejection that does not concern a specific path.
-    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self {
-            kind,
-            path: None,
-            message: message.into(),
-        }
-    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::content::{ContentId, ContentMd5, ObjectVersion, UfsKey, WriteId};
 use crate::headers::ObjectHeaders;
 use crate::id::{FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
-use crate::meta::command::AttributeChange;
+use crate::meta::attributes::AttributeChange;
 use crate::path::FsPath;
 
 /// The durable record of a write in progress, which lets another client recover the write if the

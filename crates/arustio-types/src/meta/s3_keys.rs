@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::users::OIDC_PREFIX;
+use crate::access::OIDC_PREFIX;
 use crate::time::Timestamp;
 
 /// The owner of the keys that the system principal creates. No stored user can have this name.

@@ -5,7 +5,7 @@
 
 use std::str::FromStr;
 
-use crate::access::Access;
+use crate::access::{Access, OIDC_PREFIX};
 use crate::error::{Classify, ErrorKind};
 use crate::id::MountId;
 use crate::meta::join_tokens::JoinTokenChange;
@@ -13,8 +13,6 @@ use crate::meta::s3_keys::S3KeyChange;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// The prefix of the names of OIDC users and groups in grants and user records.
-pub const OIDC_PREFIX: &str = "oidc:";
 /// The prefix of a group in the text form of a [`Grantee`].
 const GROUP_PREFIX: &str = "group:";
 /// The maximum length of the name of a stored user or group, in bytes.

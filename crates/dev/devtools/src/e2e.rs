@@ -89,5 +89,5 @@ async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture
         .step("verify the namespace and the bucket", compare::verify_all)
         .await?;
-    fixture.step(fixture::STOP_STEP, Fixture::stop).await
+    fixture.step(logs::STOP_STEP, Fixture::stop).await
 }

@@ -15,17 +15,18 @@
 //! they have left (ADR 0083).
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
+use arustio_types::meta::command::{Outcome, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode, TreeRename};
-use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
+use arustio_types::{EffectId, FsPath};
 
-use super::{Proofs, RenameArgs, TreeMove, pin_source, record_effects, resolve_node};
+use super::{Proofs, RenameArgs, record_effects, resolve_node};
 use crate::engine::record::InodeRecord;
+use crate::namespace::object_move::{TreeMove, as_tree_rename, pin_source};
 use crate::namespace::resolve::{MountContext, ResolvedPath};
 use crate::namespace::restore::Restorer;
 use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
-use crate::namespace::{dentry, directory, pending_ops, undo_record};
+use crate::namespace::{dentry, directory, pending_ops};
 
 /// Starts moving a large directory: records the current key prefix of its objects, and returns one
 /// effect for the whole tree. Relies on the client having just synced with the store, so that
@@ -91,63 +92,6 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     Ok(Outcome::Renamed { effects })
 }
 
-/// Schedules the object rename for one entry of a large directory move ahead of that entry's batch,
-/// and returns the ID of the pending rename. Returns `None` if the entry needs no move. The rename
-/// is not assigned to a session, so any client can claim it immediately.
-pub(crate) fn move_early(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    mut tree: Effect,
-    resolved: ResolvedPath,
-) -> Step<Option<EffectId>> {
-    let mut tree_rename = as_tree_rename(&tree)?;
-    let mount_ctx = pending_ops::mount_of(txn, tree.mount)?;
-    let relative = resolved
-        .path
-        .relative_to(&tree_rename.new_path)
-        .unwrap_or_default();
-    let Ok(path) = tree_rename.old_path.join_relative(relative) else {
-        return Ok(None);
-    };
-    let old = ResolvedPath { path, ..resolved };
-    let Some((kind, undo)) = pin_source(
-        txn,
-        ctx,
-        &tree_of(&tree_rename, &mount_ctx),
-        old,
-        tree_rename.moved,
-    )?
-    else {
-        return Ok(None);
-    };
-    tree_rename.moved += 1;
-    tree.kind = EffectKind::RenameTree(tree_rename);
-    pending_ops::put_effect(txn, &tree);
-    let mut effect = undo_record::new_effect(txn, ctx, mount_ctx.id(), kind, &undo)?;
-    effect.executor = SessionId::new(0);
-    pending_ops::put_effect(txn, &effect);
-    Ok(Some(effect.id))
-}
-
-fn as_tree_rename(effect: &Effect) -> Step<TreeRename> {
-    match &effect.kind {
-        EffectKind::RenameTree(tree_rename) => Ok(tree_rename.clone()),
-        other => {
-            let message = format!("this effect is a {} and not a directory move", other.name());
-            Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
-        }
-    }
-}
-
-fn tree_of<'t>(tree_rename: &'t TreeRename, mount_ctx: &'t MountContext) -> TreeMove<'t> {
-    TreeMove {
-        mount_ctx,
-        old: &tree_rename.old_path,
-        new: &tree_rename.new_path,
-        write_id: tree_rename.write_id,
-    }
-}
-
 /// Processes `nodes` and returns their effects. It leaves the rest if entries that cannot be moved
 /// have used up the work of one step.
 fn move_batch(
@@ -184,7 +128,7 @@ fn move_batch(
         // An entry whose old path would be too long must have been created at the new path.
         let Ok(old) = old else { continue };
         let resolved = resolve_node(txn, node, old, Some(mount_ctx.clone()))?;
-        let tree = tree_of(tree_rename, mount_ctx);
+        let tree = TreeMove::of(tree_rename, mount_ctx);
         let Some(rename_effect) = pin_source(txn, ctx, &tree, resolved, tree_rename.moved)? else {
             continue;
         };
@@ -239,7 +183,7 @@ fn finish_tree(
             directory::record_marker_effect(txn, ctx, mount_ctx, &dir, tree_rename.write_id)?;
         return Ok(vec![marker]);
     }
-    let tree = tree_of(tree_rename, mount_ctx);
+    let tree = TreeMove::of(tree_rename, mount_ctx);
     let marker_effect = pin_source(
         txn,
         ctx,

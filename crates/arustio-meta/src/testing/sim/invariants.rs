@@ -17,7 +17,7 @@ use std::fmt;
 
 use arustio_types::NodeId;
 
-use super::reference::AppliedEntry;
+use super::observed::AppliedEntry;
 use crate::consensus::test_access::{Peer, PeerState, Promise};
 
 /// A violation of a simulation invariant.

@@ -42,6 +42,14 @@ pub(super) struct ObservedEntry {
     pub(super) members: Option<Vec<u8>>,
 }
 
+/// A committed entry, its outcome and the state hash after applying it.
+#[derive(Debug)]
+pub(super) struct AppliedEntry {
+    pub(super) observed: ObservedEntry,
+    pub(super) outcome: Option<Outcome>,
+    pub(super) hash: u128,
+}
+
 pub(super) type Observations = Arc<Mutex<Vec<Observation>>>;
 
 #[derive(Debug)]

@@ -5,11 +5,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_types::meta::Outcome;
 use arustio_types::{ClusterId, Incarnation};
 
 use super::invariants::{Checked, InvariantViolation};
-use super::observed::ObservedEntry;
+use super::observed::{AppliedEntry, ObservedEntry};
 use crate::consensus::MemberIdentity;
 use crate::engine::{EngineKind, MemEngine};
 use crate::error::StateMachineError;
@@ -21,14 +20,6 @@ use crate::testing::Mutation;
 /// Index of the first entry in a new group's log.
 const FIRST_INDEX: u64 = 2;
 const COMMITTED: &str = "committed entries are never lost";
-
-/// A committed entry, its outcome and the state hash after applying it.
-#[derive(Debug)]
-pub(super) struct AppliedEntry {
-    pub(super) observed: ObservedEntry,
-    pub(super) outcome: Option<Outcome>,
-    hash: u128,
-}
 
 #[derive(Debug)]
 pub(super) struct ReferenceReplica {

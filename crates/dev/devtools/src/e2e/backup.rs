@@ -9,6 +9,7 @@ use tokio::process::Command;
 use super::compare;
 use super::files::path_str;
 use super::fixture::{Fixture, MOUNT, close, connect};
+use super::logs::RESTORE_STEP;
 use super::table::StepCounters;
 
 /// Number of block nodes in the restored cluster, which starts with one metadata server.
@@ -16,7 +17,6 @@ const BLOCK_NODES: usize = 1;
 /// When the restored cluster is verified, all files are listed, but only every `SAMPLE_INTERVAL`-th
 /// file is read from the object store.
 const SAMPLE_INTERVAL: usize = 5;
-pub(crate) const RESTORE_STEP: &str = "restore the backup into an empty cluster";
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture

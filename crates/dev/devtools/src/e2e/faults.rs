@@ -5,12 +5,11 @@ use rustix::process::Signal;
 
 use super::fixture::{Fixture, eventually};
 use super::load::Load;
+use super::logs::{KILL_STEP, RESTART_STEP};
 use super::table::StepCounters;
 
 /// Number of client operations that must succeed before, during and after each fault.
 const OPERATIONS_PER_PHASE: u64 = 60;
-pub(crate) const KILL_STEP: &str = "kill the leader under load";
-pub(crate) const RESTART_STEP: &str = "rolling restart of all nodes under load";
 
 pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
     fixture.step(KILL_STEP, kill_leader).await?;

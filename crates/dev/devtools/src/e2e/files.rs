@@ -9,12 +9,10 @@ use rand::{RngCore as _, SeedableRng as _};
 
 use super::compare;
 use super::fixture::{BUCKET, Fixture, MOUNT, PREFIX, WRITER, close};
+use super::logs::MOUNT_STEP;
 use super::table::StepCounters;
 use super::tree::{FileDigest, Tree};
 
-/// The name of the first step of the end-to-end test. The log check after that step also covers the
-/// cluster's startup.
-pub(crate) const MOUNT_STEP: &str = "mount a bucket and a directory";
 /// The directory under the mount that holds the uploaded tree.
 pub(crate) const TREE_DIR: &str = "tree";
 /// The name of a multi-block file that is uploaded along with the small files.

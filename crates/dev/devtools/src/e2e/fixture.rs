@@ -35,8 +35,6 @@ pub(crate) const MOUNT: &str = "/data";
 pub(crate) const PREFIX: &str = "from/here";
 /// The user who reads and writes the files. It is not an administrator.
 pub(crate) const WRITER: &str = "writer";
-/// The name of the last step of the end-to-end test, which stops all servers.
-pub(crate) const STOP_STEP: &str = "stop all servers";
 /// Maximum number of files in a run with `--small`.
 const SMALL_RUN_FILES: usize = 1500;
 const FULL_RUN_FILES: usize = 20_000;

@@ -11,8 +11,16 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use arustio_testkit::cluster::LocalCluster;
 
-use super::fixture::STOP_STEP;
-use super::{backup, faults, files};
+// The steps that cause warnings on purpose.
+
+/// The name of the first step of the end-to-end test. The log check after that step also covers the
+/// cluster's startup.
+pub(crate) const MOUNT_STEP: &str = "mount a bucket and a directory";
+pub(crate) const KILL_STEP: &str = "kill the leader under load";
+pub(crate) const RESTART_STEP: &str = "rolling restart of all nodes under load";
+pub(crate) const RESTORE_STEP: &str = "restore the backup into an empty cluster";
+/// The name of the last step of the end-to-end test, which stops all servers.
+pub(crate) const STOP_STEP: &str = "stop all servers";
 
 /// Maximum number of unexpected log lines included in the error.
 const MAX_REPORTED_LINES: usize = 10;
@@ -26,13 +34,7 @@ struct ExpectedWarning {
 }
 
 /// Steps in which servers start or stop while others are running.
-const RESTART_STEPS: &[&str] = &[
-    files::MOUNT_STEP,
-    faults::KILL_STEP,
-    faults::RESTART_STEP,
-    backup::RESTORE_STEP,
-    STOP_STEP,
-];
+const RESTART_STEPS: &[&str] = &[MOUNT_STEP, KILL_STEP, RESTART_STEP, RESTORE_STEP, STOP_STEP];
 
 const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
     // Test builds link the distribution's RocksDB (ADR 0022).
@@ -53,7 +55,7 @@ const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
     // A leader that stops under load never learns the outcome of its last proposals. The clients
     // retry them on the next leader.
     ExpectedWarning {
-        steps: &[faults::RESTART_STEP],
+        steps: &[RESTART_STEP],
         substring: "requests did not finish within",
     },
     // When all servers stop together, the leader may outlive the others by an election timeout.
@@ -63,7 +65,7 @@ const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
     },
     // Block nodes start together with the metadata servers, and can join only once there is a leader.
     ExpectedWarning {
-        steps: &[files::MOUNT_STEP, backup::RESTORE_STEP],
+        steps: &[MOUNT_STEP, RESTORE_STEP],
         substring: "waiting to join the cluster",
     },
     // Clients warn about a block node that is down.
@@ -173,11 +175,11 @@ mod tests {
     #[test]
     fn warning_is_unexpected_unless_listed_for_its_step() {
         let line = "2026-01-01T00:00:00Z  WARN link: cannot reach another metadata server: x";
-        assert!(!is_unexpected(line, faults::KILL_STEP));
+        assert!(!is_unexpected(line, KILL_STEP));
         assert!(is_unexpected(line, "upload the tree"));
         assert!(is_unexpected(
             "2026-01-01T00:00:00Z ERROR x: broken",
-            faults::KILL_STEP
+            KILL_STEP
         ));
         assert!(!is_unexpected(
             "2026-01-01T00:00:00Z  INFO x: WARN me",
@@ -185,7 +187,7 @@ mod tests {
         ));
         assert!(is_unexpected(
             "thread 'main' panicked at src/x.rs",
-            faults::KILL_STEP
+            KILL_STEP
         ));
     }
 

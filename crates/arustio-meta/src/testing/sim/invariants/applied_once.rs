@@ -9,7 +9,7 @@ use arustio_types::meta::command::Rejection;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 
 use super::{Checked, InvariantViolation};
-use crate::testing::sim::reference::AppliedEntry;
+use crate::testing::sim::observed::AppliedEntry;
 
 /// Decodes the request in a committed entry. Returns `None` if the entry contains no request.
 pub(in crate::testing::sim) fn request(record: &AppliedEntry) -> Option<(RequestContext, Command)> {

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 
 use super::{Checked, InvariantViolation};
-use crate::testing::sim::reference::AppliedEntry;
+use crate::testing::sim::observed::AppliedEntry;
 
 #[derive(Debug, Clone, Copy)]
 struct Lease {

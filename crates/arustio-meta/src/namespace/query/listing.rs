@@ -15,13 +15,13 @@ use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
 use arustio_types::path::InvalidPath;
 use arustio_types::{ContentId, FileId, InodeId, Timestamp};
 
-use super::query::QueryView;
-use super::resolve::{self, ResolvedPath};
-use super::txn::Read;
-use super::{inode, settings};
+use super::QueryView;
 use crate::engine::record::inode::StoredInode;
 use crate::engine::record::{self, DentryRecord, InodeRecord, Record as _};
 use crate::error::StateMachineError;
+use crate::namespace::resolve::{self, ResolvedPath};
+use crate::namespace::txn::Read;
+use crate::namespace::{inode, settings};
 
 /// Estimated size of an inode record in bytes, used to preallocate the buffer of a page.
 const TYPICAL_RECORD_BYTES: usize = 96;
