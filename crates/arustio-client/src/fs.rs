@@ -13,11 +13,8 @@ mod copy;
 mod delete;
 mod explanation;
 pub(crate) mod fuse_support;
-pub(crate) mod identity;
-mod location;
 mod multipart;
 mod options;
-pub(crate) mod s3_keys;
 mod shard;
 
 use std::fmt;
@@ -34,13 +31,16 @@ use futures::stream::BoxStream;
 pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
-pub use explanation::{CachedRange, Explanation, ReadCost};
-pub use location::{FileLocation, NodeShare};
+pub use explanation::{Explanation, ReadCost};
+pub use arustio_block_client::location::{CachedRange, FileLocation, NodeShare};
+pub use arustio_meta_client::PathConfView;
+pub use arustio_meta_client::lease::LeaseHolder;
+pub(crate) use arustio_meta_client::{identity, s3_keys};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness, LeaseHolder,
+    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness,
     ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome,
-    MountRequest, ObjectsMove, OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport,
+    MountRequest, ObjectsMove, OpenOptions, PendingItem, PendingKind, PendingReport,
     PinOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding,
     SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };

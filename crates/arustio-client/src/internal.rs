@@ -3,14 +3,14 @@
 //! Nothing in this module is part of the public API, and any release may change it.
 
 #[cfg(target_os = "linux")]
-pub mod mount_table;
+pub use arustio_client_core::system_mounts as mount_table;
 
 pub use crate::client::loader::NodeLoader;
 pub use crate::effects::progress::EffectProgress;
 pub use crate::error::is_not_found;
 pub use crate::fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
 pub use crate::load::repair::{CacheRepair, LostBlocks};
-pub use crate::setters;
+pub use arustio_client_core::setters;
 
 pub mod block {
     pub use crate::block::*;

@@ -72,34 +72,31 @@
 //! The crate is tested on Linux. It also compiles for macOS, but is not tested there. On macOS,
 //! blocks of a node on the same host are read through sockets instead of shared file descriptors.
 //! Windows is not supported.
-// The only unsafe code is the memory mapping in `block::local::map`, and the declaration of `atexit`
-// in `runtime::threads`.
-#![deny(unsafe_code)]
+#![forbid(unsafe_code)]
 #![warn(unnameable_types)]
 
-mod block;
 pub mod blocking;
-mod cache;
 mod client;
-pub mod config;
 mod effects;
-mod error;
 mod fs;
 #[doc(hidden)]
 pub mod internal;
 mod key_order;
 mod load;
-mod metadata;
 mod mounts;
 mod namespace;
 #[cfg(feature = "object-store")]
 pub mod object_store;
 mod read;
-mod runtime;
 mod store_copy;
 mod sync;
-mod telemetry;
 mod write;
+
+use arustio_block_client::{self as block, cache};
+#[doc(inline)]
+pub use arustio_client_core::config;
+use arustio_client_core::{error, runtime, setters, telemetry};
+use arustio_meta_client as metadata;
 
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;

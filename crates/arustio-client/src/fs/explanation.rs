@@ -1,15 +1,14 @@
 //! What determines the cost of reading a path, as returned by
 //! [`Client::explain`](crate::Client::explain).
 
-use std::ops::Range;
 use std::time::Duration;
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
-use arustio_types::{ByteSize, NodeId};
+use arustio_types::ByteSize;
 
-use super::{NodeShare, PathConfView};
+use super::{CachedRange, NodeShare, PathConfView};
 
 /// The mount, settings, version, metadata age and cached ranges of a path.
 #[derive(Debug, Clone)]
@@ -61,19 +60,6 @@ impl Explanation {
     }
 }
 
-/// One or more consecutive blocks of a file that are cached on the same nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CachedRange {
-    /// The byte offsets in the file.
-    pub range: Range<u64>,
-    /// How many bytes of the range a reader gets from the cache. A range that is only partly cached
-    /// is a single block.
-    pub cached_bytes: u64,
-    /// The nodes from which a reader gets them, ordered by ID. A copy on a node that no longer owns
-    /// the block is not listed, because readers do not find it.
-    pub nodes: Vec<NodeId>,
-}
 
 /// An estimate of what one sequential read of a whole file costs, with this client's settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

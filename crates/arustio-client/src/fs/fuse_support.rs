@@ -1,11 +1,12 @@
 //! What the FUSE mount needs from a client beyond the public traits.
 
 use std::fmt;
-use std::sync::Arc;
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
-use arustio_types::{FileId, FsPath, MountId, Timestamp};
+use arustio_types::{FsPath, MountId, Timestamp};
+pub use arustio_meta_client::FailedPublishes;
+pub use arustio_meta_client::lease::{LockGrant, LockLease};
 use async_trait::async_trait;
 
 use crate::error::Result;
@@ -90,56 +91,4 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     fn report_failed_publishes(&self, failed: Option<FailedPublishes>);
 }
 
-/// The files that a FUSE mount has failed to publish, and whose data is only on its local disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailedPublishes {
-    /// The number of files.
-    pub count: u64,
-    /// The namespace path of one of them.
-    pub path: String,
-    /// The local file that holds its data.
-    pub staging_file: String,
-}
 
-/// A lock that this client has acquired.
-#[derive(Debug, Clone)]
-pub struct LockGrant {
-    /// The lease under which the lock is held.
-    pub lease: LockLease,
-    /// The ID of the file's current version. It is `None` if the file was deleted, or if the given
-    /// path is outdated and the file's object has not started to move.
-    pub id: Option<FileId>,
-}
-
-/// What a client knows about the lease of one of its sessions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LeaseState {
-    Valid,
-    InDoubt,
-    Lost,
-}
-
-/// The lease of the session that holds a lock.
-///
-/// To fence a write, check the lease after creating the writer. Unless it is lost, the write belongs
-/// to the same session, and cannot reach the store or commit once that session has expired (P5).
-#[derive(Clone, derive_more::Debug)]
-#[debug("LockLease")]
-pub struct LockLease(Arc<dyn Fn() -> LeaseState + Send + Sync>);
-
-impl LockLease {
-    pub(crate) fn new(state: impl Fn() -> LeaseState + Send + Sync + 'static) -> Self {
-        Self(Arc::new(state))
-    }
-
-    /// Returns whether the session may have expired. This becomes `true` before the metadata service
-    /// can expire it, and stays so until the service responds to a renewal.
-    pub fn is_in_doubt(&self) -> bool {
-        (self.0)() == LeaseState::InDoubt
-    }
-
-    /// Returns whether the session is known to have ended, which is permanent.
-    pub fn is_lost(&self) -> bool {
-        (self.0)() == LeaseState::Lost
-    }
-}

@@ -574,27 +574,6 @@ pub struct UnmountSummary {
     pub abandoned: Vec<String>,
 }
 
-/// The settings of a path, as returned by [`MountControl::conf`](crate::MountControl::conf).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PathConfView {
-    /// The settings that are set on the path itself.
-    pub own: PathConf,
-    /// The settings that apply to the path, including those inherited from its ancestors.
-    pub effective: PathConf,
-    /// The path on which each effective setting was set. A setting that is not listed has its
-    /// default value.
-    pub origins: Vec<Origin>,
-}
-
-impl PathConfView {
-    /// Returns the path on which the setting with the canonical key `key` was set, or `None` if it
-    /// has its default value.
-    pub fn origin(&self, key: &str) -> Option<&FsPath> {
-        let origin = self.origins.iter().find(|origin| origin.key == key);
-        origin.map(|origin| &origin.path)
-    }
-}
 
 /// Options for [`MountControl::sync`](crate::MountControl::sync).
 #[derive(Debug, Clone, Default)]
@@ -632,25 +611,6 @@ pub struct SyncFinding {
     pub reason: String,
 }
 
-/// Identifies a client to [`revoke_sessions`](crate::RecoveryControl::revoke_sessions).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LeaseHolder {
-    /// The client's random id.
-    pub client: arustio_types::ClientId,
-    /// How long a store may still execute a request after the client closed the connection.
-    pub late_request: Duration,
-}
-
-impl LeaseHolder {
-    /// Recreates an identity from its recorded fields.
-    pub fn new(client: arustio_types::ClientId, late_request: Duration) -> Self {
-        Self {
-            client,
-            late_request,
-        }
-    }
-}
 
 /// An unfinished write, a pending store operation or a lost file, as listed by
 /// [`RecoveryControl::pending`](crate::RecoveryControl::pending).

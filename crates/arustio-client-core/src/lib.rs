@@ -1,0 +1,13 @@
+//! What all parts of the Arustio client share: errors, settings, tasks, memory budgets and telemetry.
+//!
+//! Applications should use `arustio-client`, which re-exports what they need from this crate.
+
+// The only unsafe code is the declaration of `atexit` in `runtime::threads`.
+#![deny(unsafe_code)]
+
+pub mod config;
+pub mod error;
+pub mod runtime;
+#[cfg(target_os = "linux")]
+pub mod system_mounts;
+pub mod telemetry;
