@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use arustio_client::ClientConfig;
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{ClusterIdentity, MetadataClient, RemoteMetadata};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::meta::command::{AttributeChange, Principal};

@@ -8,10 +8,10 @@ mod rules;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arustio_client::internal::metadata::leader_router::request;
 use arustio_client::{
     Builder, Client, ClientConfig, FsError, MountControl as _, RecoveryControl as _, Result,
 };
+use arustio_meta_client::leader_router::request;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::node::v1::ServerStatus;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::Result;
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_types::Timestamp;

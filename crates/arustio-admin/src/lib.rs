@@ -34,11 +34,11 @@ mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::leader_router::{
+use arustio_client::{ClientConfig, FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::leader_router::{
     CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
 };
-use arustio_client::{ClientConfig, FsError, Result};
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::change_membership_request::Change as WireChange;

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget};
-use arustio_client::internal::metadata::request_error::error_from_failure;
 use arustio_client::{FsError, Result};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget};
+use arustio_meta_client::request_error::error_from_failure;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::back_up_state_response::Kind as BackUp;

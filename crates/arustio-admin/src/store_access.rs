@@ -1,7 +1,7 @@
 //! Reports how the writers of a mount access its store.
 
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_client::{FsError, Result};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_proto::meta::v1::GetWriteAccessRequest;
 use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
 use arustio_types::meta::Rejection;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_client::{ClientKind, Result};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget, request};
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::meta::v1 as meta;

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::identity::{decode_grants, invalid_response};
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
-use arustio_client::internal::metadata::unexpected;
 use arustio_client::{FsError, Result};
+use arustio_meta_client::identity::{decode_grants, invalid_response};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget, request};
+use arustio_meta_client::unexpected;
 use arustio_proto::convert::{self, MAX_OUTCOME_BYTES};
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;

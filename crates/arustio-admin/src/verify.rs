@@ -13,9 +13,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arustio_client::internal::metadata::leader_router::{RetryPolicy, RouteTarget, request};
-use arustio_client::internal::metadata::request_error::RequestFailure;
 use arustio_client::{FsError, Result};
+use arustio_meta_client::leader_router::{RetryPolicy, RouteTarget, request};
+use arustio_meta_client::request_error::RequestFailure;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::verify_state_response::Kind;

@@ -19,22 +19,22 @@ mod usage;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use arustio_client_core::config::ReadConfig;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
+use arustio_client_core::runtime::read_memory::ReadMemory;
+use arustio_client_core::runtime::shared_buffers::SharedBuffers;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::usage_counters::{MountCounters, UsageCounters};
+use arustio_meta_client::MetadataClient;
 use arustio_types::access::Access;
 use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, MountId, NodeId};
 
-use crate::block::tokens::CacheAccess;
-use crate::block::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
-use crate::config::ReadConfig;
-use crate::error::{FsError, Result};
-use crate::metadata::MetadataClient;
-use crate::runtime::circuit_breaker::CircuitBreaker;
-use crate::runtime::read_memory::ReadMemory;
-use crate::runtime::shared_buffers::SharedBuffers;
-use crate::runtime::tasks::ClientTasks;
-use crate::telemetry::usage_counters::{MountCounters, UsageCounters};
+use crate::tokens::CacheAccess;
+use crate::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
 use fill::{Filler, Lease};
 use locality::Locality;
 use selection::NodeSelector;
@@ -61,6 +61,7 @@ pub struct BlockCache {
 }
 
 impl BlockCache {
+    /// Creates a cache that sends its requests through `nodes`, to the nodes that `metadata` lists.
     pub fn new(
         nodes: Arc<dyn BlockClient>,
         access: CacheAccess,
@@ -136,11 +137,7 @@ impl BlockCache {
 
     /// Returns the highest-ranked usable node for the block `key`, or `None` if there is none. The
     /// caller must send it a request, which may be the probe of a node that failed earlier.
-    pub fn choose_node<'a>(
-        &self,
-        view: &'a ClusterView,
-        key: &BlockKey,
-    ) -> Option<&'a NodeInfo> {
+    pub fn choose_node<'a>(&self, view: &'a ClusterView, key: &BlockKey) -> Option<&'a NodeInfo> {
         self.selection.choose(view, key)
     }
 

@@ -30,6 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_frames::BufferPool;
+use arustio_meta_client::ClusterIdentity;
+use arustio_meta_client::epoch::ViewEpochHint;
 use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, batch, body};
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
@@ -37,12 +39,8 @@ use arustio_transport::credentials::Credentials;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
-use auth::NodeAuth;
 use bytes::Bytes;
-use connection::{Dialer, FrameRequest, FrameResponse, NodeEndpoint};
-use fd_passing::FdPassingConfig;
 use parking_lot::Mutex;
-use pool::Pool;
 use tokio::time::Instant;
 
 use super::tokens::BlockTokens;
@@ -51,8 +49,10 @@ use super::{
     BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
     ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
 };
-use crate::metadata::ClusterIdentity;
-use crate::metadata::epoch::ViewEpochHint;
+use auth::NodeAuth;
+use connection::{Dialer, FrameRequest, FrameResponse, NodeEndpoint};
+use fd_passing::FdPassingConfig;
+use pool::Pool;
 
 /// The maximum number of connection pools, one per node endpoint. At this limit, all pools are
 /// dropped.
@@ -103,11 +103,7 @@ impl FramedBlocks {
     /// Sets the credentials with which nodes are verified, and the source of block tokens. Without
     /// them, the client uses plaintext and presents only the local tokens of nodes on this host.
     #[must_use]
-    pub fn with_tokens(
-        mut self,
-        credentials: Credentials,
-        tokens: Arc<BlockTokens>,
-    ) -> Self {
+    pub fn with_tokens(mut self, credentials: Credentials, tokens: Arc<BlockTokens>) -> Self {
         self.auth = NodeAuth(Some((credentials, tokens)));
         self
     }
@@ -156,7 +152,7 @@ impl FramedBlocks {
         request: FrameRequest,
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
-        let _phase = crate::telemetry::timing::nodes();
+        let _phase = arustio_client_core::telemetry::timing::nodes();
         let response = self
             .pool(endpoint)
             .request(node.id, &request, timeout)

@@ -12,14 +12,10 @@
 
 pub mod cache;
 pub mod framed;
-pub mod location;
 pub mod lease;
 pub mod local;
+pub mod location;
 pub mod tokens;
-
-extern crate self as block;
-use arustio_meta_client as metadata;
-use arustio_client_core::{config, error, runtime, telemetry};
 
 use std::fmt;
 use std::fs::File;
@@ -27,13 +23,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::FsError;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Checksum, ErrorKind, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
-
-use crate::error::FsError;
 
 pub use arustio_proto::frame::batch::WholeBlock;
 pub use arustio_types::{BlockExtent, BlockSelector};

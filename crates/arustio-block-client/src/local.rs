@@ -13,7 +13,7 @@
 //! - `fd_cache`: the LRU cache and the backoff state, without I/O.
 //!
 //! Checksums are not verified here, because a node only shares blocks that it has verified. With
-//! [`Verify::Always`](crate::config::Verify::Always), this client is not used.
+//! [`Verify::Always`](arustio_client_core::config::Verify::Always), this client is not used.
 
 mod fd_cache;
 mod map;
@@ -39,12 +39,13 @@ use tokio::time::Instant;
 
 pub use arustio_frames::boot_id;
 
+use arustio_client_core::config::LocalConfig;
+
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
     ReadOrLeaseResponse, SharedBlockFile, WholeBlock, send_to_sink,
 };
-use crate::config::LocalConfig;
 use fd_cache::{FdCache, Lookup};
 
 /// The maximum number of in-flight requests that fetch a block's file descriptor before a

@@ -80,4 +80,3 @@ pub struct CachedRange {
     /// the block is not listed, because readers do not find it.
     pub nodes: Vec<NodeId>,
 }
-

@@ -8,15 +8,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::{IssuedBlockToken, MetadataClient};
 use arustio_types::MountId;
 use arustio_types::access::Access;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::error::{FsError, Result};
-use crate::metadata::{IssuedBlockToken, MetadataClient};
-use crate::runtime::tasks::ClientTasks;
 
 /// The minimum time between requests for a token after a failure, or after a node has rejected one.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use arustio_client::internal::user_settings::Overrides;
 use arustio_client::{ByteSize, ClientConfig, FsError};
+use arustio_client_core::user_settings::Overrides;
 use arustio_types::ErrorKind;
 use arustio_types::redact::redact_url;
 

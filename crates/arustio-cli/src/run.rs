@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use arustio_client::FsError;
-use arustio_client::internal::slow_log::{self, SlowLog};
+use arustio_client_core::telemetry::slow_log::{self, SlowLog};
 use arustio_types::ErrorKind;
 use arustio_types::unit::parse_duration;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
@@ -269,7 +269,7 @@ fn init_logging(cli: &Cli, slow_log: &SlowLog) {
             .with_default(default_level)
             .with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
             // An unreachable block node causes no error, so only this warning reveals it.
-            .with_target("arustio_client::cache::selection", default_level.max(LevelFilter::WARN))
+            .with_target("arustio_block_client::cache::selection", default_level.max(LevelFilter::WARN))
             // The verifier logs a rejected certificate on every attempt, and the error repeats it.
             .with_target("rustls_platform_verifier", LevelFilter::OFF)
     });

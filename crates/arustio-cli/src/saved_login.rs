@@ -9,8 +9,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use arustio_client::internal::user_settings::SavedLogin;
 use arustio_client::{CallerIdentity, FsError};
+use arustio_client_core::user_settings::SavedLogin;
 use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use sha2::{Digest as _, Sha256};

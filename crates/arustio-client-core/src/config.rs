@@ -5,10 +5,8 @@
 //! like `8MiB`. Components such as the metadata client or the clock are passed to the builder
 //! instead. A field with `#[serde(skip)]` is not a setting, nor part of the public API.
 
-pub mod client_kind;
+mod client_kind;
 mod setters;
-#[cfg(feature = "user-settings")]
-pub mod user_settings;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{FsError, Result};
 use crate::setters;
+pub use client_kind::ClientKind;
 
 /// The upper bound for the `late_request` setting, which is how long a store may still execute a
 /// request after the client has disconnected. S3 rejects signed requests that are older than this,
@@ -162,6 +161,7 @@ impl ClientConfig {
 
     /// Takes the token and the CA from the environment variables that `variable` returns, unless
     /// they are already set.
+    #[doc(hidden)]
     pub fn with_credentials_from(mut self, variable: fn(&str) -> Option<String>) -> Self {
         if self.token.is_none() && self.token_file.is_none() {
             self.token = variable("ARUSTIO_TOKEN").map(SecretToken);
@@ -173,6 +173,7 @@ impl ClientConfig {
 }
 
 /// Returns the value of an environment variable of this process, unless it is missing or empty.
+#[doc(hidden)]
 pub fn env_var(name: &str) -> Option<String> {
     let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
     Some(value.to_string_lossy().into_owned())
@@ -359,6 +360,7 @@ const PER_STORE_VARIABLES: [&str; 9] = [
 
 impl UfsConfig {
     /// Returns the replacement for `endpoint` from `endpoint_map`, or `None` if it is not mapped.
+    #[doc(hidden)]
     pub fn mapped_endpoint(&self, endpoint: &str) -> Option<&str> {
         let endpoint = endpoint.trim_end_matches('/');
         let mut pairs = self.endpoint_map.iter();
@@ -367,6 +369,7 @@ impl UfsConfig {
     }
 
     /// Returns the environment variables that are configured for the bucket of `store`, if any.
+    #[doc(hidden)]
     pub fn environment_of(&self, store: &UfsUri) -> Option<&BTreeMap<String, String>> {
         let is_same_bucket = |name: &str| {
             let parsed = UfsUri::parse(name);

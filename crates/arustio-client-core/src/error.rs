@@ -61,6 +61,7 @@ impl FsError {
     }
 
     /// Creates the `InvalidPath` error for a path whose symbolic links do not end.
+    #[doc(hidden)]
     pub fn link_loop(path: &FsPath) -> Self {
         let message = "too many levels of symbolic links; they probably form a loop";
         let mut error = Self::on(ErrorKind::InvalidPath, path, message);
@@ -91,6 +92,7 @@ impl FsError {
     ///
     /// A missing bucket or root directory becomes `Unavailable`. Callers take `NotFound` to mean
     /// that a path was deleted, and would treat the whole store as empty.
+    #[doc(hidden)]
     pub fn from_store(cause: UfsError) -> Self {
         let is_root_missing = cause.is_root_missing();
         let mut error = Self::caused_by(cause);
@@ -143,6 +145,7 @@ impl FsError {
     /// guard may have been violated. The error is returned unchanged if there are no guards or if
     /// it came from the store.
     #[must_use]
+    #[doc(hidden)]
     pub fn unguarded(self, guards: &[Guard]) -> Self {
         let is_about_path = matches!(
             self.kind(),
@@ -174,12 +177,14 @@ impl FsError {
     /// Marks an error that occurred after the namespace accepted the change, so that the operation
     /// is not started again.
     #[must_use]
+    #[doc(hidden)]
     pub fn after_change_applied(mut self) -> Self {
         self.0.applied = true;
         self
     }
 
     /// Returns the store's error, if that is the cause.
+    #[doc(hidden)]
     pub fn store_error(&self) -> Option<&UfsError> {
         self.source()?.downcast_ref()
     }
@@ -198,16 +203,19 @@ impl FsError {
     }
 
     /// Returns whether the store failed temporarily and the failed step can be retried.
+    #[doc(hidden)]
     pub fn is_retryable_store_error(&self) -> bool {
         !self.0.applied && self.store_error().is_some_and(UfsError::is_transient)
     }
 
     /// Returns the delay after which the store has requested a retry, if it has.
+    #[doc(hidden)]
     pub fn store_retry_after(&self) -> Option<std::time::Duration> {
         self.store_error().and_then(UfsError::retry_after)
     }
 
     /// Returns whether the store no longer has the multipart upload that the request referred to.
+    #[doc(hidden)]
     pub fn is_upload_gone(&self) -> bool {
         self.store_error().is_some_and(UfsError::is_upload_gone)
     }

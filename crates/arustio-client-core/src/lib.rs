@@ -11,3 +11,5 @@ pub mod runtime;
 #[cfg(target_os = "linux")]
 pub mod system_mounts;
 pub mod telemetry;
+#[cfg(feature = "user-settings")]
+pub mod user_settings;

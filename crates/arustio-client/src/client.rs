@@ -39,12 +39,20 @@ use tokio::sync::mpsc;
 use tracing::Instrument as _;
 
 pub use self::files::ReadDir;
-use crate::block::BlockSelector;
-use crate::cache::BlockCache;
+use arustio_block_client::BlockSelector;
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation::Reach;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::timing;
+use arustio_client_core::telemetry::usage_counters::UsageCounters;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::identity::CallerIdentity;
+use arustio_meta_client::session::Sessions;
+
 use crate::client::usage_reporter::UsageReporter;
 use crate::effects::{Effects, RecoveryScanState, abandoned, pending};
-use crate::error::{FsError, Result};
-use crate::fs::identity::CallerIdentity;
 use crate::fs::{
     CacheControl, Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
     FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
@@ -54,18 +62,11 @@ use crate::fs::{
     SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
 };
 use crate::load;
-use crate::metadata::MetadataClient;
-use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceServices;
 use crate::read::ReadPath;
-use crate::runtime::cancellation::Reach;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::SyncServices;
 use crate::sync::found::{FoundEntry, Wanted};
-use crate::telemetry::timing;
-use crate::telemetry::usage_counters::UsageCounters;
 use crate::write::WritePath;
 
 /// The maximum number of files per cache usage query to the block nodes, when `free` evicts files

@@ -51,5 +51,5 @@ pub(crate) use uploads::{UploadCleaner, query_uploads};
 pub use wait_policy::WaitNotifier;
 pub(crate) use wait_policy::WaitPolicy;
 
-pub(crate) use crate::metadata::session::SentRequest;
-pub(crate) use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
+pub(crate) use arustio_client_core::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
+pub(crate) use arustio_meta_client::session::SentRequest;

@@ -28,25 +28,24 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+pub use arustio_block_client::location::{CachedRange, FileLocation, NodeShare};
+pub use arustio_meta_client::PathConfView;
+pub use arustio_meta_client::lease::LeaseHolder;
 pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use explanation::{Explanation, ReadCost};
-pub use arustio_block_client::location::{CachedRange, FileLocation, NodeShare};
-pub use arustio_meta_client::PathConfView;
-pub use arustio_meta_client::lease::LeaseHolder;
-pub(crate) use arustio_meta_client::{identity, s3_keys};
 pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness,
-    ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome,
-    MountRequest, ObjectsMove, OpenOptions, PendingItem, PendingKind, PendingReport,
-    PinOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding,
-    SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
+    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness, ListOptions,
+    LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest,
+    ObjectsMove, OpenOptions, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
+    ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
+    UnmountSummary, Usage, UsageOptions, WriteStats,
 };
 pub use shard::Shard;
 
-use crate::error::Result;
+use arustio_client_core::error::Result;
 
 /// The operations on files and directories, with options. [`Client`](crate::Client) implements it.
 ///

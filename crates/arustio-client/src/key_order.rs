@@ -11,6 +11,8 @@ use std::collections::VecDeque;
 use std::future::ready;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::CallTask;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::path::MAX_NAME;
@@ -21,9 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::error::{FsError, Result};
 use crate::fs::{FileSystem as _, Freshness, ListOptions, StatOptions};
-use crate::runtime::tasks::CallTask;
 
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
 const LOOKAHEAD: usize = 16;

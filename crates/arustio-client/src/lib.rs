@@ -79,9 +79,7 @@ pub mod blocking;
 mod client;
 mod effects;
 mod fs;
-#[doc(hidden)]
-pub mod internal;
-mod key_order;
+pub mod key_order;
 mod load;
 mod mounts;
 mod namespace;
@@ -92,12 +90,13 @@ mod store_copy;
 mod sync;
 mod write;
 
-use arustio_block_client::{self as block, cache};
 #[doc(inline)]
 pub use arustio_client_core::config;
-use arustio_client_core::{error, runtime, setters, telemetry};
-use arustio_meta_client as metadata;
-
+pub use arustio_client_core::error::{FsError, Result};
+pub use arustio_meta_client::identity::CallerIdentity;
+pub use arustio_meta_client::s3_keys::{
+    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
+};
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
@@ -111,15 +110,12 @@ pub use arustio_ufs::uri::UfsUri;
 pub use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 pub use bytes::Bytes;
 pub use client::builder::{Builder, connect};
+pub use client::loader::NodeLoader;
 pub use client::{Client, ReadDir};
-pub use config::client_kind::ClientKind;
-pub use config::{ClientConfig, Verify};
+pub use config::{ClientConfig, ClientKind, Verify};
+pub use effects::progress::EffectProgress;
 pub use effects::{RecoveryScanState, WaitNotifier};
-pub use error::{FsError, Result};
-pub use fs::identity::CallerIdentity;
-pub use fs::s3_keys::{
-    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
-};
+pub use fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
 pub use fs::{
     CacheControl, Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary,
     FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
@@ -131,6 +127,7 @@ pub use fs::{
     WriteStats,
 };
 pub use fs::{CachedRange, DeleteCondition, DeleteOutcome, DeleteTarget, Explanation, ReadCost};
+pub use load::repair::{CacheRepair, LostBlocks};
 pub use read::sequential::SequentialReader;
 pub use sync::found::FoundEntry;
 pub use write::sequential::SequentialWriter;

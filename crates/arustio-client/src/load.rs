@@ -26,6 +26,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use arustio_block_client::cache::loaders::COPY_CHUNK_BYTES;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::budget::Budget;
+use arustio_client_core::runtime::cancellation::Reach;
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
@@ -41,14 +45,10 @@ use tokio_util::task::AbortOnDropHandle;
 use self::delegate::{Delegation, JOBS_PER_LOADER, Route, is_file_changed};
 use self::file::FileLoad;
 use self::rate_limit::{RateLimit, RateLimitAction};
-use crate::cache::loaders::COPY_CHUNK_BYTES;
-use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
 use crate::namespace::list::DirLister;
 use crate::read::ReadPath;
 use crate::read::open_content::Counters;
-use crate::runtime::budget::Budget;
-use crate::runtime::cancellation::Reach;
 
 /// The maximum number of files that are loaded concurrently, and of runs of blocks in each.
 const MAX_CONCURRENCY: usize = 1024;

@@ -17,6 +17,13 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arustio_client_core::config::UfsConfig;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::copy_limits::CopyLimits;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::runtime::upload_limits::UploadLimits;
+use arustio_client_core::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::store_access::StoreAccessMode;
@@ -36,13 +43,6 @@ use tokio::time::Instant;
 
 use self::copy_route::Bucket;
 use self::issued::IssuedSecrets;
-use crate::config::UfsConfig;
-use crate::error::{FsError, Result};
-use crate::metadata::{MetadataClient, unexpected};
-use crate::runtime::copy_limits::CopyLimits;
-use crate::runtime::tasks::ClientTasks;
-use crate::runtime::upload_limits::UploadLimits;
-use crate::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 
 /// The number of large batch deletes that a client runs concurrently in one mount. Further ones wait
 /// in order. Otherwise all would advance together, and none would finish before its caller times out.

@@ -20,6 +20,12 @@ mod scan;
 
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::status_cache::StatusCache;
+
 use self::batch_delete::BatchDeleter;
 use self::commands::CommandRunner;
 use self::delete::Deleter;
@@ -33,13 +39,8 @@ use self::preflight::PreflightChecks;
 use self::prune::DirPruner;
 use self::rename::Renamer;
 use self::scan::TreeScanner;
-use crate::cache::BlockCache;
 use crate::effects::{BackgroundMoves, EffectScheduler, WaitPolicy};
-use crate::metadata::MetadataClient;
-use crate::metadata::status_cache::StatusCache;
 use crate::mounts::MountTable;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::SyncServices;
 
 /// The services from which each part of a [`NamespaceServices`] takes those that it uses.

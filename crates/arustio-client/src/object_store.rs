@@ -12,6 +12,7 @@ mod multipart;
 
 use std::ops::Range;
 
+use arustio_client_core::error::{FsError, Result, not_found};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ContentId, ErrorKind, FsPath};
 use async_trait::async_trait;
@@ -29,7 +30,6 @@ use object_store::{
 use self::attributes::to_headers;
 use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
-use crate::error::{FsError, Result, not_found};
 use crate::fs::{
     Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, Freshness,
     ListOptions, Precondition, RenameOptions, StatOptions,

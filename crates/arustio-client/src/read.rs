@@ -29,11 +29,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use crate::cache::BlockCache;
-use crate::config::ReadConfig;
-use crate::metadata::MetadataClient;
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::config::ReadConfig;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+
 use crate::mounts::MountTable;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::SyncServices;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;

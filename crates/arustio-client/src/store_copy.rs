@@ -10,6 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arustio_client_core::error::FsError;
+use arustio_client_core::runtime::copy_limits::{BUFFER_BYTES, WindowShare};
+use arustio_client_core::runtime::store_retry::{
+    PART_DEADLINE, SMALL_REQUEST_DEADLINE, StoreRetry,
+};
+use arustio_meta_client::session::SentRequest;
 use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, WriteId};
 use arustio_ufs::{
     AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
@@ -21,12 +27,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::error::FsError;
-use crate::metadata::session::SentRequest;
 use crate::mounts::OpenedMount;
 use crate::mounts::copy_route::CopyRoute;
-use crate::runtime::copy_limits::{BUFFER_BYTES, WindowShare};
-use crate::runtime::store_retry::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, StoreRetry};
 
 /// The size in bytes of a part that the store copies, and of the largest object that it copies with
 /// one request. Amazon S3 takes about a second for it.

@@ -44,6 +44,13 @@ pub(crate) mod walk;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::session::Sessions;
+use arustio_meta_client::status_cache::StatusCache;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -62,14 +69,7 @@ use self::outage::{OutageDetector, StoreChecks};
 use self::proof::AbsenceProver;
 use self::read_headers::ReadHeaders;
 use self::revalidate::{MAX_BACKGROUND_SYNCS, Revalidator};
-use crate::cache::BlockCache;
-use crate::config::ClientConfig;
-use crate::metadata::MetadataClient;
-use crate::metadata::session::Sessions;
-use crate::metadata::status_cache::StatusCache;
 use crate::mounts::MountTable;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 
 /// The maximum number of times that one operation checks the same path in the store. Only a path
 /// that other clients keep changing needs more, and the operation then fails.

@@ -24,6 +24,13 @@ use std::slice::from_ref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::config::{ClientConfig, WriteConfig};
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::session::Sessions;
 use arustio_types::headers::{KeptEncoding, ObjectHeaders};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::{AttributeChange, PendingOp, WriteGrant};
@@ -35,22 +42,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::cache::BlockCache;
-use crate::config::{ClientConfig, WriteConfig};
 use crate::effects::abandoned::IntentGuard;
 use crate::effects::{
     EffectScheduler, Effects, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
     query_uploads,
 };
-use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter, Precondition};
-use crate::metadata::MetadataClient;
-use crate::metadata::session::Sessions;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::entry_attributes::EntryAttributes;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::SyncServices;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;

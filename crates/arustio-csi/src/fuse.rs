@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::Path;
 
-use arustio_client::internal::mount_table::{FUSE_SOURCE_PREFIX, system_mounts};
+use arustio_client_core::system_mounts::{FUSE_SOURCE_PREFIX, system_mounts};
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use crate::attributes::MountOptions;

@@ -16,7 +16,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use arustio_client::internal::entropy::Entropy;
+use arustio_client_core::runtime::entropy::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::MountOptions;

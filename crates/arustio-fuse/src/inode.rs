@@ -13,7 +13,7 @@ mod table;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::LockLease;
+use arustio_client::LockLease;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};

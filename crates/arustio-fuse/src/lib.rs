@@ -53,10 +53,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use arustio_client::internal::FuseSupport;
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::mount_table::FUSE_SOURCE_PREFIX;
+use arustio_client::FuseSupport;
 use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::system_mounts::FUSE_SOURCE_PREFIX;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
 use fuser::{BackgroundSession, MountOption, SessionACL};

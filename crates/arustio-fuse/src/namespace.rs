@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::FuseSupport;
+use arustio_client::FuseSupport;
 use arustio_client::{ErrorKind, FileSystem, Freshness, FsError, StatOptions};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};

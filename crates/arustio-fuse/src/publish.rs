@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::FailedPublishes;
-use arustio_client::internal::entropy::Entropy;
+use arustio_client::FailedPublishes;
 use arustio_client::{ErrorKind, FsError, OpenOptions};
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{FileId, FsPath, Timestamp};

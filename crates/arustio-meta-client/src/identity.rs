@@ -1,13 +1,12 @@
 //! The identity that the cluster has verified for a client, and its grants.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::convert::decode_access;
 use arustio_proto::users::v1 as wire;
 use arustio_types::access::Authority;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::users::Grant;
 use arustio_types::{ErrorKind, FsPath, MountId, Timestamp};
-
-use crate::error::{FsError, Result};
 
 /// Who a client is and what it may access, as returned by `Client::whoami`.
 #[derive(Debug, Clone, PartialEq, Eq)]

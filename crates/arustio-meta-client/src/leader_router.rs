@@ -23,6 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::error::Result as FsResult;
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_proto::convert::check_peer_format;
 use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
@@ -43,9 +46,6 @@ use super::ClusterIdentity;
 use super::any_rpc::{AnyMessage, AnyRpc, downcast};
 use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
-use crate::config::ClientConfig;
-use crate::error::Result as FsResult;
-use crate::runtime::entropy::Entropy;
 
 const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
@@ -400,7 +400,7 @@ impl LeaderRouter {
         request: &'a dyn AnyRpc,
     ) -> BoxFuture<'a, Result<RoutedResponse<AnyMessage>, RequestFailure>> {
         Box::pin(async move {
-            let _phase = crate::telemetry::timing::metadata();
+            let _phase = arustio_client_core::telemetry::timing::metadata();
             let mut state = CallState::new(call);
             loop {
                 let cached = self.cached_server(call.target);

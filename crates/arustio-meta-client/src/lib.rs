@@ -10,27 +10,25 @@
 mod any_rpc;
 pub mod clock_skew;
 pub mod epoch;
+pub mod identity;
 pub mod leader_router;
+pub mod lease;
 mod queries;
 pub(crate) mod remote;
 mod request_batcher;
 pub mod request_error;
 pub mod s3_keys;
-pub mod identity;
-pub mod lease;
 mod server_directory;
 pub mod session;
 pub mod status_cache;
 mod store_access;
 mod usage_report;
 
-extern crate self as metadata;
-use arustio_client_core::{config, error, runtime, telemetry};
-
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::LogIndex;
 use arustio_types::access::Permissions;
@@ -46,11 +44,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
 
-use crate::error::{FsError, Result};
 use crate::identity::CallerIdentity;
 use crate::s3_keys::S3KeyControl;
-pub use remote::RemoteMetadata;
 pub use queries::PathConfView;
+pub use remote::RemoteMetadata;
 pub use usage_report::{FailedPublishes, UsageReport};
 
 /// A client of the metadata service.

@@ -1,14 +1,14 @@
 //! Metadata queries that several parts of the client use.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::query::Page;
+use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 
 use super::{MetadataClient, PageResponse, UndecodedPage, unexpected};
-use crate::error::{FsError, Result};
-use arustio_types::meta::setting::{Origin, PathConf};
 
 /// The settings of a path, as returned by `MountControl::conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -179,7 +179,7 @@ impl dyn MetadataClient {
 fn page_error(dir: &FsPath, response: QueryResponse) -> FsError {
     match response {
         QueryResponse::Rejected(rejection) => FsError::from_rejection(rejection),
-        QueryResponse::Absent(_) => crate::error::not_found(dir),
+        QueryResponse::Absent(_) => arustio_client_core::error::not_found(dir),
         other => unexpected("listing a directory", &other),
     }
 }

@@ -11,6 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_proto::common::v1::Caller;
 use arustio_proto::convert::{MAX_REQUESTS_PER_BATCH, decode_outcome, encode_command_with_secrets};
 use arustio_proto::meta::v1 as wire;
@@ -39,17 +42,14 @@ use tokio::time::{Instant, timeout_at};
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_batcher::{BatchFuture, RequestBatcher};
 use super::request_error::RequestFailure;
-use s3_keys::S3KeyClient;
 use super::store_access::StoreAccessClient;
 use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
 };
-use crate::config::ClientConfig;
-use crate::error::{FsError, Result};
+use crate::epoch::ViewEpochHint;
 use crate::identity::{CallerIdentity, decode_identity};
 use crate::s3_keys::S3KeyControl;
-use crate::metadata::epoch::ViewEpochHint;
-use crate::runtime::entropy::Entropy;
+use s3_keys::S3KeyClient;
 
 /// How long the cached cluster view (the list of block nodes) is used before it is refreshed.
 const MAX_VIEW_AGE: Duration = Duration::from_secs(5);

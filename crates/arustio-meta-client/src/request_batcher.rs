@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::convert::MAX_REQUESTS_PER_BATCH;
 use arustio_types::ErrorKind;
 use futures::FutureExt as _;
@@ -23,8 +24,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-
-use crate::error::{FsError, Result};
 
 /// A batch of this many requests does not linger, because its RPC is a small part of its cost.
 const MIN_EFFICIENT_BATCH: usize = 8;
@@ -89,7 +88,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
 
     /// Submits one request and waits for its response.
     pub(super) async fn submit(&self, request: Q) -> Result<A> {
-        let _phase = crate::telemetry::timing::metadata();
+        let _phase = arustio_client_core::telemetry::timing::metadata();
         loop {
             let (reply_tx, reply_rx) = oneshot::channel();
             let sender = self.enqueue(request.clone(), reply_tx);

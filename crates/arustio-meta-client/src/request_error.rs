@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
+use arustio_client_core::error::FsError;
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use arustio_types::unit::format_duration;
-
-use crate::error::FsError;
 
 /// The maximum number of servers that one error message lists. More would not help the reader.
 const MAX_LISTED_SERVERS: usize = 16;

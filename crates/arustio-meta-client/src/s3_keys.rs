@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use arustio_client_core::config::SecretToken;
+use arustio_client_core::error::Result;
 use arustio_types::Timestamp;
 use async_trait::async_trait;
-
-use crate::config::SecretToken;
-use crate::error::Result;
 
 /// Creates, lists and revokes S3 keys (guarantee S6).
 ///
@@ -148,7 +147,7 @@ pub struct ResolvedS3Key {
     pub user: String,
     /// The secret access key, with which the endpoint verifies signatures.
     pub secret: SecretToken,
-    /// The delegation token, for [`ClientConfig::token`](crate::config::ClientConfig::token). It allows the
+    /// The delegation token, for [`ClientConfig::token`](arustio_client_core::config::ClientConfig::token). It allows the
     /// user's file operations, and filling the cache wherever the user may read. Like any token, it
     /// cannot be used with a server that runs with `--insecure`.
     pub token: SecretToken,

@@ -11,6 +11,8 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::error::{FsError, Result};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net::{self, Channel};
 use arustio_types::{ErrorKind, NodeId};
@@ -18,8 +20,6 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 use super::ClusterIdentity;
-use crate::config::ClientConfig;
-use crate::error::{FsError, Result};
 
 /// The maximum number of servers learned from leader hints, in addition to the configured ones. The
 /// oldest is evicted first.
@@ -253,8 +253,9 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use arustio_types::{ClusterId, Incarnation};
+
+    use super::*;
 
     fn new_directory() -> ServerDirectory {
         let config = ClientConfig {

@@ -22,6 +22,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation::Proposal;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, Timestamp, WallClock};
@@ -32,12 +36,8 @@ use tokio::time::Instant;
 
 use super::status_cache::StatusCache;
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
-use crate::error::{FsError, Result};
 use crate::lease::LeaseHolder;
 use crate::lease::LeaseState;
-use crate::runtime::cancellation::Proposal;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 
 /// The timeout for closing a session.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,15 +53,25 @@ const COMMAND_SLOTS: usize = RequestId::MAX_UNACKED as usize - RENEWAL_SLOTS - 1
 /// The dependencies and settings of [`Sessions`].
 #[derive(Debug)]
 pub struct SessionConfig {
+    /// The service that holds the sessions.
     pub metadata: Arc<dyn MetadataClient>,
+    /// The cached statuses, which commands invalidate.
     pub statuses: Arc<StatusCache>,
+    /// The cluster that the client has connected to.
     pub identity: ClusterIdentity,
+    /// The caller that each command states.
     pub principal: Principal,
+    /// The source of the times in commands.
     pub clock: Arc<dyn WallClock>,
+    /// The source of the client's id and of retry jitter.
     pub entropy: Arc<Entropy>,
+    /// The owner of the task that renews the lease.
     pub tasks: ClientTasks,
+    /// How long a session lasts without a renewal.
     pub ttl: Duration,
+    /// How long a command is retried.
     pub request_timeout: Duration,
+    /// How long a store may still execute a request after the client closed the connection.
     pub late_request: Duration,
 }
 
@@ -100,6 +110,7 @@ struct CurrentSession {
 #[derive(Debug, Clone, Copy)]
 pub struct SentRequest {
     pub(crate) at: Instant,
+    /// The time limit of the request, from when it was sent.
     pub deadline: Duration,
 }
 
@@ -270,11 +281,7 @@ impl Sessions {
     /// Returns the timeout for a mutating store request that is sent now under `session`. The
     /// timeout is at most `max_deadline`, and ends before the session's lease does. Renews the
     /// lease first if little of it is left, and fails if the lease has expired.
-    pub async fn deadline(
-        &self,
-        session: SessionId,
-        max_deadline: Duration,
-    ) -> Result<Duration> {
+    pub async fn deadline(&self, session: SessionId, max_deadline: Duration) -> Result<Duration> {
         let renew_below = max_deadline.min(self.0.config.ttl / 2);
         if self.usable_lease(session)? < renew_below {
             // A failed renewal shows up in the lease check below.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::convert::ConvertError;
 use arustio_proto::convert::store_access::{decode_refresh_result, encode_objects};
 use arustio_proto::meta::v1 as wire;
@@ -16,7 +17,6 @@ use arustio_types::{ErrorKind, FsPath, MountId, Source};
 use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use super::request_batcher::RequestBatcher;
 use super::request_error::RequestFailure;
-use crate::error::{FsError, Result};
 
 /// The maximum number of signing requests in flight. With two, the client uses one response while
 /// the server works on the next.

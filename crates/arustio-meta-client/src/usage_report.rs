@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use arustio_client_core::config::ClientKind;
 use arustio_proto::common::v1::Caller;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId};
-
-use crate::config::client_kind::ClientKind;
 
 /// The files that a FUSE mount has failed to publish, and whose data is only on its local disk.
 #[derive(Debug, Clone, PartialEq, Eq)]

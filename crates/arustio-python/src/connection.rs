@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::user_settings::Overrides;
+use arustio_client_core::user_settings::Overrides;
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::settings::from_table;
 use arustio_client::{

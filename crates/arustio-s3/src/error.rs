@@ -1,7 +1,7 @@
 //! Converts file system errors to S3 errors, and completes error documents.
 
 use arustio_client::FsError;
-pub(crate) use arustio_client::internal::key_order::is_missing;
+pub(crate) use arustio_client::key_order::is_missing;
 use arustio_types::ErrorKind;
 use http::{HeaderMap, HeaderValue};
 use s3s::dto::CopySource;

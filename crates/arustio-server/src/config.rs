@@ -165,7 +165,7 @@ impl Default for LogConfig {
         Self {
             format: LogFormat::Text,
             filter: "info".to_owned(),
-            slow_threshold: arustio_client::internal::slow_log::DEFAULT_THRESHOLD,
+            slow_threshold: arustio_client_core::telemetry::slow_log::DEFAULT_THRESHOLD,
         }
     }
 }

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 
-use arustio_client::internal::setters;
 use arustio_client::{
     CopyCallback, CreateOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, Freshness,
     FsError, MkdirOptions, OpenOptions, Precondition, ReadStats, RenameOptions, Result,
     StatOptions,
 };
+use arustio_client_core::setters;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::path::MAX_TARGET;
 use arustio_types::{ErrorKind, FsPath};

@@ -16,9 +16,9 @@
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
 
-use arustio_client::internal::is_not_found;
-use arustio_client::internal::setters;
 use arustio_client::{DeleteOptions, FsError, Result, SyncOptions};
+use arustio_client_core::error::is_not_found;
+use arustio_client_core::setters;
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};

@@ -8,8 +8,8 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use arustio_client::internal::mount_table::{SystemMount, join, system_mounts};
 use arustio_client::{FsError, MountControl, Result};
+use arustio_client_core::system_mounts::{SystemMount, join, system_mounts};
 use arustio_types::{ErrorKind, FsPath};
 use rustix::fs::{AtFlags, CWD};
 

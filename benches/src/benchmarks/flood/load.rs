@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::{Builder, Client, ClientConfig, S3KeyControl as _, S3KeyOptions};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_proto::codec::{BytesCodec, RpcMessage as _};
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::{FrameOperation, Header, MAX_EXTENTS};

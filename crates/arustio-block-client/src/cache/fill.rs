@@ -14,6 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_client_core::config::ReadConfig;
+use arustio_client_core::error::FsError;
+use arustio_client_core::runtime::budget::Budget;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::usage_counters::UsageCounters;
+use arustio_meta_client::MetadataClient;
 use arustio_types::access::Access;
 use arustio_types::client_usage::FillDropReason;
 use arustio_types::cluster::NodeInfo;
@@ -26,17 +32,11 @@ use tokio::time::Instant;
 
 use super::fill_demand::FillDemand;
 use super::selection::NodeSelector;
-use crate::block::tokens::CacheAccess;
-use crate::block::{
+use crate::tokens::CacheAccess;
+use crate::{
     BlockClient, BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError,
     NodeWrite,
 };
-use crate::config::ReadConfig;
-use crate::error::FsError;
-use crate::metadata::MetadataClient;
-use crate::runtime::budget::Budget;
-use crate::runtime::tasks::ClientTasks;
-use crate::telemetry::usage_counters::UsageCounters;
 
 /// The maximum number of blocks in the queue of eviction hints. These hints tell nodes to evict the
 /// blocks of deleted or replaced files first. A node rejects a request that covers more blocks than

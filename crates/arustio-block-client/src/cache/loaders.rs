@@ -4,6 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::block::gaps;
 use arustio_types::client_usage::BypassReason;
@@ -16,9 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::BlockCache;
 use super::fill::checksum;
-use crate::block::{BlockExtent, BlockPart, BlockRead, NodeError, NodeWrite};
-use crate::error::{FsError, Result};
-use crate::runtime::entropy::Entropy;
+use crate::{BlockExtent, BlockPart, BlockRead, NodeError, NodeWrite};
 
 /// The number of bytes per request when a block is copied between nodes or read back for
 /// verification.

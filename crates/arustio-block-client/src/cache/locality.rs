@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
 use arustio_types::block::CHUNK;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::{Backoff, BlockKey, ErrorKind, EvictionHint, NodeId, placement};
@@ -15,9 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::BlockCache;
-use crate::block::{BlockPart, BlockRead, NodeWrite};
-use crate::error::Result;
-use crate::runtime::circuit_breaker::CircuitBreaker;
+use crate::{BlockPart, BlockRead, NodeWrite};
 
 /// How long the client requests no copies after one has failed. A failed copy may send its data
 /// over the network twice.

@@ -1,12 +1,12 @@
 //! Queries the block nodes for how much of a file each one has cached.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::ErrorKind;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
 use futures::future::join_all;
 
 use super::{BlockCache, usage};
-use crate::error::{FsError, Result};
 use crate::location::{FileLocation, NodeShare};
 
 impl BlockCache {

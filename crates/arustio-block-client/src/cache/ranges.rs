@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
+use arustio_client_core::error::Result;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, NodeId, placement};
 use futures::StreamExt as _;
 
 use super::{BlockCache, usage};
-use crate::block::BlockExtent;
-use crate::error::Result;
+use crate::BlockExtent;
 use crate::location::{CachedRange, NodeShare};
 
 /// The maximum number of nodes that are queried concurrently. Each request can take megabytes.

@@ -10,7 +10,7 @@ use arustio_types::{BlockKey, EvictionHint};
 use bytes::Bytes;
 
 use super::BlockCache;
-use crate::block::{
+use crate::{
     BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError, NodeWrite,
     PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse, WholeBlock,
 };

@@ -7,13 +7,13 @@
 
 use std::time::Duration;
 
+use arustio_client_core::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use arustio_client_core::telemetry::warning_throttle::WarningThrottle;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::placement;
 use arustio_types::{Backoff, BlockKey, NodeId};
 
-use crate::block::NodeError;
-use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
-use crate::telemetry::warning_throttle::WarningThrottle;
+use crate::NodeError;
 
 const NODE_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),

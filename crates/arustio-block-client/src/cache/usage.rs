@@ -10,7 +10,7 @@ use arustio_types::{BlockKey, placement};
 use futures::future::{BoxFuture, join_all};
 
 use super::BlockCache;
-use crate::block::BlockExtent;
+use crate::BlockExtent;
 
 /// The maximum number of blocks that one request to a node covers.
 const MAX_BLOCKS_PER_REQUEST: u64 = 100_000;

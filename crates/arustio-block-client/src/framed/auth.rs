@@ -12,7 +12,7 @@ use arustio_transport::credentials::Credentials;
 use arustio_transport::token;
 use tokio::net::UnixStream;
 
-use crate::block::tokens::{BlockToken, BlockTokens};
+use crate::tokens::{BlockToken, BlockTokens};
 
 /// The credentials of a client for block nodes. The default presents only local tokens.
 #[derive(Debug, Clone, Default)]

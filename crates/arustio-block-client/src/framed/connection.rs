@@ -21,6 +21,7 @@ use std::time::Duration;
 use arustio_frames::{
     Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf, split_tls,
 };
+use arustio_meta_client::ClusterIdentity;
 use arustio_proto::frame::body::{self, Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
 use arustio_transport::net;
@@ -38,9 +39,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::auth::{NodeAuth, NodeToken, check_socket_owner};
 use super::watchdog::NodeActivity;
-use crate::block::tokens::{BlockToken, BlockTokens};
-use crate::block::{BlockPart, PartSink};
-use crate::metadata::ClusterIdentity;
+use crate::tokens::{BlockToken, BlockTokens};
+use crate::{BlockPart, PartSink};
 
 /// The connection is closed if the node accepts no data for this long. It only frees the queue of
 /// abandoned requests, because the pool detects a stall much earlier.

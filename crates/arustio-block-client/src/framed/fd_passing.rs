@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 use super::FramedBlocks;
 use super::connection::{FrameRequest, FrameResponse, NodeEndpoint};
 use super::pool::Route;
-use crate::block::{NodeError, NodeWrite};
+use crate::{NodeError, NodeWrite};
 
 /// The minimum size of a block that is sent to a node as a memfd's descriptor instead of through
 /// the socket. At 1 MiB, creating the memfd costs as much as it saves in copying, and for smaller

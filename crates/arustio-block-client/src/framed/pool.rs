@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
 use arustio_proto::frame::{Flags, FrameOperation, Status};
 use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
@@ -29,8 +30,7 @@ use super::watchdog::{
     MIN_PROGRESS_BYTES, NodeActivity, Progress, Stall, Verdict, Watchdog, check_interval,
     progress_window,
 };
-use crate::block::NodeError;
-use crate::runtime::circuit_breaker::CircuitBreaker;
+use crate::NodeError;
 
 /// The maximum number of connections that transfer data from one node. Each receives and checksums
 /// data on one CPU core.

@@ -8,7 +8,7 @@ use std::fs::File;
 
 use memmap2::{Mmap, MmapOptions};
 
-use crate::block::SharedBlockFile;
+use crate::SharedBlockFile;
 
 /// Maps a block that is stored in a sealed memfd. Returns `None` for any other file, or if `mmap`
 /// fails.

@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use arustio_frames::{FrameReceiver, FrameSender, WriteHalf};
+use arustio_meta_client::ClusterIdentity;
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::cluster::DataEndpoints;
@@ -18,7 +19,6 @@ use tokio::net::unix::OwnedReadHalf;
 use super::super::FramedBlocks;
 use super::super::framed::tests::FakeNodeReceiver as _;
 use super::*;
-use crate::metadata::ClusterIdentity;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

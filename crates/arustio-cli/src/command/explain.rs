@@ -3,8 +3,8 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use arustio_client::internal::mount_table::namespace_path_of;
 use arustio_client::{CachedRange, Client, ErrorKind, Explanation, FsError, NodeShare, ReadCost};
+use arustio_client_core::system_mounts::namespace_path_of;
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::{ByteSize, FsPath, NodeId};
 use serde_json::{Map, Value, json};

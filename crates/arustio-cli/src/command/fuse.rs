@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use arustio_client::FsError;
-use arustio_client::internal::slow_log::SlowLog;
+use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::{
     Mount, MountConfig, MountPoint, Passthrough, background, flush, has_died, inherited_device,
     is_mounted, unmount,

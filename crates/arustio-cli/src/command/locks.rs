@@ -1,6 +1,6 @@
 //! `locks`: lists the holders of file locks.
 
-use arustio_client::internal::FuseSupport as _;
+use arustio_client::FuseSupport as _;
 use arustio_client::{Client, FsError};
 use serde_json::json;
 

@@ -5,8 +5,8 @@
 
 use std::path::PathBuf;
 
-use arustio_client::internal::user_settings::SavedLogin;
 use arustio_client::{Client, FsError, S3KeyControl as _, S3KeyInfo, S3KeyOptions, S3KeyOwners};
+use arustio_client_core::user_settings::SavedLogin;
 use arustio_tree::local::local_error;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use serde_json::{Value, json};

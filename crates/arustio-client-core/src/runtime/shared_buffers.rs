@@ -15,8 +15,11 @@ const CGROUP_DIVISOR: u64 = 8;
 /// clones of one value stay within its limits together. They share no data.
 #[derive(Debug, Clone)]
 pub struct SharedBuffers {
+    /// The memory for data that is fetched before it is read.
     pub read_ahead: Arc<ReadMemory>,
+    /// The memory for blocks that are on their way to the cache.
     pub fill: Budget,
+    /// The buffers that receive blocks.
     pub pool: BufferPool,
 }
 

@@ -326,7 +326,7 @@ impl ClientTasks {
 ///
 /// `work` must itself run as a call. It must keep polling each nested call until it drops it, so it
 /// may not wait for the application or run the application's code.
-pub(crate) fn inline_calls<F: Future>(work: F) -> impl Future<Output = F::Output> {
+pub fn inline_calls<F: Future>(work: F) -> impl Future<Output = F::Output> {
     CALLS_ARE_INLINE.scope((), work)
 }
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::ErrorKind;
-
-use crate::error::{FsError, Result};
 
 /// Polls `future` on this thread until it completes. Unlike the `block_on` of an executor, this also
 /// works on a thread that belongs to one.

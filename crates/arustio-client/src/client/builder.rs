@@ -7,8 +7,27 @@
 
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_block_client::framed::fd_passing;
+use arustio_block_client::tokens::{BlockTokens, CacheAccess};
+use arustio_block_client::{BlockClient, FramedBlocks, LocalBlocks};
+use arustio_client_core::config::ClientKind;
+use arustio_client_core::config::{ClientConfig, Verify, env_var};
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::cancellation::CanceledChanges;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::read_memory::cgroup_limit;
+use arustio_client_core::runtime::shared_buffers::SharedBuffers;
+use arustio_client_core::runtime::store_retry::FIRST_CONTACT_TIMEOUT;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::runtime::threads::ClientRuntime;
+use arustio_client_core::telemetry::usage_counters::UsageCounters;
 use arustio_frames::BufferPool;
 use arustio_frames::boot_id;
+use arustio_meta_client::session::{SessionConfig, Sessions};
+use arustio_meta_client::status_cache::StatusCache;
+use arustio_meta_client::{MetadataClient, RemoteMetadata};
 use arustio_transport::credentials::Credentials;
 use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
@@ -18,33 +37,14 @@ use arustio_ufs::uri::UfsUri;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use crate::block::framed::fd_passing;
-use crate::block::tokens::{BlockTokens, CacheAccess};
-use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
-use crate::cache::BlockCache;
 use crate::client::usage_reporter::UsageReporter;
 use crate::client::{Client, Services};
-use crate::config::client_kind::ClientKind;
-use crate::config::{ClientConfig, Verify, env_var};
 use crate::effects::{EffectDependencies, Effects, WaitNotifier, WaitPolicy};
-use crate::error::Result;
-use crate::metadata::session::{SessionConfig, Sessions};
-use crate::metadata::status_cache::StatusCache;
-use crate::metadata::{MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::{NamespaceDependencies, NamespaceServices};
 use crate::read::{ReadDependencies, ReadPath};
-use crate::runtime::cancellation;
-use crate::runtime::cancellation::CanceledChanges;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::read_memory::cgroup_limit;
-use crate::runtime::shared_buffers::SharedBuffers;
-use crate::runtime::store_retry::FIRST_CONTACT_TIMEOUT;
-use crate::runtime::tasks::ClientTasks;
-use crate::runtime::threads::ClientRuntime;
 use crate::sync::{SyncDependencies, SyncServices};
-use crate::telemetry::usage_counters::UsageCounters;
 use crate::write::{WriteDependencies, WritePath};
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ContentMd5, Encryption, ErrorKind, FsPath, ObjectHeaders};
 use arustio_ufs::{ObjectTags, StorageOptions};
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::error::{FsError, Result};
 use crate::fs::{
     Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, Freshness,
     OpenOptions, Precondition, ReadStats, StatOptions,

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::telemetry::timing;
 use arustio_types::meta::Guard;
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::MAX_DELETES_PER_BATCH;
@@ -12,11 +14,9 @@ use parking_lot::Mutex;
 use tracing::Instrument as _;
 
 use super::Client;
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{
     DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, Freshness, StatOptions,
 };
-use crate::telemetry::timing;
 
 /// The number of targets of one batch that are deleted individually at the same time. Each can wait
 /// for a writer.

@@ -1,14 +1,14 @@
 //! The diagnostic methods of [`Client`].
 
+use arustio_client_core::error::Result;
+use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use futures::future::BoxFuture;
 
 use super::Client;
-use crate::error::Result;
 use crate::fs::{CachedRange, Explanation, Freshness, ReadCost};
-use crate::metadata::unexpected;
 
 impl Client {
     /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are

@@ -8,6 +8,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
@@ -15,14 +17,12 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 
 use super::Client;
-use crate::error::{FsError, Result};
 use crate::fs::{
     CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead,
     Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
-use crate::runtime::tasks::inline_calls;
 
 /// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
 /// part size, and keeps a large write from doubling its memory use.

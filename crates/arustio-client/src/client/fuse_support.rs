@@ -1,5 +1,7 @@
 //! Implements [`FuseSupport`] for [`Client`].
 
+use arustio_client_core::error::Result;
+use arustio_meta_client::unexpected;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::{FsPath, MountId, Timestamp};
@@ -8,10 +10,8 @@ use async_trait::async_trait;
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::error::Result;
 use crate::fs::MountControl as _;
 use crate::fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
-use crate::metadata::unexpected;
 
 #[async_trait]
 impl FuseSupport for Client {

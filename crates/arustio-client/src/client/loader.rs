@@ -10,6 +10,11 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::config::ClientKind;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use arustio_client_core::telemetry::warning_throttle::WarningThrottle;
 use arustio_proto::loader::{LoaderContext, LoaderJob};
 use arustio_proto::node::v1::{LoadOrder, LoadRequest, LoadResult};
 use arustio_transport::credentials::Credentials;
@@ -27,14 +32,9 @@ use self::metadata::OrderedMetadata;
 use self::shares::{LoaderLimits, LoaderShares};
 use super::Client;
 use super::builder::Builder;
-use crate::config::ClientConfig;
-use crate::config::client_kind::ClientKind;
-use crate::error::{FsError, Result};
 use crate::load::delegate::is_outage;
 use crate::load::ordered::fetch_ordered;
 use crate::load::repair::CacheRepair;
-use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
-use crate::telemetry::warning_throttle::WarningThrottle;
 
 /// The most memory that a reader's job takes, because it passes its data to the node block by block.
 const MAX_MISS_BUFFER_BYTES: u64 = 4 << 20;

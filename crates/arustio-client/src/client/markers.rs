@@ -1,12 +1,12 @@
 //! The methods of [`Client`] that treat directories as an object store does.
 
+use arustio_client_core::error::Result;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::error::Result;
 use crate::fs::{
     CreateOptions, FileSystem as _, FileWriter, Freshness, ListOptions, RenameOptions, StatOptions,
 };

@@ -4,6 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::telemetry::timing;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_ufs::PartInfo;
@@ -13,9 +15,7 @@ use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
 use super::{Client, Services};
-use crate::error::Result;
 use crate::fs::{Committed, CreateOptions, MultipartControl, UploadInfo, UploadOptions};
-use crate::telemetry::timing;
 
 #[async_trait]
 impl MultipartControl for Client {

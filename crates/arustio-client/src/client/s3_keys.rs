@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use arustio_client_core::config::SecretToken;
+use arustio_client_core::error::Result;
+use arustio_meta_client::s3_keys::{
+    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
+};
 use async_trait::async_trait;
 
 use super::Client;
-use crate::config::SecretToken;
-use crate::error::Result;
-use crate::fs::s3_keys::{
-    IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
-};
 
 #[async_trait]
 impl S3KeyControl for Client {

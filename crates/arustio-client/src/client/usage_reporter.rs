@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::config::ClientKind;
+use arustio_client_core::telemetry::usage_counters::UsageCounters;
+use arustio_meta_client::{MetadataClient, UsageReport};
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cache::BlockCache;
-use crate::config::client_kind::ClientKind;
 use crate::fs::fuse_support::FailedPublishes;
-use crate::metadata::{MetadataClient, UsageReport};
-use crate::telemetry::usage_counters::UsageCounters;
 
 /// The interval between the reports of a client that has traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

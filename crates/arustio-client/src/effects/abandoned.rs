@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_meta_client::session::SentRequest;
+use arustio_meta_client::{clock_skew, unexpected};
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{IntentId, SessionId};
@@ -24,10 +27,7 @@ use super::executor::EffectContext;
 use super::in_flight::RunningGuard;
 use super::pending;
 use super::schedule::{CLEANUP_BACKOFF, EffectScheduler};
-use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
-use crate::metadata::session::SentRequest;
-use crate::metadata::{clock_skew, unexpected};
 
 /// The upper bound for the `late_request` setting of an exited client, which is how long the store
 /// may still execute that client's requests. The value is read from disk, so it is capped at one

@@ -7,6 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::{Command, Outcome};
@@ -24,11 +28,7 @@ use super::progress::EffectProgress;
 use super::schedule::{ClaimResult, EffectScheduler};
 use super::wait::POLL_BACKOFF;
 use super::wait_policy::WaitPolicy;
-use crate::error::{FsError, Result};
-use crate::metadata::MetadataClient;
-use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::runtime::tasks::ClientTasks;
 
 /// How often the finished moves are dropped from memory if no caller waits for them.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,6 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::session::{SentRequest, Sessions};
+use arustio_meta_client::unexpected;
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{IntentId, SessionId};
@@ -11,9 +14,6 @@ use arustio_ufs::Written;
 
 use super::in_flight::RunningGuard;
 use super::wait_policy::WaitPolicy;
-use crate::error::{FsError, Result};
-use crate::metadata::session::{SentRequest, Sessions};
-use crate::metadata::unexpected;
 
 /// The minimum delay between attempts to mark an intent or effect as complete. The metadata service
 /// postpones completion for as long as the store could still execute a request that got no
@@ -107,7 +107,7 @@ impl PendingCommands {
         self.waits.notify(&format!(
             "waiting for a request on {target} that got no response, at most {seconds} s"
         ));
-        let _phase = crate::telemetry::timing::waiting();
+        let _phase = arustio_client_core::telemetry::timing::waiting();
         tokio::time::sleep_until(self.sessions.expires_at(sent)).await;
         recorded
     }
@@ -167,7 +167,7 @@ impl PendingCommands {
                     let wait = blocker
                         .claimable_in
                         .clamp(MIN_QUIESCE_DELAY, MAX_QUIESCE_DELAY);
-                    let _phase = crate::telemetry::timing::waiting();
+                    let _phase = arustio_client_core::telemetry::timing::waiting();
                     tokio::time::sleep(wait).await;
                 }
                 outcome => return Ok(outcome),

@@ -5,6 +5,11 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use arustio_block_client::BlockExtent;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::session::SentRequest;
+use arustio_meta_client::unexpected;
 use arustio_types::meta::query::DetachedFile;
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
 use arustio_types::{
@@ -20,11 +25,6 @@ use futures::stream::BoxStream;
 use super::executor::{EffectExecutor, StepResult, StopReason};
 use super::order::{deepest_first, depth_of_key};
 use super::step::end::MAX_ATTEMPTS;
-use crate::block::BlockExtent;
-use crate::error::{FsError, Result};
-use crate::metadata::session::SentRequest;
-use crate::metadata::unexpected;
-use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
 /// The page size, in entries, for cleaning up a deleted directory tree. The client reads a page of
 /// entries with one query, deletes their objects from the store, and then removes the entries with

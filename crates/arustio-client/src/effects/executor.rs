@@ -5,6 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+use arustio_meta_client::session::{SentRequest, Sessions};
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
 use arustio_types::meta::{Command, Outcome};
@@ -28,14 +34,8 @@ use super::step::rename::{self, ObjectMove, RenameSteps};
 use super::undo_log::{UncertainPaths, UndoLog};
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::cache::BlockCache;
-use crate::error::{FsError, Result};
-use crate::metadata::session::{SentRequest, Sessions};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::copy_route::CopyRoute;
 use crate::mounts::{MountTable, OpenedMount, path_of};
-use crate::runtime::cancellation;
-use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy, kept_class};
 use crate::sync::entry::EntrySync;
 

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, MountId, UfsKey};
 use parking_lot::Mutex;
-
-use crate::error::{FsError, Result};
 
 /// The renames whose objects may still be moving, by the ID of their first effect.
 #[derive(Debug, Default)]

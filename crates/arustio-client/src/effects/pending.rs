@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::{Intent, PathHold};
@@ -11,9 +13,7 @@ use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{EffectId, MountId, SessionId, UfsKey};
 
-use crate::error::Result;
 use crate::fs::{PendingItem, PendingKind};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::path_of;
 
 /// The fields of a [`QueryResponse::Pending`].

@@ -4,6 +4,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::session::Sessions;
+use arustio_meta_client::{MetadataClient, clock_skew};
 use arustio_types::ErrorKind;
 use arustio_types::meta::Command;
 use arustio_types::meta::command::PendingOp;
@@ -17,12 +21,8 @@ use super::pending::{self, PendingOpEntry};
 use super::schedule::{ClaimResult, EffectScheduler};
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingReport};
-use crate::metadata::session::Sessions;
-use crate::metadata::{MetadataClient, clock_skew};
 use crate::mounts::MountTable;
-use crate::runtime::tasks::ClientTasks;
 
 /// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::tasks::CallTask;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::{Backoff, MountId};
 use futures::{FutureExt as _, StreamExt as _};
@@ -14,9 +16,7 @@ use super::pending::{self, PendingOpEntry};
 use super::recovery::{Recovery, TAKEOVER_CONCURRENCY, in_takeover_order};
 use super::schedule::ClaimResult;
 use super::wait::POLL_BACKOFF;
-use crate::error::Result;
 use crate::fs::PendingReport;
-use crate::runtime::tasks::CallTask;
 
 /// The exponential backoff before a background scan retries a failed operation.
 const RETRY_BACKOFF: Backoff = Backoff {

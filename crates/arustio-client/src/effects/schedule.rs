@@ -10,6 +10,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::session::SentRequest;
+use arustio_meta_client::{clock_skew, unexpected};
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::{Command, Outcome};
@@ -34,13 +40,7 @@ use super::origin::EffectOrigin;
 use super::step::end::End;
 use super::undo_log::UncertainPaths;
 use super::wait::PendingWait;
-use crate::error::{FsError, Result};
-use crate::metadata::session::SentRequest;
-use crate::metadata::{clock_skew, unexpected};
 use crate::mounts::OpenedMount;
-use crate::runtime::cancellation;
-use crate::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
-use crate::runtime::tasks::ClientTasks;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes
 /// concurrently.
@@ -667,7 +667,7 @@ impl EffectScheduler {
     ) -> Result<()> {
         wait.check_progress(&self.context, blocker).boxed().await?;
         let round = wait.begin_round(&self.context, &self.running, blocker)?;
-        let _phase = crate::telemetry::timing::waiting();
+        let _phase = arustio_client_core::telemetry::timing::waiting();
         if self.running.wait(blocker.pending_op, round.max_wait).await {
             return Ok(());
         }

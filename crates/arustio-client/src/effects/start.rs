@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::session::Sessions;
+
 use super::abandoned::sweep_orphans;
 use super::background_moves::{BackgroundMoves, drop_finished_moves};
 use super::commands::PendingCommands;
@@ -17,11 +22,7 @@ use super::undo::UndoRequests;
 use super::undo_log::UndoLog;
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::cache::BlockCache;
-use crate::metadata::MetadataClient;
-use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::SyncServices;
 
 /// The parts of a client that [`Effects`] are built on.

@@ -3,6 +3,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::effect::EffectKind;
 use arustio_types::{ErrorKind, FsPath};
@@ -14,9 +16,7 @@ use super::recovery::{Recovery, add_result};
 use super::undo_log::UndoLog;
 use super::wait::POLL_BACKOFF;
 use super::wait_policy::WaitPolicy;
-use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
-use crate::metadata::MetadataClient;
 use crate::sync::entry::EntrySync;
 
 /// Runs an operator's undo requests, one at a time.

@@ -8,6 +8,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::session::Sessions;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::upload::{
     UploadChange, UploadList, UploadQuery, UploadRecord, UploadStep,
 };
@@ -17,12 +21,8 @@ use arustio_ufs::{AbortOptions, UfsError, UploadId};
 use futures::StreamExt as _;
 
 use super::pending;
-use crate::error::{FsError, Result};
 use crate::fs::PendingReport;
-use crate::metadata::session::Sessions;
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
-use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 
 /// The margin added to the age of an unfinished write or rename when deciding whether a multipart
 /// upload belongs to it. The computed age can be too low, because the metadata service's clock does

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::{Backoff, EffectId};
 use tokio::time::Instant;
@@ -12,7 +13,6 @@ use super::origin::EffectOrigin;
 use super::pending;
 use super::progress::EffectProgress;
 use super::wait_policy::WaitPolicy;
-use crate::error::{FsError, Result};
 
 pub(super) const POLL_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(20),

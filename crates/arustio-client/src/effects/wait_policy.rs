@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::ClientConfig;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::store_retry::StoreRetry;
+use arustio_client_core::config::ClientConfig;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::store_retry::StoreRetry;
 
 /// A callback that receives a one-line description of what an operation is waiting for, so that the
 /// application can show it to the user.

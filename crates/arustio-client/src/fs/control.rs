@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use arustio_client_core::error::Result;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::effect::HeldDecision;
@@ -17,7 +18,6 @@ use super::{
     MountRequest, PathConfView, PendingItem, PendingReport, PinOptions, SyncFinding, SyncOptions,
     SyncSummary, UnmountSummary,
 };
-use crate::error::Result;
 
 /// Mounts stores, changes the settings of paths, and refreshes metadata from stores.
 ///

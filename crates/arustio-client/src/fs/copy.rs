@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::setters;
 use arustio_types::ObjectHeaders;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_ufs::{ObjectTags, StorageOptions};
 
 use super::options::{Precondition, ReadStats};
-use crate::setters;
 
 /// A callback that receives the number of bytes that were copied since its previous call. It runs on
 /// any thread, and must not block.

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use arustio_types::ByteSize;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
-use arustio_types::ByteSize;
 
 use super::{CachedRange, NodeShare, PathConfView};
 
@@ -59,7 +59,6 @@ impl Explanation {
         all.entries()
     }
 }
-
 
 /// An estimate of what one sequential read of a whole file costs, with this client's settings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -2,14 +2,13 @@
 
 use std::fmt;
 
+use arustio_client_core::error::Result;
+pub use arustio_meta_client::FailedPublishes;
+pub use arustio_meta_client::lease::{LockGrant, LockLease};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::{FsPath, MountId, Timestamp};
-pub use arustio_meta_client::FailedPublishes;
-pub use arustio_meta_client::lease::{LockGrant, LockLease};
 use async_trait::async_trait;
-
-use crate::error::Result;
 
 /// The operations that exist only for the FUSE mount.
 ///
@@ -90,5 +89,3 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// health (O3).
     fn report_failed_publishes(&self, failed: Option<FailedPublishes>);
 }
-
-

@@ -4,6 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::setters;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::upload::UploadRecord;
 use arustio_types::{FsPath, ObjectHeaders, Timestamp};
@@ -13,8 +15,6 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 
 use super::{Committed, CreateOptions};
-use crate::error::Result;
-use crate::setters;
 
 /// Multipart uploads that outlive the client that started them. [`Client`](crate::Client)
 /// implements it.

@@ -5,19 +5,17 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::FsError;
+use arustio_client_core::setters;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::MoveProgress;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
-use arustio_types::meta::setting::{Origin, PathConf};
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::{Consistency, FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
-
-use super::shard::Shard;
 use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 
-use crate::error::FsError;
-use crate::setters;
+use super::shard::Shard;
 
 /// How current the metadata in a result has to be. The variants are in ascending order of that.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -574,7 +572,6 @@ pub struct UnmountSummary {
     pub abandoned: Vec<String>,
 }
 
-
 /// Options for [`MountControl::sync`](crate::MountControl::sync).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -610,7 +607,6 @@ pub struct SyncFinding {
     /// Why the key is not a valid path.
     pub reason: String,
 }
-
 
 /// An unfinished write, a pending store operation or a lost file, as listed by
 /// [`RecoveryControl::pending`](crate::RecoveryControl::pending).

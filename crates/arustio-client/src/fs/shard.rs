@@ -2,9 +2,8 @@
 
 use std::str::FromStr;
 
+use arustio_client_core::error::FsError;
 use arustio_types::{ErrorKind, FsPath};
-
-use crate::error::FsError;
 
 /// One of several disjoint parts of a set of files, written as `INDEX/COUNT`, such as `0/8`.
 ///

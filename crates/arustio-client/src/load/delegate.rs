@@ -8,13 +8,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
+use arustio_client_core::runtime::transfer_limit::TransferLimit;
 use arustio_types::{Backoff, ErrorKind, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::error::{FsError, Result};
-use crate::runtime::circuit_breaker::CircuitBreaker;
-use crate::runtime::transfer_limit::TransferLimit;
 
 /// The number of jobs with which one load starts on each loader. It hides the time to first byte
 /// of small files.

@@ -4,6 +4,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_block_client::cache::loaders::{COPY_CHUNK_BYTES, check_job};
+use arustio_block_client::{BlockPart, BlockRead};
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::node::v1::LoadRequest;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
@@ -13,9 +16,6 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::LoadJob;
 use super::delegate::{Route, is_file_changed, is_outage};
-use crate::block::{BlockPart, BlockRead};
-use crate::cache::loaders::{COPY_CHUNK_BYTES, check_job};
-use crate::error::{FsError, Result};
 use crate::read::fetch::Fetcher;
 use crate::read::open_content::{Counters, OpenContent};
 use crate::read::plan;

@@ -8,11 +8,11 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
 use arustio_types::{BlockKey, ErrorKind};
 use tokio::time::{Instant, sleep};
 
 use super::file::FileLoad;
-use crate::error::Result;
 use crate::read::cold::{ColdRangeReader, FillError, FillPurpose};
 
 /// How long a run of blocks is retried without progress before its file fails.

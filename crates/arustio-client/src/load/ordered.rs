@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::frame::MAX_INLINE_FILE_BYTES;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::block::CHUNK;
@@ -12,7 +13,6 @@ use tokio::sync::mpsc;
 
 use super::LoadJob;
 use super::file::{FileLoad, MAX_BLOCKS_PER_BATCH};
-use crate::error::{FsError, Result};
 use crate::fs::{LoadEvent, LoadOptions};
 use crate::read::ReadPath;
 use crate::read::cold::{ColdRangeReader, FillError, FillPurpose};

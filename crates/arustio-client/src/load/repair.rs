@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, NodeId, placement};
@@ -16,7 +17,6 @@ use tokio::sync::mpsc;
 use super::LoadJob;
 use super::delegate::{JOBS_PER_LOADER, is_file_changed};
 use super::file::FileLoad;
-use crate::error::{FsError, Result};
 use crate::fs::LoadOptions;
 use crate::read::ReadPath;
 

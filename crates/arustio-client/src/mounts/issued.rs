@@ -11,15 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::IssuedCredential;
 use arustio_types::{ErrorKind, MountId};
 use arustio_ufs::secrets::Secrets;
 use futures::FutureExt as _;
-
-use crate::error::{FsError, Result};
-use crate::metadata::MetadataClient;
-use crate::runtime::tasks::ClientTasks;
 
 /// The delay after a failed renewal. The current credential is valid for minutes longer.
 const RETRY_DELAY: Duration = Duration::from_secs(20);

@@ -6,6 +6,7 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Identity, MountId, Source, UfsKey};
@@ -14,8 +15,6 @@ use futures::FutureExt as _;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::metadata::MetadataClient;
 
 /// The maximum number of cached URLs per mount. Each takes less than 1 KiB, unless it contains a
 /// session token.

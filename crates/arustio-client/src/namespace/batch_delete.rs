@@ -10,6 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::runtime::cancellation::{self, Proposal};
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::status::Persistence;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, ObjectVersion, SessionId, UfsKey};
@@ -22,13 +26,9 @@ use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
-use crate::cache::BlockCache;
 use crate::effects::{EffectScheduler, ObjectDeletion, StartedDelete};
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{DeleteOutcome, DeleteTarget};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount, path_of};
-use crate::runtime::cancellation::{self, Proposal};
 use crate::sync::listing::SyncDepth;
 use crate::sync::merge::Merger;
 use crate::sync::merge::keys::{BATCH_CONCURRENCY, KeyPage, object_entry};

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::{PendingOn, Proof};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
@@ -17,8 +19,6 @@ use futures::future::BoxFuture;
 
 use crate::effects::EffectScheduler;
 use crate::effects::wait::PendingWait;
-use crate::error::{FsError, Result, is_not_found};
-use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::{DirSync, SyncDepth};

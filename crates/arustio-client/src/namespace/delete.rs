@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::unexpected;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
@@ -9,14 +14,9 @@ use futures::TryStreamExt as _;
 use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
-use crate::cache::BlockCache;
 use crate::effects::EffectScheduler;
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{DeleteOptions, DeleteSummary, Freshness};
-use crate::metadata::unexpected;
 use crate::mounts::{MountTable, OpenedMount};
-use crate::runtime::cancellation;
-use crate::runtime::entropy::Entropy;
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;
 use crate::sync::merge::Merger;

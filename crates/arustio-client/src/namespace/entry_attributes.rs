@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::unexpected;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::error::{FsError, Result};
 use crate::fs::Freshness;
-use crate::metadata::unexpected;
 use crate::sync::listing::SyncDepth;
 use crate::sync::lookup::PathLookup;
 

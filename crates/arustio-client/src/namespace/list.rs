@@ -25,6 +25,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::runtime::cancellation::Reach;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::timing;
+use arustio_meta_client::{MetadataClient, UndecodedPage};
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::store_access::{ListingHint, RefreshScope};
@@ -39,12 +44,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::NamespaceDependencies;
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{Freshness, ListOptions};
-use crate::metadata::{MetadataClient, UndecodedPage};
 use crate::mounts::MountTable;
-use crate::runtime::cancellation::Reach;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
 use crate::sync::listing::{DirSync, is_listable_in_outage, listing_max_age};
@@ -53,7 +54,6 @@ use crate::sync::lookup::PathLookup;
 use crate::sync::merge::Merger;
 use crate::sync::outage::OutageDetector;
 use crate::sync::walk::{DirWalk, WalkScope};
-use crate::telemetry::timing;
 
 /// The number of batches buffered between the listing task and its consumer. One is enough to fetch
 /// the next page while the previous one is consumed.

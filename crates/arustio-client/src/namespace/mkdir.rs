@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
@@ -9,11 +13,7 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::effects::{EffectScheduler, MarkerAttributes};
-use crate::error::Result;
 use crate::fs::MkdirOptions;
-use crate::metadata::unexpected;
-use crate::runtime::cancellation;
-use crate::runtime::entropy::Entropy;
 use crate::sync::entry::{EntrySync, SyncOutcome};
 
 /// Creates directories and their markers.

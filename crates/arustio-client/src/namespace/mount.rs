@@ -7,6 +7,13 @@
 
 use std::sync::Arc;
 
+use arustio_block_client::BlockSelector;
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
@@ -23,15 +30,8 @@ use arustio_ufs::uri::Scheme;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::block::BlockSelector;
-use crate::cache::BlockCache;
-use crate::error::{FsError, Result};
 use crate::fs::{Freshness, MountCheck, MountOutcome, MountRequest, UnmountSummary};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
-use crate::runtime::tasks::ClientTasks;
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;
 use crate::sync::new_paths::NewPaths;

@@ -7,6 +7,11 @@
 
 use std::sync::{Arc, OnceLock};
 
+use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::status_cache::StatusCache;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
@@ -17,13 +22,8 @@ use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
 use crate::effects::{MarkerAttributes, WaitPolicy};
-use crate::error::{FsError, Result, not_found};
 use crate::fs::{CreateOptions, Freshness};
-use crate::metadata::MetadataClient;
-use crate::metadata::status_cache::StatusCache;
 use crate::mounts::{MountTable, OpenedMount};
-use crate::runtime::entropy::Entropy;
-use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use crate::sync::lookup::PathLookup;
 
 /// Reads and changes the attributes of objects in the store.

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::pin::{PinRequest, PinStatus};
 use arustio_types::meta::{Command, Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
@@ -12,10 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use super::list::DirLister;
-use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, PinOptions};
-use crate::metadata::{MetadataClient, unexpected};
-use crate::runtime::cancellation;
 use crate::sync::listing::SyncDepth;
 
 /// How long `pin` waits for the block nodes. It covers the leader's walk of the largest pins, and

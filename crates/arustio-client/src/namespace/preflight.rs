@@ -5,6 +5,10 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, QueryResponse};
@@ -13,12 +17,8 @@ use arustio_ufs::probe::check_delete_permission;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::Freshness;
-use crate::metadata::MetadataClient;
 use crate::mounts::{MountTable, OpenedMount};
-use crate::runtime::entropy::Entropy;
-use crate::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use crate::sync::entry::{EntrySync, SyncOutcome};
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;

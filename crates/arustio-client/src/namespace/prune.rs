@@ -6,6 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
+use arustio_client_core::error::{Result, is_not_found};
+use arustio_client_core::runtime::cancellation;
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome};
@@ -17,10 +20,7 @@ use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand, guard_of};
 use super::mkdir::DirCreator;
 use crate::effects::EffectScheduler;
-use crate::error::{Result, is_not_found};
-use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
-use crate::runtime::cancellation;
 use crate::sync::listing::SyncDepth;
 use crate::sync::merge::Merger;
 use crate::sync::merge::keys::{BATCH_CONCURRENCY, KeyPage};

@@ -3,6 +3,11 @@
 
 use std::sync::Arc;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::{Command, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
@@ -10,14 +15,9 @@ use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand};
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
-use crate::cache::BlockCache;
 use crate::effects::{BackgroundMoves, EffectScheduler};
-use crate::error::{FsError, Result};
 use crate::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
-use crate::runtime::cancellation;
-use crate::runtime::entropy::Entropy;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::SyncDepth;
 

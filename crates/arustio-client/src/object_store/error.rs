@@ -1,10 +1,9 @@
 //! Converts this crate's errors to those of `object_store`.
 
+use arustio_client_core::error::FsError;
 use arustio_types::ErrorKind;
 use object_store::Error;
 use object_store::path::Path;
-
-use crate::error::FsError;
 
 /// Returns whether `error` from a lookup means that there is no object at the path.
 pub(super) fn is_absent(error: &FsError) -> bool {

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_client_core::error::{Result, not_found};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, ObjectHeaders};
 use bytes::Bytes;
@@ -20,7 +21,6 @@ use object_store::{
 use super::attributes::from_headers;
 use super::error::{generic_error, is_absent, read_error};
 use super::{ArustioStore, MAX_LOOKUPS, object_meta};
-use crate::error::{Result, not_found};
 use crate::fs::{FileReader, FileSystem as _, FirstRead, OpenOptions, StatOptions};
 use crate::sync::found::FoundEntry;
 

@@ -2,6 +2,8 @@
 
 use std::future::ready;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::cancellation::Reach;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
 use futures::stream::{self, BoxStream};
@@ -12,10 +14,8 @@ use tokio::sync::mpsc;
 
 use super::error::{is_absent, read_error};
 use super::{ArustioStore, object_meta};
-use crate::error::Result;
 use crate::fs::{FileSystem as _, ListOptions};
 use crate::key_order::{KeyQuery, KeyWalk};
-use crate::runtime::cancellation::Reach;
 
 /// The maximum number of subdirectories that a delimited listing searches for a file concurrently.
 const MAX_CONCURRENT_SEARCHES: usize = 16;

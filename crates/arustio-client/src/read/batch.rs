@@ -13,6 +13,10 @@ use std::collections::hash_map::Entry;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
+use arustio_block_client::WholeBlock;
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::telemetry::timing;
+use arustio_client_core::telemetry::usage_counters::MountCounters;
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
@@ -24,13 +28,9 @@ use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
 use super::reader::read_to_end;
-use crate::block::WholeBlock;
-use crate::error::{FsError, Result};
 use crate::fs::StatOptions;
 use crate::read::{LinkPolicy, ReadPath};
 use crate::sync::lookup::links::may_involve_link;
-use crate::telemetry::timing;
-use crate::telemetry::usage_counters::MountCounters;
 
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
 /// block nodes and the client work concurrently.

@@ -24,6 +24,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_block_client::cache::fill::{Lease, renewing};
+use arustio_block_client::{
+    BlockRead, CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::telemetry::timing;
 use arustio_types::block::{BlockSlice, CHUNK, slices};
 use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::{ClusterView, NodeInfo};
@@ -38,12 +44,6 @@ use tokio_util::task::AbortOnDropHandle;
 use self::leased_fetch::run_leased_fetch;
 use super::fetch::{Fetcher, Piece};
 use super::plan;
-use crate::block::{
-    BlockRead, CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
-};
-use crate::cache::fill::{Lease, renewing};
-use crate::error::{FsError, Result};
-use crate::telemetry::timing;
 
 /// How long a node may wait for other readers' data before it sends an empty response (long
 /// polling).

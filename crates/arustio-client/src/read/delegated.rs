@@ -8,6 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_block_client::BlockRead;
+use arustio_block_client::cache::loaders::check_job;
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::block::{BlockSlice, CHUNK, slices};
 use arustio_types::client_usage::BypassReason;
@@ -22,9 +25,6 @@ use tokio::time::{Instant, timeout};
 use super::fetch::{Fetcher, Piece};
 use super::open_content::Counters;
 use super::plan;
-use crate::block::BlockRead;
-use crate::cache::loaders::check_job;
-use crate::error::{FsError, Result};
 
 /// The length up to which the adjacent blocks of one node share a store request.
 const MAX_RUN_BYTES: u64 = 16 << 20;

@@ -12,6 +12,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use arustio_block_client::cache::fill::checksum;
+use arustio_block_client::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::block::slices;
 use arustio_types::{BlockKey, Classify, ErrorKind};
 use arustio_ufs::UfsError;
@@ -23,9 +26,6 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use self::source::RangeSource;
 use super::open_content::{Counters, OpenContent, StoredObject};
-use crate::block::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
-use crate::cache::fill::checksum;
-use crate::error::{FsError, Result};
 use crate::read::ReadPath;
 
 /// After this many consecutive cache misses, small files are assumed to be uncached and skip the

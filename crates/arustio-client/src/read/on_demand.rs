@@ -3,6 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::read_memory::Reservation;
+use arustio_client_core::runtime::transfer_limit::TransferLimit;
+use arustio_client_core::telemetry::timing;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -10,10 +14,6 @@ use tracing::Instrument as _;
 
 use super::fetch::{Fetcher, Piece};
 use super::plan;
-use crate::error::Result;
-use crate::runtime::read_memory::Reservation;
-use crate::runtime::transfer_limit::TransferLimit;
-use crate::telemetry::timing;
 
 /// The maximum number of concurrent store requests for the gaps in one partly cached range.
 const GAP_FETCH_CONCURRENCY: usize = 4;

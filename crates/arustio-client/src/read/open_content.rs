@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_block_client::cache::fill_demand::FillDemand;
+use arustio_client_core::error::{FsError, Result};
 use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
@@ -18,9 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use crate::cache::fill_demand::FillDemand;
 use crate::effects::find_held_copy;
-use crate::error::{FsError, Result};
 use crate::fs::ReadStats;
 use crate::mounts::OpenedMount;
 use crate::read::ReadPath;

@@ -5,6 +5,8 @@ mod stream;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
 use async_trait::async_trait;
@@ -18,10 +20,8 @@ use super::ahead::ReadAhead;
 use super::fetch::Fetcher;
 use super::on_demand::concat;
 use super::open_content::{Counters, OpenContent};
-use crate::error::{FsError, Result};
 use crate::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
 use crate::read::{LinkPolicy, ReadPath};
-use crate::runtime::tasks::inline_calls;
 use crate::sync::found::{FoundEntry, Wanted};
 
 /// The sizes of the files that `read_to_end` reads on demand, so that each takes one store request

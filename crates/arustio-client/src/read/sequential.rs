@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use arustio_client_core::error::Result;
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -15,7 +16,6 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, ReadBuf};
 
 use super::ahead::window::SMALL_READ_BYTES;
-use crate::error::Result;
 use crate::fs::FileReader;
 
 /// The size limit of one positional read, which bounds the memory of a cursor.

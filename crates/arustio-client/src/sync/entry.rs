@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::Persistence;
@@ -22,8 +24,6 @@ use super::neighbors::NeighborLister;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target, probe};
 use super::walk::stale_tree::remove_stale_tree;
-use crate::error::{FsError, Result};
-use crate::metadata::MetadataClient;
 use crate::mounts::{MountTable, OpenedMount};
 
 /// The result of checking a path that the namespace has.

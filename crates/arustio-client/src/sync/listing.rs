@@ -13,6 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::status::is_within;
 use arustio_types::meta::store_access::{ListingHint, RefreshScope};
@@ -34,9 +36,7 @@ use super::neighbors::NeighborLister;
 use super::report::findings;
 use super::walk::open_dir::CoveredRange;
 use super::walk::{DirWalk, WalkResult, WalkScope};
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::{SyncFinding, SyncSummary};
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
 
 /// The maximum number of concurrent store listings in a recursive sync. Each holds a page in memory.

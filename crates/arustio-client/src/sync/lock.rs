@@ -9,6 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::sync::{
     LookupKind, SyncCompletion, SyncLockResult, SyncLookup, SyncPlan, SyncProgress, SyncRequest,
     SyncTarget,
@@ -18,11 +22,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::{FsError, Result};
-use crate::metadata::MetadataClient;
 use crate::mounts::MountTable;
-use crate::runtime::entropy::Entropy;
-use crate::runtime::tasks::ClientTasks;
 
 /// Permission to refresh an entry or a directory from the store, which one client at a time holds.
 /// Dropping it releases the lock in the background.
@@ -118,7 +118,7 @@ impl SyncLocks {
                         // Hundreds of lookups can wait for one listing, and must not slow it down.
                         let wait = retry_in.max(started.elapsed() / 4);
                         let wait = wait.clamp(Duration::from_millis(5), Duration::from_secs(1));
-                        let _phase = crate::telemetry::timing::waiting();
+                        let _phase = arustio_client_core::telemetry::timing::waiting();
                         tokio::time::sleep(self.entropy.jitter(wait)).await;
                     }
                 }

@@ -7,6 +7,9 @@ pub(crate) mod links;
 
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::status_cache::{LookupStart, StatusCache};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId};
 use futures::FutureExt as _;
@@ -19,10 +22,7 @@ use super::merge::HeaderCheck;
 use super::outage::OutageDetector;
 use super::read_headers::ReadHeaders;
 use super::revalidate::{LookupRequest, Revalidator};
-use crate::error::{FsError, Result};
 use crate::fs::{FirstRead, Freshness, StatOptions};
-use crate::metadata::MetadataClient;
-use crate::metadata::status_cache::{LookupStart, StatusCache};
 use crate::mounts::MountTable;
 
 /// The maximum number of checks for a link target or headers in one stat. A check is retried if

@@ -8,6 +8,10 @@ pub(crate) mod keys;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_block_client::cache::BlockCache;
+use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_meta_client::session::Sessions;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, Merge, MergeEntry, MergeReport, MergedLookup,
 };
@@ -19,10 +23,6 @@ use tokio::time::Instant;
 
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, merge_for_probe, probe};
-use crate::cache::BlockCache;
-use crate::error::{FsError, Result, not_found};
-use crate::metadata::session::Sessions;
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
 
 /// The number of directory levels that are searched for a file that proves a directory to exist.

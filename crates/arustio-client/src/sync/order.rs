@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind,
@@ -17,8 +18,6 @@ use arustio_types::path::name_fault;
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::key::{Child, classify_child};
 use arustio_ufs::{ListPage, ObjectEntry};
-
-use crate::error::{FsError, Result};
 
 /// The entries of one directory that one page of a store listing contains.
 #[derive(Debug, Clone, PartialEq)]
@@ -482,10 +481,11 @@ pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use arustio_types::Timestamp;
     use arustio_ufs::EntryKind;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn object(key: &str, size: u64) -> ObjectEntry {
         ObjectEntry {

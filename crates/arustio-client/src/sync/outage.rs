@@ -10,6 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_types::{Backoff, FsPath, MountId, UfsKey};
 use arustio_ufs::layer::with_retry_timeout;
 use futures::future::BoxFuture;
@@ -17,10 +20,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::probe::probe_prefix;
-use crate::error::Result;
 use crate::mounts::{MountTable, OpenedMount};
-use crate::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
-use crate::runtime::tasks::ClientTasks;
 
 /// How long a sync runs before the store is tested, and the interval between tests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,6 +5,7 @@
 //! key concurrently, and those two responses determine the merge. If the object is marked as a
 //! symbolic link, its body is read too, because it holds the target.
 
+use arustio_client_core::error::Result;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::path::{MAX_TARGET, check_target};
@@ -15,7 +16,6 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::order::{file_entry, matches_entry};
-use crate::error::Result;
 use crate::mounts::{MountTable, OpenedMount};
 
 /// What a store has at a path.
@@ -167,10 +167,11 @@ pub(crate) fn merge_for_probe(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use arustio_types::meta::FileKind;
     use arustio_types::{InodeId, LogIndex, Source, Timestamp, UfsKey};
     use arustio_ufs::EntryKind;
+
+    use super::*;
 
     fn known(kind: FileKind, version: &str) -> FileStatus {
         let mut status = FileStatus::new(FsPath::new("/m/a").unwrap(), InodeId::new(2), kind);

@@ -13,6 +13,8 @@
 
 use std::sync::Arc;
 
+use arustio_client_core::error::{Result, is_not_found};
+use arustio_meta_client::MetadataClient;
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::{CreateMode, Proof};
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
@@ -28,8 +30,6 @@ use super::neighbors::NeighborLister;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target, probe_prefix};
 use super::walk::stale_tree::remove_stale_tree;
-use crate::error::{Result, is_not_found};
-use crate::metadata::MetadataClient;
 use crate::mounts::{MountTable, OpenedMount};
 
 /// Obtains the proofs of absence that a command needs to create an entry.

@@ -9,6 +9,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::MetadataClient;
+use arustio_meta_client::status_cache::header_bytes;
 use arustio_proto::node::v1::RegularFile;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::{FileStatus, QueryResponse};
@@ -20,11 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::merge::{Merger, SyncDir};
-use crate::error::Result;
-use crate::metadata::MetadataClient;
-use crate::metadata::status_cache::header_bytes;
 use crate::mounts::OpenedMount;
-use crate::runtime::tasks::ClientTasks;
 
 /// The memory limit for recent responses, which is enough for about 16,000 without user metadata.
 const MAX_RECENT_BYTES: usize = 4 << 20;

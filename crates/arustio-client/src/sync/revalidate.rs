@@ -6,6 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::FsPath;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
@@ -20,11 +23,8 @@ use super::invalidations::{Invalidations, limit_interval};
 use super::merge::{EntryCheck, HeaderCheck};
 use super::new_paths::NewPaths;
 use super::outage::OutageDetector;
-use crate::error::{FsError, Result, not_found};
 use crate::fs::Freshness;
-use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
-use crate::runtime::tasks::ClientTasks;
 
 /// The maximum number of revalidations that one client runs in the background.
 pub(super) const MAX_BACKGROUND_SYNCS: usize = 8;

@@ -27,6 +27,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_types::meta::merge::LeafDirectory;
 use arustio_types::meta::sync::{SyncCompletion, SyncProgress};
 use arustio_types::meta::{FileStatus, QueryResponse};
@@ -45,7 +46,6 @@ use self::ranges::{ScanBounds, UnreportedKeys};
 use super::lock::LockTicket;
 use super::merge::{Merger, SyncDir};
 use super::order::{self, DirPage};
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::SyncSummary;
 use crate::mounts::OpenedMount;
 
@@ -445,7 +445,7 @@ impl<'a> DirWalk<'a> {
         };
         let stage = self.stage.get_or_insert_with(begin);
         stage.demand.notify_one();
-        let _phase = crate::telemetry::timing::store();
+        let _phase = arustio_client_core::telemetry::timing::store();
         let Some((requested_at, page)) = stage.pages.recv().await else {
             return Ok(None);
         };

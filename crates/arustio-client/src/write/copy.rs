@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::store_retry::StoreRetry;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{AbortOptions, ObjectTags, PartCopy, PartInfo, UfsError, UploadId};
@@ -16,11 +18,9 @@ use parking_lot::Mutex;
 use super::commit::CommitOutcome;
 use super::{PendingWrite, WritePath};
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::error::{FsError, Result};
 use crate::fs::FileCopyOptions;
 use crate::mounts::OpenedMount;
 use crate::mounts::copy_route::CopyRoute;
-use crate::runtime::store_retry::StoreRetry;
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// How many times a copy is staged: for one request, in parts, and again if its upload was aborted.

@@ -8,6 +8,9 @@
 use std::io;
 use std::sync::Arc;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation;
+use arustio_meta_client::unexpected;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::upload::{
@@ -25,11 +28,8 @@ use futures::stream::BoxStream;
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::{PendingWrite, WritePath, checked_headers};
 use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
-use crate::error::{FsError, Result};
 use crate::fs::{Committed, CreateOptions, Freshness, UploadOptions};
-use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
-use crate::runtime::cancellation;
 use crate::sync::listing::SyncDepth;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in

@@ -9,13 +9,13 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::ErrorKind;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWrite;
 
-use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter};
 
 /// The number of bytes that are buffered before they are passed to the inner writer.

@@ -7,15 +7,14 @@
 
 use std::collections::BTreeMap;
 
+use arustio_block_client::cache::fill::{Filler, checksum};
+use arustio_block_client::{BlockSelector, NodeWrite};
+use arustio_types::meta::command::WriteGrant;
+use arustio_types::{BlockKey, BlockSize, ContentId, MountId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use arustio_types::meta::command::WriteGrant;
-use arustio_types::{BlockKey, BlockSize, ContentId, MountId};
-
 use super::take_front;
-use crate::block::{BlockSelector, NodeWrite};
-use crate::cache::fill::{Filler, checksum};
 
 /// The size in bytes of the segments in which a written block is sent to a block node. A block that
 /// is no larger than this is sent in one segment.

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::read_memory::cgroup_limit;
+use arustio_client_core::runtime::upload_limits::UploadLimits;
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Command, Outcome};
 use arustio_ufs::{AbortOptions, Payload, UfsUploadOptions, Upload, UploadId};
@@ -12,9 +15,6 @@ use tokio::task::{JoinError, JoinSet};
 use super::PendingWrite;
 use super::commit::is_failed_precondition;
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::error::{FsError, Result};
-use crate::runtime::read_memory::cgroup_limit;
-use crate::runtime::upload_limits::UploadLimits;
 
 /// A part size that is derived from the file's length is rounded up to a multiple of this many
 /// bytes.
@@ -325,7 +325,7 @@ impl MultipartUpload {
     }
 
     async fn join_one(&mut self) -> Result<()> {
-        let _phase = crate::telemetry::timing::store();
+        let _phase = arustio_client_core::telemetry::timing::store();
         let joined = self.parts.join_next().await;
         joined.map_or(Ok(()), |joined| self.record_part(joined))
     }

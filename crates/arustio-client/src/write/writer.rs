@@ -7,6 +7,10 @@
 use std::slice::from_ref;
 use std::sync::{Arc, Weak};
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::cancellation::{self, Proposal};
+use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::timing;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
@@ -26,12 +30,8 @@ use super::tee::Tee;
 use super::upload::{MultipartUpload, PartSizes, UploadStart};
 use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
 use crate::mounts::OpenedMount;
-use crate::runtime::cancellation::{self, Proposal};
-use crate::runtime::tasks::ClientTasks;
-use crate::telemetry::timing;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
 /// memory overhead.

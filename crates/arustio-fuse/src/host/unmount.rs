@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use arustio_client::internal::mount_table::system_mounts;
+use arustio_client_core::system_mounts::system_mounts;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 

@@ -7,7 +7,7 @@ use crate::failures::Failures;
 use crate::inode::Inode;
 
 /// The extended attribute that reports a file's path in the namespace.
-const PATH: &str = arustio_client::internal::mount_table::PATH_XATTR;
+const PATH: &str = arustio_client_core::system_mounts::PATH_XATTR;
 /// The extended attribute that reports a file's object key, relative to the root of its mount.
 const KEY: &str = "user.arustio.key";
 /// The extended attribute that reports the version of a file's object, such as its ETag.

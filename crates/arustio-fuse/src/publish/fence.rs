@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_client::internal::LockLease;
+use arustio_client::LockLease;
 use arustio_client::{ErrorKind, FsError};
 use parking_lot::Mutex;
 

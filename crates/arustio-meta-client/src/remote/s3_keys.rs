@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::config::SecretToken;
+use arustio_client_core::error::Result;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::s3_key_service_client::S3KeyServiceClient;
 use arustio_transport::token::is_loopback;
@@ -13,11 +15,9 @@ use arustio_types::Timestamp;
 use arustio_types::meta::s3_keys::is_s3_key_id;
 use async_trait::async_trait;
 
+use crate::identity::invalid_response;
 use crate::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
 use crate::request_error::RequestFailure;
-use crate::config::SecretToken;
-use crate::error::Result;
-use crate::identity::invalid_response;
 use crate::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::lock::{LockKey, LockMode, LockQuery, LockRequest, LockState};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, SessionId};
 use tokio::time::{Instant, sleep_until};
 
 use super::Sessions;
-use crate::error::{FsError, Result};
 use crate::lease::{LeaseState, LockGrant, LockLease};
-use crate::metadata::unexpected;
+use crate::unexpected;
 
 /// The minimum time between two polls, for a leader that does not delay its response.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);

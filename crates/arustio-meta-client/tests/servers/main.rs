@@ -9,10 +9,10 @@ mod fake;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client_core::runtime::entropy::Entropy;
-use arustio_meta_client::{CommandReply, MetadataClient, RemoteMetadata};
 use arustio_client_core::config::ClientConfig;
 use arustio_client_core::error::Result;
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{CommandReply, MetadataClient, RemoteMetadata};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::tls::Trust;
 use arustio_types::meta::command::Principal;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use arustio_client::internal::EffectProgress;
+use arustio_client::EffectProgress;
 use arustio_proto::admin::v1 as admin;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::access::{Access, Permissions};

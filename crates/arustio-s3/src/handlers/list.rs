@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::FileStatus;
-use arustio_client::internal::key_order::{KeyQuery, KeyWalk};
+use arustio_client::key_order::{KeyQuery, KeyWalk};
 use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::dto::{

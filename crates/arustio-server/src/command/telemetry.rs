@@ -3,8 +3,8 @@
 //! Only the binary installs these. A server that is embedded in a test or another application logs
 //! through the existing subscriber.
 
-use arustio_client::internal::panics::is_panic_contained;
-use arustio_client::internal::slow_log::{SPAN_TARGET, SlowLog};
+use arustio_client_core::runtime::panics::is_panic_contained;
+use arustio_client_core::telemetry::slow_log::{SPAN_TARGET, SlowLog};
 use arustio_service::error::ServerError;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
@@ -83,7 +83,7 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
     use std::process::Command;
 
-    use arustio_client::internal::panics::contain_panics;
+    use arustio_client_core::runtime::panics::contain_panics;
     use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 
     use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arustio_block_service::BlockService;
 use arustio_client::ClientConfig;
-use arustio_client::internal::NodeLoader;
+use arustio_client::NodeLoader;
 use arustio_proto::node::v1::DrainProgress;
 use arustio_service::auth::token::local_addresses;
 use arustio_service::error::ServerError;

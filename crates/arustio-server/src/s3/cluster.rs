@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::config::SecretToken;
-use arustio_client::internal::cancellation::CanceledChanges;
-use arustio_client::internal::shared_buffers::SharedBuffers;
 use arustio_client::{
     Builder, Client, ClientConfig, ClientKind, FsError, IssuedS3Key, ResolvedS3Key,
     S3KeyControl as _,
 };
+use arustio_client_core::runtime::cancellation::CanceledChanges;
+use arustio_client_core::runtime::shared_buffers::SharedBuffers;
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
 use arustio_proto::failure::Failure;

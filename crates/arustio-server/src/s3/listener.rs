@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::panics::contain_panics;
+use arustio_client_core::runtime::panics::contain_panics;
 use arustio_s3::{Endpoint, S3Peer};
 use arustio_service::net::accept::{Accepted, accept};
 use arustio_service::net::connection_limit::{ConnectionLimiter, ConnectionSlot};
@@ -181,7 +181,7 @@ impl Drop for OpenConnection<'_> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use arustio_client::internal::panics::is_panic_contained;
+    use arustio_client_core::runtime::panics::is_panic_contained;
     use arustio_s3::{AccountCache, Settings};
     use arustio_service::auth::audit::Audit;
     use arustio_service::metrics::Metrics;

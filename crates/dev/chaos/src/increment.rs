@@ -9,11 +9,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use arustio_client::internal::{FuseSupport as _, LockLease};
 use arustio_client::{
     Client, CreateOptions, ErrorKind, FileSystem as _, FsError, FsPath, OpenOptions, Precondition,
     StatOptions,
 };
+use arustio_client::{FuseSupport as _, LockLease};
 use arustio_types::meta::{LockKey, LockMode};
 
 use crate::operation::{COUNTER_FILE, LOCK_FILE, ROOT, Reply};

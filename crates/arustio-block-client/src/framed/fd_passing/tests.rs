@@ -4,6 +4,7 @@ use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::MetadataExt as _;
 
 use arustio_frames::{BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf};
+use arustio_meta_client::ClusterIdentity;
 use arustio_proto::frame::FrameOperation;
 use arustio_proto::frame::body::{self, Hello};
 use arustio_types::cluster::DataEndpoints;
@@ -15,9 +16,8 @@ use tokio::net::{TcpListener, UnixListener};
 
 use super::super::tests::FakeNodeReceiver as _;
 use super::*;
-use crate::block::{BlockClient as _, BlockWriteResult};
 use crate::cache::fill::checksum;
-use crate::metadata::ClusterIdentity;
+use crate::{BlockClient as _, BlockWriteResult};
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

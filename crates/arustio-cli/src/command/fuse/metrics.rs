@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::slow_log::SlowLog;
 use arustio_client::{Client, FsError};
+use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::MountMonitor;
 use arustio_types::ErrorKind;
 use arustio_types::client_usage::{

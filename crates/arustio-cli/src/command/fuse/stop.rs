@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use arustio_client::internal::FuseSupport as _;
+use arustio_client::FuseSupport as _;
 use arustio_client::{Client, FsError};
 use arustio_fuse::MountMonitor;
 use arustio_types::{ErrorKind, FsPath};

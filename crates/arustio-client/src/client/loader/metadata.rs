@@ -4,6 +4,8 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_meta_client::{ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient};
 use arustio_proto::loader::LoaderContext;
 use arustio_types::access::Permissions;
 use arustio_types::cluster::{ClusterView, NodeInfo};
@@ -18,9 +20,6 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-use crate::error::{FsError, Result};
-use crate::metadata::{ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient};
 
 /// The number of mounts and of URLs that are retained, far more than there are running jobs.
 const MAX_ORDERS: NonZeroUsize = NonZeroUsize::new(8192).unwrap();

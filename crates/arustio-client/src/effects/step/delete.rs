@@ -2,11 +2,11 @@
 //!
 //! The first action is always a delete, which the executor can send in a batch with others.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::{Classify as _, ErrorKind, FsPath, RetryAdvice, UfsKey};
 
 use super::end::{End, MAX_ATTEMPTS, Undo, exhausted_error, rejected_error};
 use crate::effects::origin::EffectOrigin;
-use crate::error::{FsError, Result};
 
 /// One object to delete, after its entry was deleted or renamed in the namespace.
 #[derive(Debug)]

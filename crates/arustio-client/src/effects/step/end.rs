@@ -1,9 +1,8 @@
 //! The ways in which the execution of an effect ends.
 
+use arustio_client_core::error::FsError;
 use arustio_types::meta::effect::RestoreMode;
 use arustio_types::{ErrorKind, FsPath, ObjectVersion};
-
-use crate::error::FsError;
 
 /// The number of requests with an inconclusive result after which an effect stays pending for a later
 /// retry.

@@ -1,11 +1,11 @@
 //! Decides the steps that write a directory marker (U2, P5).
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, RetryAdvice};
 use arustio_ufs::ObjectEntry;
 
 use super::end::{End, MAX_ATTEMPTS, exhausted_error};
 use crate::effects::origin::EffectOrigin;
-use crate::error::{FsError, Result};
 
 /// What the executor does next.
 #[derive(Debug)]

@@ -3,6 +3,7 @@
 //! The copy has a precondition on both keys. If its result is anything but a certain success, or an
 //! earlier executor may have started it, a `HEAD` of the destination decides how to continue.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::{
     Classify as _, ErrorKind, FsPath, ObjectVersion, RetryAdvice, UfsKey, WriteId,
 };
@@ -10,7 +11,6 @@ use arustio_ufs::{EntryKind, ObjectEntry, WriteMode};
 
 use super::end::{End, Lost, MAX_ATTEMPTS, Undo, exhausted_error, rejected_error};
 use crate::effects::origin::EffectOrigin;
-use crate::error::{FsError, Result};
 
 /// One object to move in the store, after its entry was renamed in the namespace.
 #[derive(Debug, Clone, Copy)]

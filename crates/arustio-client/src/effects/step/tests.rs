@@ -1,5 +1,6 @@
 //! Runs the state machines against every sequence of responses up to a fixed length.
 
+use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::effect::RestoreMode;
 use arustio_types::{ErrorKind, FsPath, ObjectVersion, Timestamp, UfsKey, WriteId};
 use arustio_ufs::{EntryKind, ObjectEntry, WriteMode};
@@ -9,7 +10,6 @@ use super::end::{End, MAX_ATTEMPTS};
 use super::marker::{self, MarkerSteps};
 use super::rename::{self, ObjectMove, RenameSteps};
 use crate::effects::origin::EffectOrigin;
-use crate::error::{FsError, Result};
 
 const ORIGINS: [EffectOrigin; 5] = [
     EffectOrigin::Caller,

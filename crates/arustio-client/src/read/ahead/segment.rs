@@ -8,6 +8,9 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::read_memory::{ReadMemory, Reservation};
+use arustio_client_core::telemetry::timing;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -15,11 +18,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{Instrument as _, Span};
 
-use crate::error::{FsError, Result};
 use crate::read::fetch::{Fetcher, Piece};
 use crate::read::plan;
-use crate::runtime::read_memory::{ReadMemory, Reservation};
-use crate::telemetry::timing;
 
 /// A range that is being fetched, or has been.
 #[derive(Debug)]

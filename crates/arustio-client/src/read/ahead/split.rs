@@ -6,9 +6,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use arustio_client_core::config::ReadConfig;
 use tokio::time::Instant;
-
-use crate::config::ReadConfig;
 
 /// A faster request is not split. The default window then already delivers 270 MB/s.
 const SLOW_REQUEST: Duration = Duration::from_millis(250);

@@ -7,10 +7,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use arustio_client_core::config::ReadConfig;
 use tokio::time::Instant;
 
 use super::split::Split;
-use crate::config::ReadConfig;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -254,8 +254,9 @@ mod tests {
     use std::collections::VecDeque;
     use std::sync::Arc;
 
+    use arustio_client_core::runtime::simulated_link::SimulatedLink;
+
     use super::*;
-    use crate::runtime::simulated_link::SimulatedLink;
 
     /// Reads all of `window` over `link`. Returns the rate in MB/s and the number of requests.
     async fn download(mut window: Window, link: Arc<SimulatedLink>) -> (f64, u64) {

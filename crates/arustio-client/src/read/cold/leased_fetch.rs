@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use arustio_block_client::cache::fill::{Lease, renewing};
+use arustio_block_client::{CacheBypassReason, LeaseAction};
 use arustio_types::ErrorKind;
 use futures::pin_mut;
 use tokio::time::{Instant, sleep_until};
 
 use super::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
 use super::{FillError, FillLeaseGuard, FillPurpose, Sender, bypass_error};
-use crate::block::{CacheBypassReason, LeaseAction};
-use crate::cache::fill::{Lease, renewing};
 use crate::read::fetch::source::RangeSource;
 use crate::read::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece};
 

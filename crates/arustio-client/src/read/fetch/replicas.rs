@@ -2,12 +2,12 @@
 //!
 //! Data found there is copied to the owners, so reads gradually create missing replicas.
 
+use arustio_block_client::cache::fill::checksum;
+use arustio_block_client::{BlockPart, BlockRead, NodeWrite};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::placement;
 
 use super::Fetcher;
-use crate::block::{BlockPart, BlockRead, NodeWrite};
-use crate::cache::fill::checksum;
 
 impl Fetcher {
     /// Returns the parts of the first replica other than `missed` that has any, and copies them to

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_block_client::BlockRead;
+use arustio_block_client::cache::fill::{Lease, renewing};
+use arustio_client_core::error::Result;
 use arustio_types::block::{BlockSlice, slices};
 use arustio_types::cluster::NodeInfo;
 
 use super::{Fetcher, Piece, StoreRangeReader};
-use crate::block::BlockRead;
-use crate::cache::fill::{Lease, renewing};
-use crate::error::Result;
 
 /// Returns the bytes of one range in order. Each contiguous part that no node has takes one store
 /// request.

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_client_core::error::Result;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, try_unfold};
 
 use super::Handle;
-use crate::error::Result;
 use crate::read::ahead::ReadAhead;
 
 struct RangeStream {

@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
 use arustio_types::FsPath;
 use arustio_types::meta::{Consistency, FileStatus};
 use arustio_types::path::MAX_TARGET;
@@ -14,7 +15,6 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::{HeadResolver, SINGLE_CHECKS};
-use crate::error::Result;
 
 /// A directory with up to this many files of a link's size has all of them checked.
 const MAX_FULLY_CHECKED_FILES: usize = 64;

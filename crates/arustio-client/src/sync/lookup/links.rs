@@ -3,13 +3,13 @@
 //! Every step is an ordinary lookup with the caller's identity, and none leaves the mount of the
 //! first link. A user who can write a link therefore cannot make another user read a different mount.
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::PathLookup;
-use crate::error::{FsError, Result, is_not_found};
 use crate::fs::StatOptions;
 use crate::sync::found::{FoundEntry, Wanted};
 

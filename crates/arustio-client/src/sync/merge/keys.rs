@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use arustio_client_core::error::{Result, is_not_found};
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::{FsPath, LogIndex, MountId, UfsKey};
 use arustio_ufs::key::just_before;
@@ -13,7 +14,6 @@ use arustio_ufs::{EntryKind, ObjectEntry, UfsListOptions};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Merger, SyncDir};
-use crate::error::{Result, is_not_found};
 use crate::mounts::OpenedMount;
 use crate::sync::order::{child_key, file_entry};
 
@@ -48,7 +48,7 @@ impl KeyPage {
             limit,
             ..UfsListOptions::all(prefix)
         });
-        let _phase = crate::telemetry::timing::store();
+        let _phase = arustio_client_core::telemetry::timing::store();
         let page = loop {
             let page = pages.try_next().await?.unwrap_or_default();
             if !page.entries.is_empty() || !page.skipped.is_empty() || page.next.is_none() {

@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use arustio_client_core::error::Result;
 use arustio_types::meta::merge::{KeyRange, LeafDirectory, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, QueryResponse};
@@ -16,7 +17,6 @@ use arustio_ufs::ListPage;
 use futures::future::try_join_all;
 
 use super::stale_tree::remove_stale_tree;
-use crate::error::Result;
 use crate::fs::SyncSummary;
 use crate::sync::lock::LockTicket;
 use crate::sync::merge::{Merger, SyncDir};

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use arustio_client_core::error::{Result, not_found};
 use arustio_types::meta::sync::{ListedRange, MAX_REPORTED_RANGES, PathRange, SyncProgress};
 use arustio_types::{MountId, UfsKey};
 use arustio_ufs::key::just_before;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 
 use super::open_dir::{NewestAge, PageOrigin};
 use super::{DirWalk, OpenResult, ParentDir, WalkScope, is_under};
-use crate::error::{Result, not_found};
 use crate::sync::lock::SyncLock;
 use crate::sync::merge::Merger;
 
@@ -121,7 +121,7 @@ impl<'a> DirWalk<'a> {
             start_after,
             ..UfsListOptions::all(prefix.as_str())
         });
-        let _phase = crate::telemetry::timing::store();
+        let _phase = arustio_client_core::telemetry::timing::store();
         let mut page = loop {
             let page = pages.try_next().await;
             let page = page.map_err(|error| {

@@ -1,11 +1,11 @@
 //! Removes a large directory that has disappeared from the store.
 
+use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_types::ErrorKind;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::{DirWalk, WalkScope};
-use crate::error::{FsError, Result, is_not_found};
 use crate::sync::MAX_SYNC_ROUNDS;
 use crate::sync::merge::{Merger, SyncDir};
 

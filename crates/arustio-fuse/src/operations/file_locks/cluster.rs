@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_client::internal::LockLease;
+use arustio_client::LockLease;
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{LockKey, LockMode};

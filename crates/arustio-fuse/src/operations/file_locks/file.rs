@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::LockLease;
+use arustio_client::LockLease;
 use arustio_types::meta::{LockKey, LockMode};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;

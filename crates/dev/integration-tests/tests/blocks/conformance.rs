@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
 };
 use arustio_testkit::size::test_size;
@@ -61,7 +61,7 @@ impl Fixture<'_> {
             .unwrap()
     }
 
-    async fn write(&self, write: arustio_client::internal::block::NodeWrite) -> BlockWriteResult {
+    async fn write(&self, write: arustio_block_client::NodeWrite) -> BlockWriteResult {
         self.client
             .write(&self.node, write, TEST_TIMEOUT)
             .await

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use arustio_client::internal::block::{BlockClient, BlockRead, NodeError};
+use arustio_block_client::{BlockClient, BlockRead, NodeError};
 use arustio_server::ServerConfig;
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::{BlockKey, ByteSize};

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use arustio_block::config::DirectoryConfig;
-use arustio_client::internal::block::{BlockClient as _, BlockRead};
+use arustio_block_client::{BlockClient as _, BlockRead};
 use arustio_testkit::test_cluster::TestServer;
 use arustio_testkit::wait::eventually;
 use arustio_types::{BlockKey, ByteSize};

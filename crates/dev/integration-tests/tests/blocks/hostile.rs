@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::block::{BlockClient as _, BlockExtent, BlockSelector};
+use arustio_block_client::{BlockClient as _, BlockExtent, BlockSelector};
 use arustio_proto::frame::body::{Hello, SPARE};
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_testkit::size::test_size;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient, BlockLease, BlockWriteResult, CacheBypassReason, LeaseAction, ReadOrLeaseRequest,
     ReadOrLeaseResponse,
 };

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixStream as StdUnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::block::{BlockClient as _, BlockRead};
+use arustio_block_client::{BlockClient as _, BlockRead};
 use arustio_frames::{BufferPool, FrameReceiver, FrameSender, WriteHalf};
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use arustio_block_client::local::LocalBlocks;
+use arustio_block_client::{BlockClient, BlockWriteResult, FramedBlocks, NodeWrite};
 use arustio_client::config::LocalConfig;
-use arustio_client::internal::block::local::LocalBlocks;
-use arustio_client::internal::block::{BlockClient, BlockWriteResult, FramedBlocks, NodeWrite};
-use arustio_client::internal::metadata::ClusterIdentity;
 use arustio_frames::boot_id;
 use arustio_frames::{BufferPool, FrameReceiver};
+use arustio_meta_client::ClusterIdentity;
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header, Status};
 use arustio_server::ServerConfig;

@@ -1,6 +1,6 @@
 //! `ReadMany` on a block node: both tiers, incomplete blocks and invalid requests.
 
-use arustio_client::internal::block::{BlockClient as _, WholeBlock};
+use arustio_block_client::{BlockClient as _, WholeBlock};
 use arustio_proto::frame::{
     FrameOperation, Header, MAX_BATCH_BLOCK_LEN, MAX_BATCH_BLOCKS, Status, batch,
 };

@@ -5,10 +5,10 @@ use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use arustio_client::config::LocalConfig;
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient as _, BlockRead, BlockSelector, LocalBlocks, SharedBlockFile,
 };
+use arustio_client::config::LocalConfig;
 use arustio_frames::BufferPool;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_server::config::Passing;

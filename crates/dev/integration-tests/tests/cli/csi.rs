@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use arustio_client::internal::mount_table::system_mounts;
+use arustio_client_core::system_mounts::system_mounts;
 use arustio_csi::proto::controller_client::ControllerClient;
 use arustio_csi::proto::node_client::NodeClient;
 use arustio_csi::proto::volume_capability::access_mode::Mode;

@@ -1,6 +1,6 @@
 //! Tests of `fs locks`.
 
-use arustio_client::internal::FuseSupport as _;
+use arustio_client::FuseSupport as _;
 use arustio_client::{Builder, ClientConfig, FileSystem as _, FsPath, StatOptions};
 use arustio_types::meta::{LockKey, LockMode};
 use serde_json::Value;

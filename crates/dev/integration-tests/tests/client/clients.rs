@@ -6,10 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{
-    ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata,
-};
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::types::meta::command::Principal;
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
@@ -21,6 +17,8 @@ use arustio_client::{
     ErrorKind, FileSystem as _, FsError, FsPath, ListOptions, MountControl as _, PendingItem,
     Precondition, RecoveryControl as _, RenameOptions, Result, SyncOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata};
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
 use async_trait::async_trait;

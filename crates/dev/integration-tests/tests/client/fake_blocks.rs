@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
     BlockWriteResult, LeaseAction, NodeError, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::key_order::{KeyQuery, KeyWalk};
+use arustio_client::key_order::{KeyQuery, KeyWalk};
 use arustio_client::types::access::Access;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::store_access::{ListingHint, RefreshRequest, RefreshScope};

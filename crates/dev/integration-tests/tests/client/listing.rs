@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_client::{
     ErrorKind, FileSystem as _, ListOptions, MountControl as _, StatOptions, SyncOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};

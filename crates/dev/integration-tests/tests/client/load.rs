@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient as _, BlockPart, BlockRead, BlockSelector, FramedBlocks, NodeError,
 };
-use arustio_client::internal::metadata::ClusterIdentity;
 use arustio_client::types::cluster::NodeInfo;
 use arustio_client::{
     Builder, ByteSize, CacheControl as _, Client, ErrorKind, FileSystem as _, LoadEvent,
     LoadOptions, LoadedFile, OpenOptions, RenameOptions, Result,
 };
+use arustio_meta_client::ClusterIdentity;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, p, with_timeout};

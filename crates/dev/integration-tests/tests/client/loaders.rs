@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_admin::{Admin, JoinRoles};
-use arustio_client::internal::block::{BlockClient as _, FramedBlocks};
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
+use arustio_block_client::{BlockClient as _, FramedBlocks};
 use arustio_client::{
     Builder, ByteSize, CacheControl as _, Client, ErrorKind, FileSystem as _, ListOptions,
     LoadEvent, LoadOptions, MountControl as _, MountRequest, PinOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_fake_s3::{FaultAction, FaultRule};
+use arustio_meta_client::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
 use arustio_proto::node::v1::LoadRequest;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{Profile, S3Operation};

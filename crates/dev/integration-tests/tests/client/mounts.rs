@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::FuseSupport as _;
+use arustio_client::FuseSupport as _;
 use arustio_client::{
     CreateOptions, ErrorKind, FileSystem as _, MountControl as _, MountRequest, ObjectsMove,
     OpenOptions, RecoveryControl as _, RenameOptions,

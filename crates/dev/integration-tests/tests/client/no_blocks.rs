@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
     NodeWrite,
 };

@@ -6,13 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_admin::{Admin, BlockNode};
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockClient as _, BlockExtent, BlockPart, BlockRead, CacheBypassReason, FramedBlocks,
     NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::epoch::ViewEpochHint;
-use arustio_client::internal::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
 use arustio_client::types::cluster::{DataEndpoints, NodeChange, NodeInfo};
 use arustio_client::types::meta::command::Principal;
 use arustio_client::types::meta::setting::PathConf;
@@ -22,6 +19,9 @@ use arustio_client::{
     Builder, CacheControl as _, Client, ErrorKind, FileSystem as _, FsError, LoadEvent,
     LoadOptions, MountControl as _, OpenOptions, ReadStats, StatOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::epoch::ViewEpochHint;
+use arustio_meta_client::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
 use arustio_proto::node::v1::HeartbeatRequest;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_server::{Role, ServerConfig};

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_client::internal::block::FramedBlocks;
-use arustio_client::internal::metadata::ClusterIdentity;
+use arustio_block_client::FramedBlocks;
 use arustio_client::types::cluster::{ClusterView, NodeChange};
 use arustio_client::types::meta::Rejection;
 use arustio_client::types::meta::setting::PathConf;
@@ -14,6 +13,7 @@ use arustio_client::{
     Builder, CacheControl as _, Client, ErrorKind, FileSystem as _, LoadEvent, LoadOptions,
     MountControl as _, OpenOptions, StatOptions,
 };
+use arustio_meta_client::ClusterIdentity;
 use arustio_proto::node::v1::LoadResult;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::types::BlockSize;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
     CacheControl as _, Client, ErrorKind, LoadOptions, MountControl as _, Principal, SyncOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, p};
 use futures::TryStreamExt as _;

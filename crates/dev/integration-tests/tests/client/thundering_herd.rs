@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::block::{
+use arustio_block_client::{
     BlockLease, BlockPart, CacheBypassReason, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::cluster::ClusterView;

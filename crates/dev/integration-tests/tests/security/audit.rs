@@ -3,9 +3,9 @@
 use std::fs;
 use std::sync::Arc;
 
-use arustio_client::internal::metadata::MetadataClient as _;
 use arustio_client::{FileCopyOptions, FileSystem as _, MountControl as _, OpenOptions};
 use arustio_meta::MetadataStore as _;
+use arustio_meta_client::MetadataClient as _;
 use arustio_proto::cluster::v1::{JoinRequest, JoinResponse};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as meta;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 
 use arustio_admin::NewUser;
-use arustio_client::internal::metadata::MetadataClient as _;
 use arustio_client::{Builder, ClientConfig, S3KeyControl as _, S3KeyOptions, S3KeyOwners};
+use arustio_meta_client::MetadataClient as _;
 use arustio_server::config::IssuerConfig;
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::{
     CacheControl as _, Client, ClientConfig, ErrorKind, FileSystem as _, ListOptions, LoadEvent,
     LoadOptions, MountControl as _, MountRequest, ObjectsMove, Principal, RenameOptions,
     StatOptions, SyncOptions, UsageOptions,
 };
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 use arustio_types::access::Access;

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::internal::metadata::MetadataClient as _;
 use arustio_client::{
     Builder, CacheControl as _, Client, ErrorKind, LoadOptions, MountControl as _, MountRequest,
 };
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation, S3Server};
+use arustio_meta_client::MetadataClient as _;
 use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, SECRET, TestCluster, eventually, p};
 use arustio_types::access::Access;

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::{ErrorKind, MountControl as _, MountRequest, Principal};
+use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_testkit::test_cluster::{eventually, p};
 use arustio_types::access::Access;
 use arustio_types::meta::{Consistency, Query, QueryResponse};

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client::ClientConfig;
-use arustio_client::internal::entropy::Entropy;
-use arustio_client::internal::metadata::{MetadataClient as _, RemoteMetadata};
+use arustio_client_core::runtime::entropy::Entropy;
 use arustio_frames::{BufferPool, FdReader, FrameReceiver, ReceivedFds};
+use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
 use arustio_proto::frame::batch::{self, WholeBlock};
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status};
