@@ -546,7 +546,7 @@ pub struct MountArgs {
     #[arg(requires = "uri", value_parser = mount_values::path())]
     pub path: Option<OsString>,
     /// URI of the store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX,
-    /// hf://OWNER/REPO, file:///DIRECTORY, or the HTTPS URL of a list of files
+    /// hf://OWNER/REPO or file:///DIRECTORY
     #[arg(value_parser = mount_values::uri)]
     pub uri: Option<String>,
 }

@@ -59,7 +59,7 @@
 //!
 //! # Cargo features
 //!
-//! S3, web servers and directories are always supported.
+//! S3 and directories are always supported.
 //!
 //! - `azure`, `gcs` and `hf` (enabled by default): Azure Blob Storage, Google Cloud Storage and the
 //!   Hugging Face Hub. Without its feature, a call that needs such a store fails with `Unsupported`.

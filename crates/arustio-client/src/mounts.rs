@@ -206,7 +206,7 @@ impl MountTable {
         match scheme {
             Scheme::File => Some(&self.host),
             Scheme::Mem => Some(&self.process),
-            Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::HuggingFace | Scheme::Https => None,
+            Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::HuggingFace => None,
         }
     }
 

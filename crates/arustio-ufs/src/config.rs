@@ -331,26 +331,11 @@ const HUB_OPTIONS: [OptionSpec; 2] = [
     ),
 ];
 
-/// The mount options accepted for `https://`.
-const HTTPS_OPTIONS: [OptionSpec; 2] = [
-    plain(
-        "endpoint",
-        "A URL that replaces the scheme and host of the URI, for a mirror or a server without TLS.",
-        &[],
-    ),
-    plain(
-        "ca_bundle",
-        "The certificates of a private CA, as PEM text: `-o ca_bundle=@FILE`.",
-        &[],
-    ),
-];
-
 fn known_options(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> + Clone {
     let scheme_options: &'static [OptionSpec] = match scheme {
         Scheme::S3 => &S3_OPTIONS,
         Scheme::Azure => &AZURE_OPTIONS,
         Scheme::HuggingFace => &HUB_OPTIONS,
-        Scheme::Https => &HTTPS_OPTIONS,
         Scheme::File => &FILE_OPTIONS,
         Scheme::Gcs => &GCS_OPTIONS,
         Scheme::Mem => &[],

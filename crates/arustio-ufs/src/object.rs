@@ -10,7 +10,7 @@
 
 #[cfg(feature = "azure")]
 mod azure;
-#[cfg(any(feature = "https", feature = "s3"))]
+#[cfg(feature = "s3")]
 mod ca_bundle;
 #[cfg(any(feature = "azure", feature = "s3"))]
 mod checksum;
@@ -87,7 +87,7 @@ mod s3_write;
 mod s3_xml;
 mod tls_verifier;
 mod transfer;
-#[cfg(any(feature = "hf", feature = "https"))]
+#[cfg(feature = "hf")]
 mod web;
 
 #[cfg(feature = "azure")]
@@ -100,7 +100,5 @@ pub use s3::{S3Provider, S3Ufs};
 pub use s3_issuer::S3Issuer;
 #[cfg(all(feature = "s3", any(test, feature = "testing")))]
 pub use s3_sts::fuzz_sts_response;
-#[cfg(feature = "https")]
-pub use web::HttpsProvider;
 #[cfg(feature = "hf")]
 pub use web::HubProvider;

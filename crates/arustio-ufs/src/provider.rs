@@ -200,7 +200,7 @@ impl OpenRequest {
             Scheme::S3 | Scheme::Gcs | Scheme::Azure => {
                 !has_secrets && !is_anonymous && self.read_signer.is_none()
             }
-            Scheme::HuggingFace | Scheme::Https | Scheme::Mem => false,
+            Scheme::HuggingFace | Scheme::Mem => false,
         }
     }
 }

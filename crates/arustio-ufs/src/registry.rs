@@ -60,8 +60,6 @@ impl UfsRegistry {
         let registry = registry.with(Arc::new(crate::object::AzureProvider));
         #[cfg(feature = "hf")]
         let registry = registry.with(Arc::new(crate::object::HubProvider));
-        #[cfg(feature = "https")]
-        let registry = registry.with(Arc::new(crate::object::HttpsProvider));
         #[cfg(feature = "s3")]
         let registry = registry.with(Arc::new(crate::object::S3Provider));
         registry
@@ -149,7 +147,7 @@ impl UfsRegistry {
             matches!(scheme, Scheme::S3 | Scheme::Gcs | Scheme::Azure),
         );
         let prefix = match scheme {
-            Scheme::File | Scheme::HuggingFace | Scheme::Https => String::new(),
+            Scheme::File | Scheme::HuggingFace => String::new(),
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem => request.uri.key_prefix(),
         };
         let unprefixed: Arc<dyn UnderFileSystem> = Arc::new(managed);

@@ -19,8 +19,6 @@ pub enum Scheme {
     Azure,
     /// A repository on the Hugging Face Hub.
     HuggingFace,
-    /// Public files on a web server, listed in a manifest.
-    Https,
     /// A directory on this machine.
     File,
     /// A store in the memory of this process.
@@ -28,14 +26,23 @@ pub enum Scheme {
 }
 
 /// The accepted names of each scheme, with the canonical name first.
-const SCHEME_NAMES: [(Scheme, &[&str]); 7] = [
+const SCHEME_NAMES: [(Scheme, &[&str]); 6] = [
     (Scheme::S3, &["s3", "s3a"]),
     (Scheme::Gcs, &["gs", "gcs"]),
     (Scheme::Azure, &["az", "abfs", "abfss", "wasb", "wasbs"]),
     (Scheme::HuggingFace, &["hf"]),
-    (Scheme::Https, &["https"]),
     (Scheme::File, &["file", "local"]),
     (Scheme::Mem, &["mem"]),
+];
+
+/// The schemes that are deliberately unsupported, each with what to do instead.
+const REJECTED_SCHEMES: [(&str, &str); 2] = [
+    ("s3n", "use s3:// with the same bucket and prefix"),
+    (
+        "https",
+        "use the store's own scheme, such as s3:// or hf://, or copy the files to a bucket; \
+         `arustio fs unmount` removes an existing mount",
+    ),
 ];
 
 /// The DNS suffixes of Azure storage accounts in the public, Chinese and US government clouds.
@@ -58,7 +65,6 @@ impl Scheme {
             Self::Gcs => "gs",
             Self::Azure => "az",
             Self::HuggingFace => "hf",
-            Self::Https => "https",
             Self::File => "file",
             Self::Mem => "mem",
         }
@@ -66,13 +72,15 @@ impl Scheme {
 
     /// Returns whether stores of this type can only be read.
     pub fn is_read_only(self) -> bool {
-        matches!(self, Self::HuggingFace | Self::Https)
+        self == Self::HuggingFace
     }
 
     fn parse(text: &str) -> Result<Self, ConfigError> {
         let lowercase = text.to_ascii_lowercase();
-        if lowercase == "s3n" {
-            let hint = "use s3:// with the same bucket and prefix";
+        if let Some((_, hint)) = REJECTED_SCHEMES
+            .into_iter()
+            .find(|(name, _)| *name == lowercase)
+        {
             return Err(ConfigError::RejectedScheme {
                 scheme: lowercase,
                 hint,
@@ -191,7 +199,7 @@ impl UfsUri {
                      and -o endpoint for any other host",
                 ),
             },
-            Scheme::HuggingFace | Scheme::Https if rest.contains(['?', '#']) => {
+            Scheme::HuggingFace if rest.contains(['?', '#']) => {
                 reject("it must not have a query or a fragment")
             }
             _ => Ok(uri),
@@ -362,6 +370,7 @@ mod tests {
     #[test]
     fn invalid_uris_report_the_reason() {
         assert!(canonical("s3n://b/p").contains("use s3://"));
+        assert!(canonical("https://host/files.txt").contains("https:// is not supported"));
         assert!(canonical("s4://b/p").contains("did you mean \"s3\""));
         assert!(canonical("bucket/prefix").contains("no scheme"));
         assert!(canonical("s3://").contains("bucket is missing"));

@@ -76,19 +76,19 @@ mod tests {
         let metadata = workspace::members().unwrap();
         let checks = standalone_checks(&metadata);
         let checks: Vec<_> = checks.iter().map(Cmd::to_string).collect();
-        for backend in ["azure", "gcs", "hf", "https", "s3"] {
+        for backend in ["azure", "gcs", "hf", "s3"] {
             let flags = format!("arustio-ufs --no-default-features --features {backend}");
             assert!(checks.iter().any(|it| it.ends_with(&flags)), "{checks:#?}");
         }
         for package in ["arustio-client", "arustio-cli", "arustio-server"] {
-            assert_eq!(store_features(package), "azure,gcs,hf,http-client,https,s3");
+            assert_eq!(store_features(package), "azure,gcs,hf,http-client,s3");
         }
     }
 
     #[test]
     fn a_user_of_the_client_can_turn_off_azure_gcs_and_the_hub() {
         let features = store_features("arustio-client --no-default-features");
-        assert_eq!(features, "http-client,https,s3");
+        assert_eq!(features, "http-client,s3");
     }
 
     fn store_features(selection: &str) -> String {

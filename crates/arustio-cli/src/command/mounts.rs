@@ -251,7 +251,6 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     out.line(&format!("    capabilities: {}", spec.capabilities.line))?;
     let scheme = UfsUri::parse(&spec.uri).ok().map(|uri| uri.scheme());
     let credential = match spec.credential {
-        Credential::Provider if scheme == Some(Scheme::Https) => "none",
         Credential::Provider if scheme == Some(Scheme::HuggingFace) => {
             "each client's HF_TOKEN, if it is set"
         }

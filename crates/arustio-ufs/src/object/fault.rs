@@ -66,7 +66,7 @@ pub(super) struct ErrorResponse {
     pub(super) request_id: Option<Box<HeaderValue>>,
 }
 
-/// Returns the request ID in the response headers of S3, Azure, GCS, R2 or a web server.
+/// Returns the request ID in the response headers of S3, Azure, GCS, R2 or the Hub.
 pub(super) fn request_id(headers: &HeaderMap) -> Option<Box<HeaderValue>> {
     let names = [
         "x-amz-request-id",

@@ -1,21 +1,15 @@
-//! Read-only backends that download files over HTTP: the Hugging Face Hub and plain web servers.
+//! The read-only `hf://` backend: one commit of a model or data set on the Hugging Face Hub.
 //!
-//! Each backend implements `FileSource`, and `store` adapts that to the trait of all stores. Unlike
-//! the other backends, these follow redirects; `fetch` has the rules for that.
+//! The requests are those of the `huggingface_hub` library; see
+//! <https://huggingface.co/docs/hub/api>. Unlike the other backends, this one follows redirects.
 
 mod fetch;
-#[cfg(feature = "hf")]
 mod hub;
-#[cfg(feature = "https")]
-mod manifest;
 mod scope;
 mod store;
 #[cfg(test)]
-#[cfg(all(feature = "hf", feature = "https", feature = "s3"))]
+#[cfg(feature = "s3")]
 mod tests;
 mod throttle;
 
-#[cfg(feature = "hf")]
-pub use hub::HubProvider;
-#[cfg(feature = "https")]
-pub use manifest::HttpsProvider;
+pub use store::HubProvider;

@@ -1,7 +1,7 @@
-//! A fake web server and Hugging Face Hub, for tests of the `hf://` and `https://` backends.
+//! A fake Hugging Face Hub, which also serves plain files like the Hub's CDN.
 //!
-//! It serves files with ranges and ETags. Like the Hub, it paginates file lists and can redirect
-//! downloads to another host. It handles one request per connection.
+//! Like the Hub, it paginates file lists, serves ranges and can redirect downloads to another host.
+//! It handles one request per connection.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -34,10 +34,8 @@ pub struct WebServerState {
     /// Responses that replace the normal one, by a substring of the URL. Each is a status code
     /// followed by header lines.
     pub overrides: BTreeMap<String, String>,
-    /// If set, the response to every `HEAD` request, in the format of `overrides`.
-    pub head_override: Option<String>,
-    /// The request and response headers to drop, such as `range` or `etag`.
-    pub ignored_headers: Vec<&'static str>,
+    /// Whether a download ignores its `Range` header.
+    pub ignores_ranges: bool,
     /// The number of upcoming requests that fail with status 429.
     pub throttled_requests: usize,
     /// The `Retry-After` header of those failures, in seconds.
@@ -121,7 +119,7 @@ async fn serve(stream: TcpStream, state: Arc<Mutex<WebServerState>>) -> io::Resu
     }
     let target = request_line.split(' ').nth(1).unwrap_or_default();
     let is_head = request_line.starts_with("HEAD");
-    let (head, body) = state.lock().respond(target, headers, is_head);
+    let (head, body) = state.lock().respond(target, &headers);
     let (status, head) = head.split_once('\n').unwrap_or((&head, ""));
     let mut text = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n");
     for line in head.lines() {
@@ -138,14 +136,8 @@ async fn serve(stream: TcpStream, state: Arc<Mutex<WebServerState>>) -> io::Resu
 
 impl WebServerState {
     /// Returns the status code with the header lines, and the body.
-    fn respond(
-        &mut self,
-        target: &str,
-        mut headers: BTreeMap<String, String>,
-        is_head: bool,
-    ) -> (String, Bytes) {
+    fn respond(&mut self, target: &str, headers: &BTreeMap<String, String>) -> (String, Bytes) {
         let empty = |head: &str| (head.to_owned(), Bytes::new());
-        headers.retain(|name, _| !self.ignored_headers.contains(&name.as_str()));
         let authorization = headers.get("authorization");
         let logged = (target.to_owned(), authorization.cloned());
         self.requests.push(logged);
@@ -153,9 +145,6 @@ impl WebServerState {
             self.throttled_requests -= 1;
             let delay = self.retry_after_seconds;
             return empty(&delay.map_or("429".to_owned(), |it| format!("429\nretry-after: {it}")));
-        }
-        if let Some(head) = self.head_override.as_ref().filter(|_| is_head) {
-            return empty(head);
         }
         let mut overrides = self.overrides.iter();
         if let Some((_, head)) = overrides.find(|(part, _)| target.contains(*part)) {
@@ -174,20 +163,13 @@ impl WebServerState {
         let Some(content) = self.files.get(path) else {
             return empty("404");
         };
-        let etag = format!("\"{}\"", object_id(content));
         let size = content.len();
-        if headers.get("if-match").is_some_and(|it| *it != etag) {
-            return empty("412");
-        }
-        if headers.get("if-none-match") == Some(&etag) {
-            return empty("304");
-        }
         let range = headers.get("range").and_then(|range| {
             let (first, last) = range.strip_prefix("bytes=")?.split_once('-')?;
             let end = last.parse().map_or(size, |last: usize| size.min(last + 1));
             Some(first.parse().ok()?..end)
         });
-        let (mut head, body) = match range {
+        let (head, body) = match range.filter(|_| !self.ignores_ranges) {
             Some(range) if range.start >= size => return empty("416"),
             Some(range) => {
                 let first = range.start;
@@ -197,12 +179,7 @@ impl WebServerState {
             }
             None => ("200".to_owned(), content.clone()),
         };
-        if !self.ignored_headers.contains(&"etag") {
-            let _ = write!(head, "\netag: {etag}");
-        }
-        if !is_head {
-            self.bytes_sent += body.len();
-        }
+        self.bytes_sent += body.len();
         (head, body)
     }
 

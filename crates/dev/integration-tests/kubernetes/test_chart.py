@@ -21,7 +21,6 @@ VALID_VALUES = {
             MOUNT | {"path": "/b", "uri": "abfss://data@name.dfs.core.windows.net/prefix"},
             MOUNT | {"path": "/c", "uri": "gs://data"},
             {"path": "/d", "uri": "hf://openai-community/gpt2@main"},
-            {"path": "/e", "uri": "https://example.com/files.txt"},
         ]
     },
     "smallest": {

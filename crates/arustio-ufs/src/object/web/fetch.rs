@@ -1,4 +1,4 @@
-//! `GET` and `HEAD` requests that follow redirects.
+//! Sends `GET` requests to the Hub, and follows their redirects.
 //!
 //! A bearer token is sent only to the store's own origin, and never after a redirect has left that
 //! origin. A redirect cannot lead from HTTPS to HTTP, or to an address that is more private than
@@ -13,11 +13,10 @@ use arustio_types::ErrorKind;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use hyper_util::client::proxy::matcher::Matcher;
 use object_store::client::{HttpClient, HttpResponse};
 use reqwest::Url;
-use rustls::pki_types::CertificateDer;
 
 use super::scope::{AddressScope, ForbiddenAddress};
 use super::throttle::Throttle;
@@ -30,7 +29,7 @@ use crate::object::fault::{
 };
 use crate::object::http::{ClientSetup, Dialect, client_with, read_body};
 use crate::object::messages::{
-    READ_DEADLINE, enforce_body_length, is_requested_range, total_size, with_timeout,
+    READ_DEADLINE, enforce_body_length, is_requested_range, range_header, total_size, with_timeout,
 };
 use crate::object::proxy::find_proxy;
 use crate::object::retry_after::retry_after;
@@ -72,13 +71,11 @@ pub(super) struct Target {
 }
 
 impl Fetcher {
-    /// Creates a client that sends `token`, if any, to the origin of `home`, and trusts `roots` in
-    /// addition to the system's CAs.
+    /// Creates a client that sends `token`, if any, to the origin of `home`.
     pub(super) fn new(
         at: KeyLocation,
         home: &Url,
         token: Option<&str>,
-        roots: &[CertificateDer<'static>],
         environment: &Environment,
     ) -> Result<Self> {
         let failed = |what: String| UfsError::Failed {
@@ -95,7 +92,7 @@ impl Fetcher {
         // Without an authority, the client returns redirects and client errors as responses.
         let clients = AddressScope::ALL.into_iter().map(|scope| {
             let setup = ClientSetup {
-                roots: roots.to_vec(),
+                roots: Vec::new(),
                 resolver: Some(Arc::new(scope)),
             };
             let client = client_with("", Arc::default(), WEB_DIALECT, setup);
@@ -115,16 +112,15 @@ impl Fetcher {
     pub(super) async fn send(
         &self,
         at: &KeyLocation,
-        method: Method,
         url: Url,
-        headers: HeaderMap,
+        range: Option<&Range<u64>>,
     ) -> Result<HttpResponse> {
         let target = Target {
             is_home: url.origin() == self.home.origin(),
             max_scope: AddressScope::Loopback,
             url,
         };
-        self.send_to(at, method, target, headers).await
+        self.send_to(at, target, range).await
     }
 
     /// Sends a request like [`send`](Self::send). If it was redirected, the response has its final
@@ -132,14 +128,11 @@ impl Fetcher {
     pub(super) async fn send_to(
         &self,
         at: &KeyLocation,
-        method: Method,
         mut target: Target,
-        mut headers: HeaderMap,
+        range: Option<&Range<u64>>,
     ) -> Result<HttpResponse> {
-        let identity = HeaderValue::from_static("identity");
-        headers.insert(header::ACCEPT_ENCODING, identity);
         for redirects in 0..=MAX_REDIRECTS {
-            let mut response = self.send_once(at, &method, &target, &headers).await?;
+            let mut response = self.send_once(at, &target, range).await?;
             if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
                 if redirects > 0 {
                     response.extensions_mut().insert(target);
@@ -154,17 +147,19 @@ impl Fetcher {
     async fn send_once(
         &self,
         at: &KeyLocation,
-        method: &Method,
         target: &Target,
-        headers: &HeaderMap,
+        range: Option<&Range<u64>>,
     ) -> Result<HttpResponse> {
         let url = &target.url;
         self.throttle.wait(at, url).await?;
-        let request = http::Request::builder().method(method).uri(url.as_str());
+        let mut request =
+            http::Request::get(url.as_str()).header(header::ACCEPT_ENCODING, "identity");
+        if let Some(range) = range {
+            request = request.header(header::RANGE, range_header(range));
+        }
         let mut request = request
             .body(Bytes::new().into())
             .map_err(|_| invalid_response(at, "it refers to an invalid URL"))?;
-        *request.headers_mut() = headers.clone();
         if let Some(token) = self.authorization.clone().filter(|_| target.is_home) {
             request.headers_mut().insert(header::AUTHORIZATION, token);
         }
@@ -348,16 +343,6 @@ pub(super) fn append<'a>(base: &Url, segments: impl IntoIterator<Item = &'a str>
         path.pop_if_empty().extend(segments);
     }
     url
-}
-
-/// Builds a header map from the pairs whose value is set and valid.
-pub(super) fn optional_headers<const N: usize>(
-    pairs: [(header::HeaderName, Option<String>); N],
-) -> HeaderMap {
-    let pairs = pairs.into_iter();
-    pairs
-        .filter_map(|(name, value)| Some((name, value?.try_into().ok()?)))
-        .collect()
 }
 
 /// Returns the value of the header `name`, or `None` if it is missing or not ASCII.

@@ -1,22 +1,15 @@
-//! The `hf://` backend: one commit of a model or data set on the Hugging Face Hub.
+//! Lists and downloads the files of one commit.
 //!
 //! A commit never changes, so its file list is fetched once and serves all listings and `HEAD`
 //! calls. A read of a given version needs no file list, because the version contains the commit and
 //! the size. It also succeeds for a version of another commit than the mount's (ADR 0090).
-//!
-//! The requests are those of the `huggingface_hub` library; see
-//! <https://huggingface.co/docs/hub/api>.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
-use async_trait::async_trait;
 use chrono::DateTime;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, StatusCode};
 use lru::LruCache;
 use object_store::client::HttpResponse;
 use parking_lot::Mutex;
@@ -26,21 +19,19 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-use super::fetch::{
-    Fetcher, Target, append, header_text, invalid_response, optional_headers, parse_url,
-};
-use super::store::{FileSource, ReadOnlyUfs, file_entry, is_valid_path, missing_file};
+use super::fetch::{Fetcher, Target, append, header_text, invalid_response, parse_url};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::layer::StoreRetryConfig;
-use crate::object::messages::range_header;
 use crate::provider::{COMMIT_OPTION, OpenRequest, UfsProvider};
 use crate::ufs::{
-    ListPage, ObjectEntry, ReadBody, UfsDescription, UfsListOptions, UfsReadOptions,
-    UnderFileSystem, resolve_range,
+    EntryKind, ListPage, ObjectEntry, ReadBody, UfsDescription, UfsListOptions, UfsReadOptions,
+    resolve_range,
 };
 use crate::uri::{Scheme, UfsUri};
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
+/// Maximum length of a file's path, in bytes. It equals the limit of S3.
+const MAX_PATH_BYTES: usize = 1024;
 /// Maximum number of files in a repository, which bounds the memory of the file list. The Hub
 /// recommends fewer than 100,000.
 const MAX_FILES: usize = 250_000;
@@ -50,43 +41,6 @@ const MAX_TREE_PAGES: usize = 1000;
 const LIST_PAGE_SIZE: usize = 1000;
 /// Maximum number of files whose redirect target is cached. A signed URL has about 1 KiB.
 const MAX_CACHED_REDIRECTS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-
-/// The provider for `hf://[datasets/]OWNER/REPO[@REVISION]` URIs.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct HubProvider;
-
-impl UfsProvider for HubProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::HuggingFace]
-    }
-
-    fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
-        Ok(Arc::new(ReadOnlyUfs(Arc::new(Repository::open(request)?))))
-    }
-
-    fn location(&self, request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
-        let endpoint = endpoint(request)?;
-        let endpoint = endpoint.as_str().trim_end_matches('/').to_owned();
-        Ok(BTreeMap::from([("endpoint".to_owned(), endpoint)]))
-    }
-
-    fn resolve_commit<'a>(
-        &self,
-        request: &'a OpenRequest,
-    ) -> BoxFuture<'a, Result<Option<String>>> {
-        async move {
-            let repository = Repository::open(request)?;
-            // The attempts share one client, so that they observe its `Retry-After` delay.
-            let revision = request.retry.run(|| repository.revision()).await?;
-            // Anyone can list a gated repository, so only a download would fail otherwise.
-            if revision.gated.is_string() || revision.gated == true {
-                request.retry.run(|| repository.check_gate()).await?;
-            }
-            Ok(Some(revision.sha))
-        }
-        .boxed()
-    }
-}
 
 /// The response to a request for a revision.
 #[derive(Deserialize)]
@@ -113,9 +67,10 @@ struct TreeEntry {
 /// The files of one commit.
 type Snapshot = BTreeMap<UfsKey, ObjectEntry>;
 
+/// One revision of a model or data set.
 #[derive(Debug)]
-struct Repository {
-    description: UfsDescription,
+pub(super) struct Repository {
+    pub(super) description: UfsDescription,
     fetcher: Fetcher,
     retry: StoreRetryConfig,
     /// The URL of the repository in the Hub's API.
@@ -133,7 +88,7 @@ struct Repository {
 }
 
 impl Repository {
-    fn open(request: &OpenRequest) -> Result<Self> {
+    pub(super) fn open(request: &OpenRequest) -> Result<Self> {
         let (is_dataset, name, revision) = parse_repository(&request.uri)?;
         let commit = request.options.get(COMMIT_OPTION);
         let commit = commit.filter(|commit| !commit.is_empty());
@@ -153,7 +108,7 @@ impl Repository {
         let kind = if is_dataset { "datasets" } else { "models" };
         let page = is_dataset.then_some(kind).into_iter();
         Ok(Self {
-            fetcher: Fetcher::new(at, &endpoint, token, &[], &request.environment)?,
+            fetcher: Fetcher::new(at, &endpoint, token, &request.environment)?,
             description,
             api_url: append(&endpoint, ["api", kind].into_iter().chain(name.split('/'))),
             download_url: append(&endpoint, page.chain(name.split('/')).chain(["resolve"])),
@@ -165,16 +120,81 @@ impl Repository {
         })
     }
 
+    /// Returns the commit that the revision refers to. Fails if this client cannot download from it.
+    pub(super) async fn resolve_commit(&self) -> Result<String> {
+        let revision = self.retry.run(|| self.revision()).await?;
+        // Anyone can list a gated repository, so only a download would fail otherwise.
+        if revision.gated.is_string() || revision.gated == true {
+            self.retry.run(|| self.check_gate()).await?;
+        }
+        Ok(revision.sha)
+    }
+
+    pub(super) async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
+        Ok(self.snapshot().await?.get(key).cloned())
+    }
+
+    pub(super) async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
+        let at = self.description.location(key);
+        let listed = match &options.required {
+            Some(_) => None,
+            None => self.head(key).await?,
+        };
+        let modified = listed.as_ref().map(|file| file.modified);
+        let version = options.required.clone().or(listed.map(|file| file.version));
+        let version = version.filter(|_| is_valid_path(key.as_str()));
+        let missing = || match options.required {
+            Some(_) => UfsError::Stale { at: at.clone() },
+            None => UfsError::NotFound { at: at.clone() },
+        };
+        let version = version.ok_or_else(missing)?;
+        let (commit, size) = decode_version(&version).ok_or_else(missing)?;
+        let entry = file_entry(key, size, modified, version.clone());
+        let range = resolve_range(at.clone(), options.range, entry.size)?;
+        let partial = (range != (0..entry.size)).then_some(&range);
+        let path = [commit].into_iter();
+        let url = append(&self.download_url, path.chain(key.as_str().split('/')));
+        let stream = |response: HttpResponse| {
+            let target = response.extensions().get::<Target>().cloned();
+            let response = self.check_status(&at, response)?;
+            let body = self
+                .fetcher
+                .stream(at.clone(), response, range.clone(), entry.size)?;
+            if let Some(target) = target {
+                self.redirects.lock().put(url.clone(), target);
+            }
+            Ok::<_, UfsError>(body)
+        };
+        let cached = self.redirects.lock().get(&url).cloned();
+        if let Some(target) = cached {
+            let sent = self.fetcher.send_to(&at, target, partial);
+            if let Ok(body) = sent.await.and_then(stream) {
+                return Ok(ReadBody { entry, range, body });
+            }
+            // A signed URL expires, and the Hub then issues a new one.
+            self.redirects.lock().pop(&url);
+        }
+        let sent = self.fetcher.send(&at, url.clone(), partial);
+        let body = stream(sent.await?)?;
+        Ok(ReadBody { entry, range, body })
+    }
+
+    /// Returns the first page of the listing `options`, with at most `limit` entries.
+    pub(super) async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage> {
+        let files = self.snapshot().await?;
+        let after = options.start_after.as_ref();
+        let (found, mut page) = options.select_page(files, after, limit.min(LIST_PAGE_SIZE));
+        page.entries = found.into_iter().map(|(_, file)| file.clone()).collect();
+        Ok(page)
+    }
+
     fn root(&self) -> KeyLocation {
         self.description.location(&UfsKey::default())
     }
 
     /// Sends a `GET` request, and fails unless it succeeds.
     async fn get(&self, at: &KeyLocation, url: Url) -> Result<HttpResponse> {
-        let response = self
-            .fetcher
-            .send(at, Method::GET, url, HeaderMap::new())
-            .await?;
+        let response = self.fetcher.send(at, url, None).await?;
         self.check_status(at, response)
     }
 
@@ -238,7 +258,7 @@ impl Repository {
     async fn check_gate(&self) -> Result<()> {
         let at = self.root();
         let url = append(&self.api_url, ["auth-check"]);
-        let sent = self.fetcher.send(&at, Method::GET, url, HeaderMap::new());
+        let sent = self.fetcher.send(&at, url, None);
         let response = sent.await?;
         // A mirror may not implement this request.
         if response.status() == StatusCode::NOT_FOUND {
@@ -294,70 +314,6 @@ impl Repository {
     }
 }
 
-#[async_trait]
-impl FileSource for Repository {
-    fn describe(&self) -> &UfsDescription {
-        &self.description
-    }
-
-    async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
-        Ok(self.snapshot().await?.get(key).cloned())
-    }
-
-    async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let at = self.description.location(key);
-        let listed = match &options.required {
-            Some(_) => None,
-            None => self.head(key).await?,
-        };
-        let modified = listed.as_ref().map(|file| file.modified);
-        let version = options.required.clone().or(listed.map(|file| file.version));
-        let version = version.filter(|_| is_valid_path(key.as_str()));
-        let missing = || missing_file(at.clone(), &options);
-        let version = version.ok_or_else(missing)?;
-        let (commit, size) = decode_version(&version).ok_or_else(missing)?;
-        let entry = file_entry(key, size, modified, version.clone());
-        let range = resolve_range(at.clone(), options.range, entry.size)?;
-        let partial = (range != (0..entry.size)).then(|| range_header(&range));
-        let path = [commit].into_iter();
-        let url = append(&self.download_url, path.chain(key.as_str().split('/')));
-        let headers = optional_headers([(header::RANGE, partial)]);
-        let stream = |response: HttpResponse| {
-            let target = response.extensions().get::<Target>().cloned();
-            let response = self.check_status(&at, response)?;
-            let body = self
-                .fetcher
-                .stream(at.clone(), response, range.clone(), entry.size)?;
-            if let Some(target) = target {
-                self.redirects.lock().put(url.clone(), target);
-            }
-            Ok::<_, UfsError>(body)
-        };
-        let cached = self.redirects.lock().get(&url).cloned();
-        if let Some(target) = cached {
-            let sent = self
-                .fetcher
-                .send_to(&at, Method::GET, target, headers.clone());
-            if let Ok(body) = sent.await.and_then(stream) {
-                return Ok(ReadBody { entry, range, body });
-            }
-            // A signed URL expires, and the Hub then issues a new one.
-            self.redirects.lock().pop(&url);
-        }
-        let sent = self.fetcher.send(&at, Method::GET, url.clone(), headers);
-        let body = stream(sent.await?)?;
-        Ok(ReadBody { entry, range, body })
-    }
-
-    async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage> {
-        let files = self.snapshot().await?;
-        let after = options.start_after.as_ref();
-        let (found, mut page) = options.select_page(files, after, limit.min(LIST_PAGE_SIZE));
-        page.entries = found.into_iter().map(|(_, file)| file.clone()).collect();
-        Ok(page)
-    }
-}
-
 /// Returns the version of `file` in `commit`, which has the form `OID.COMMIT.SIZE`.
 fn encode_version(file: &TreeEntry, commit: &str) -> ObjectVersion {
     ObjectVersion::new(&format!("{}.{commit}.{}", file.oid, file.size))
@@ -398,7 +354,7 @@ fn own_endpoint(request: &OpenRequest) -> Result<Url, ConfigError> {
 }
 
 /// Returns the Hub that has the repository.
-fn endpoint(request: &OpenRequest) -> Result<Url, ConfigError> {
+pub(super) fn endpoint(request: &OpenRequest) -> Result<Url, ConfigError> {
     let mut url = match request.options.get("endpoint") {
         Some(endpoint) => parse_url(endpoint),
         None => own_endpoint(request),
@@ -449,4 +405,32 @@ fn next_link(headers: &HeaderMap) -> Option<&str> {
         let (url, parameters) = link.split_once('>')?;
         parameters.contains("rel=\"next\"").then_some(url)
     })
+}
+
+/// Returns whether `path` is a relative path that stays below the URL that it is appended to.
+fn is_valid_path(path: &str) -> bool {
+    path.len() <= MAX_PATH_BYTES
+        && !path.chars().any(char::is_control)
+        && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
+}
+
+/// Returns the entry of a regular file.
+fn file_entry(
+    key: &UfsKey,
+    size: u64,
+    modified: Option<Timestamp>,
+    version: ObjectVersion,
+) -> ObjectEntry {
+    ObjectEntry {
+        key: key.clone(),
+        kind: EntryKind::Object,
+        size,
+        modified: modified.unwrap_or(Timestamp::from_millis(0)),
+        version,
+        write_id: None,
+        link: false,
+        headers: None,
+        target: None,
+        recently_modified: false,
+    }
 }

@@ -1,54 +1,70 @@
-//! Adapts a source of files to [`UnderFileSystem`]. Every mutation fails with `Unsupported`.
+//! The provider and the [`UnderFileSystem`] implementation for the Hub. Every mutation fails with
+//! `Unsupported`.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, Timestamp, UfsKey, WriteId};
+use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 
+use super::hub::Repository;
 use crate::capability::{Capabilities, Support};
-use crate::error::{KeyLocation, Result, UfsError};
+use crate::error::{ConfigError, KeyLocation, Result, UfsError};
+use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::ufs::{
-    DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
+use crate::uri::Scheme;
 
-/// Maximum length of a file's path, in bytes. It equals the limit of S3.
-const MAX_PATH_BYTES: usize = 1024;
+/// The provider for `hf://[datasets/]OWNER/REPO[@REVISION]` URIs.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct HubProvider;
 
-/// The read operations of a store. They follow the contract of [`UnderFileSystem`].
-#[async_trait]
-pub(super) trait FileSource: Send + Sync + fmt::Debug + 'static {
-    fn describe(&self) -> &UfsDescription;
+impl UfsProvider for HubProvider {
+    fn schemes(&self) -> &[Scheme] {
+        &[Scheme::HuggingFace]
+    }
 
-    async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>>;
+    fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
+        Ok(Arc::new(HubUfs(Arc::new(Repository::open(request)?))))
+    }
 
-    async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody>;
+    fn location(&self, request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
+        let endpoint = endpoint(request)?;
+        let endpoint = endpoint.as_str().trim_end_matches('/').to_owned();
+        Ok(BTreeMap::from([("endpoint".to_owned(), endpoint)]))
+    }
 
-    /// Returns the first page of the listing `options`, with at most `limit` entries.
-    async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage>;
+    fn resolve_commit<'a>(
+        &self,
+        request: &'a OpenRequest,
+    ) -> BoxFuture<'a, Result<Option<String>>> {
+        Box::pin(async move { Repository::open(request)?.resolve_commit().await.map(Some) })
+    }
 }
 
-/// A store that can only be read.
+/// A store backed by a repository.
 #[derive(Debug)]
-pub(super) struct ReadOnlyUfs<S>(pub(super) Arc<S>);
+struct HubUfs(Arc<Repository>);
 
-impl<S: FileSource> ReadOnlyUfs<S> {
+impl HubUfs {
     fn reject<T>(&self, key: &UfsKey) -> Result<T> {
         Err(read_only_error(self.describe().location(key)))
     }
 }
 
 #[async_trait]
-impl<S: FileSource> UnderFileSystem for ReadOnlyUfs<S> {
+impl UnderFileSystem for HubUfs {
     fn describe(&self) -> &UfsDescription {
-        self.0.describe()
+        &self.0.description
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -158,41 +174,5 @@ fn read_only_error(at: KeyLocation) -> UfsError {
         at,
         what: "writing",
         instead: "copy the files to a writable mount",
-    }
-}
-
-/// Returns whether `path` is a relative path that stays below the URL that it is appended to.
-pub(super) fn is_valid_path(path: &str) -> bool {
-    path.len() <= MAX_PATH_BYTES
-        && !path.chars().any(char::is_control)
-        && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
-}
-
-/// Returns the entry of a regular file.
-pub(super) fn file_entry(
-    key: &UfsKey,
-    size: u64,
-    modified: Option<Timestamp>,
-    version: ObjectVersion,
-) -> ObjectEntry {
-    ObjectEntry {
-        key: key.clone(),
-        kind: EntryKind::Object,
-        size,
-        modified: modified.unwrap_or(Timestamp::from_millis(0)),
-        version,
-        write_id: None,
-        link: false,
-        headers: None,
-        target: None,
-        recently_modified: false,
-    }
-}
-
-/// Returns the error for a read of a file that does not exist.
-pub(super) fn missing_file(at: KeyLocation, options: &UfsReadOptions) -> UfsError {
-    match options.required {
-        Some(_) => UfsError::Stale { at },
-        None => UfsError::NotFound { at },
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of both backends against a fake server.
+//! Tests of the backend against a fake server.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,21 +6,18 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey};
 use futures::TryStreamExt as _;
-use http::{HeaderMap, Method};
 use tokio::time::Instant;
 
 use super::fetch::{Fetcher, Target, follow, parse_url};
 use super::scope::AddressScope;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::provider::UfsProvider as _;
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
-use crate::testing::tls::{CA_PEM, tls_endpoint};
+use crate::testing::tls::{CA_PATH, tls_endpoint};
 use crate::testing::web_server::FakeWebServer;
 use crate::ufs::{ListPage, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UnderFileSystem};
 
 const TOKEN: &str = "hf_secret";
 const MODEL: &str = "hf://org/model";
-const SITE: &str = "https://example.com/data/files.txt";
 const FILES: [(&str, &[u8]); 5] = [
     ("a", b"0123456789"),
     ("dir/b", b"b"),
@@ -29,15 +26,13 @@ const FILES: [(&str, &[u8]); 5] = [
     ("z", b"z"),
 ];
 
-/// Starts a server that has `FILES` both as `MODEL` and as `SITE`.
+/// Starts a server that has `FILES` as `MODEL`, and under `/data/` as targets of redirects.
 async fn server() -> FakeWebServer {
     let server = FakeWebServer::start().await.unwrap();
     server.commit("org/model", "main", &FILES);
     for (path, content) in FILES {
         server.put(&format!("/data/{path}"), content);
     }
-    let manifest = "# comment\r\n./z\r\na\n\ndir/b\ndir/sub/c\nempty\n";
-    server.put("/data/files.txt", manifest);
     server
 }
 
@@ -95,11 +90,6 @@ fn redirect(from: &FakeWebServer, part: &str, to: impl std::fmt::Display) {
 }
 
 #[track_caller]
-/// Returns the start of the location of a file in the store `uri`.
-fn base(uri: &str) -> &str {
-    uri.trim_end_matches("files.txt")
-}
-
 fn assert_fails<T: std::fmt::Debug>(result: Result<T>, fragments: &[&str]) {
     let message = result.unwrap_err().to_string();
     let is_complete = fragments.iter().all(|part| message.contains(part));
@@ -107,10 +97,10 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T>, fragments: &[&str]) {
 }
 
 #[tokio::test]
-async fn stores_list_and_read_files_and_reject_changes() {
+async fn models_and_data_sets_list_and_read_files_and_reject_changes() {
     let server = server().await;
     server.commit("datasets/org/set", "refs%2Fpr%2F1", &FILES);
-    for uri in [MODEL, "hf://datasets/org/set@refs/pr/1", SITE] {
+    for uri in [MODEL, "hf://datasets/org/set@refs/pr/1"] {
         let ufs = &*open(&request(&server, uri, &[]));
         let all = list(ufs, UfsListOptions::all("")).await.unwrap();
         assert_eq!(all, FILES.map(|(path, _)| path));
@@ -136,9 +126,8 @@ async fn stores_list_and_read_files_and_reject_changes() {
         }
         let stale = read_version(ufs, "a", None, Some(ObjectVersion::new("old"))).await;
         assert!(matches!(stale, Err(UfsError::Stale { .. })), "{stale:?}");
-        // The manifest is on the server, but does not list itself.
-        assert_eq!(ufs.head(&UfsKey::new("files.txt")).await.unwrap(), None);
-        assert_fails(read(ufs, "files.txt", None).await, &["no such object"]);
+        assert_eq!(ufs.head(&UfsKey::new("missing")).await.unwrap(), None);
+        assert_fails(read(ufs, "missing", None).await, &["no such object"]);
 
         let options = UfsDeleteOptions::new(None, Duration::from_secs(60));
         let deleted = ufs.delete(&UfsKey::new("a"), options).await;
@@ -213,8 +202,8 @@ async fn token_does_not_follow_a_redirect_to_another_host_or_back() {
 
 #[test]
 fn redirects_to_unsafe_urls_are_rejected() {
-    let at = KeyLocation::new(&SITE.into(), &UfsKey::default());
-    let from = parse_url(SITE).unwrap();
+    let at = KeyLocation::new(&MODEL.into(), &UfsKey::default());
+    let from = parse_url("https://example.com/a").unwrap();
     assert!(follow(&at, &from, "https://cdn.example.com/a?b").is_ok());
     for target in [
         "",
@@ -231,20 +220,20 @@ fn redirects_to_unsafe_urls_are_rejected() {
 #[tokio::test]
 async fn redirect_from_a_public_or_private_server_cannot_resolve_to_loopback() {
     let server = server().await;
-    let at = KeyLocation::new(&SITE.into(), &UfsKey::default());
+    let at = KeyLocation::new(&MODEL.into(), &UfsKey::default());
     let url = parse_url(&server.endpoint().replace("127.0.0.1", "localhost")).unwrap();
-    let fetcher = Fetcher::new(at.clone(), &url, None, &[], &Environment::default()).unwrap();
+    let fetcher = Fetcher::new(at.clone(), &url, None, &Environment::default()).unwrap();
     let send = |max_scope| {
         let target = Target {
             url: url.clone(),
             max_scope,
             is_home: false,
         };
-        fetcher.send_to(&at, Method::GET, target, HeaderMap::new())
+        fetcher.send_to(&at, target, None)
     };
     send(AddressScope::Loopback).await.unwrap();
     for scope in [AddressScope::Public, AddressScope::Private] {
-        assert_fails(send(scope).await, &[SITE, "more private"]);
+        assert_fails(send(scope).await, &[MODEL, "more private"]);
     }
     assert_eq!(server.state().requests.len(), 1);
 }
@@ -254,24 +243,25 @@ async fn redirect_from_a_public_or_private_server_cannot_resolve_to_loopback() {
 async fn public_server_behind_a_proxy_can_redirect_only_to_public_hosts() {
     const PORT_VARIABLE: &str = "TEST_INTERNAL_PORT";
     if std::env::var_os(PORT_VARIABLE).is_some() {
-        let read_from = async |host: &str| {
+        let resolve_at = async |host: &str| {
             let options = [("endpoint", host)];
-            let request = OpenRequest::parse(SITE, options, Environment::default());
-            list(&*open(&request.unwrap()), UfsListOptions::all("")).await
+            let request = OpenRequest::parse(MODEL, options, Environment::default());
+            resolve(&request.unwrap()).await
         };
-        assert!(read_from("http://to-cdn.invalid").await.unwrap().is_empty());
-        assert!(read_from("http://10.0.0.1").await.unwrap().is_empty());
+        assert!(resolve_at("http://to-cdn.invalid").await.unwrap().is_some());
+        assert!(resolve_at("http://10.0.0.1").await.unwrap().is_some());
         for host in ["to-private", "to-loopback", "to-name"] {
-            let result = read_from(&format!("http://{host}.invalid")).await;
-            assert_fails(result, &[SITE, "more private"]);
+            let result = resolve_at(&format!("http://{host}.invalid")).await;
+            assert_fails(result, &[MODEL, "more private"]);
         }
         return;
     }
     let proxy = server().await;
     let internal = server().await;
     let (_, port) = internal.endpoint().rsplit_once(':').unwrap();
-    proxy.put("http://cdn.invalid/", "");
-    proxy.put("http://10.0.0.2/", "");
+    let revision = format!(r#"{{"sha":"{}"}}"#, "0".repeat(40));
+    proxy.put("http://cdn.invalid/", revision.clone());
+    proxy.put("http://10.0.0.2/", revision);
     redirect(&proxy, "to-cdn", "http://cdn.invalid/");
     redirect(&proxy, "10.0.0.1", "http://10.0.0.2/");
     redirect(&proxy, "to-private", "http://10.0.0.2/");
@@ -295,30 +285,37 @@ async fn public_server_behind_a_proxy_can_redirect_only_to_public_hosts() {
     assert_eq!(internal.state().requests, []);
 }
 
+/// Trust is configured by an environment variable, so the test reruns itself in a child process.
 #[tokio::test]
-async fn site_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http() {
-    let plain = server().await;
-    let server = server().await;
-    let uri = tls_endpoint(server.endpoint()).await + "/data/files.txt";
-    let open_with = |pem| {
-        let request = OpenRequest::parse(&uri, [("ca_bundle", pem)], Environment::default());
-        open(&request.unwrap())
-    };
-    let untrusted = read(&*open_with(""), "a", None).await;
+async fn hub_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http() {
+    let cdn = server().await;
+    let hub = server().await;
+    let endpoint = tls_endpoint(hub.endpoint()).await;
+    let request = OpenRequest::parse(MODEL, [("endpoint", &*endpoint)], Environment::default());
+    let ufs = &*open(&request.unwrap());
+    if std::env::var_os("SSL_CERT_FILE").is_some_and(|file| file == CA_PATH) {
+        redirect(
+            &hub,
+            "/resolve/",
+            tls_endpoint(cdn.endpoint()).await + "/data/z",
+        );
+        assert_eq!(read(ufs, "z", None).await.unwrap(), b"z");
+        redirect(&hub, "/resolve/", format!("{}/data/a", cdn.endpoint()));
+        assert_fails(read(ufs, "a", None).await, &[MODEL, "unencrypted"]);
+        assert_eq!(cdn.state().requests.len(), 1);
+        return;
+    }
+    let untrusted = read(ufs, "a", None).await;
     assert_fails(untrusted, &["invalid peer certificate", "SSL_CERT_FILE"]);
-    let ufs = &*open_with(CA_PEM);
-    assert_eq!(list(ufs, UfsListOptions::all("")).await.unwrap().len(), 5);
-    assert_eq!(read(ufs, "a", Some(2..5)).await.unwrap(), b"234");
-
-    redirect(
-        &server,
-        "/data/a",
-        tls_endpoint(plain.endpoint()).await + "/data/z",
-    );
-    assert_eq!(read(ufs, "a", None).await.unwrap(), b"z");
-    redirect(&server, "/data/a", format!("{}/data/z", plain.endpoint()));
-    assert_fails(read(ufs, "a", None).await, &["/data/a:", "unencrypted"]);
-    assert_eq!(plain.state().requests.len(), 1);
+    let (_, module) = module_path!().split_once("::").unwrap();
+    let name =
+        format!("{module}::hub_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http");
+    let child = tokio::process::Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", &name])
+        .env("SSL_CERT_FILE", CA_PATH)
+        .output();
+    let stdout = String::from_utf8(child.await.unwrap().stdout).unwrap();
+    assert!(stdout.contains("1 passed"), "{stdout}");
 }
 
 #[tokio::test]
@@ -363,15 +360,15 @@ async fn short_retry_after_is_waited_for_and_a_long_one_stops_all_requests() {
     let start = Instant::now();
     assert!(resolve(&with_token(&server)).await.unwrap().is_some());
     assert!(start.elapsed() >= Duration::from_secs(1));
-    for (uri, status) in [(MODEL, 429), (SITE, 503)] {
+    for status in [429, 503] {
         let response = format!("{status}\nretry-after: 86400");
         server.state().overrides.insert("/".to_owned(), response);
         server.state().requests.clear();
-        let ufs = open(&request(&server, uri, &[]));
+        let ufs = open(&request(&server, MODEL, &[]));
         for key in ["a", "z"] {
             assert_fails(
                 read(&*ufs, key, None).await,
-                &[uri, "rate limit", "retry in"],
+                &[MODEL, "rate limit", "retry in"],
             );
         }
         assert_eq!(server.state().requests.len(), 1);
@@ -383,187 +380,39 @@ async fn throttled_requests_are_retried_and_then_reported() {
     let server = server().await;
     server.state().throttled_requests = 2;
     assert!(resolve(&with_token(&server)).await.unwrap().is_some());
-    for uri in [MODEL, SITE] {
-        let ufs = open(&request(&server, uri, &[]));
-        server.state().throttled_requests = 2;
-        assert_eq!(read(&*ufs, "z", None).await.unwrap(), b"z");
-        server.state().throttled_requests = 100;
-        assert_fails(read(&*ufs, "z", None).await, &[base(uri), "busy", "429"]);
-    }
+    let ufs = open(&request(&server, MODEL, &[]));
+    server.state().throttled_requests = 2;
+    assert_eq!(read(&*ufs, "z", None).await.unwrap(), b"z");
+    server.state().throttled_requests = 100;
+    assert_fails(read(&*ufs, "z", None).await, &[MODEL, "busy", "429"]);
 }
 
 #[tokio::test]
 async fn server_that_ignores_ranges_never_yields_the_wrong_bytes() {
     let server = server().await;
-    server.state().ignored_headers = vec!["range"];
-    for uri in [MODEL, SITE] {
-        let ufs = open(&request(&server, uri, &[]));
-        assert_eq!(read(&*ufs, "a", Some(0..10)).await.unwrap(), b"0123456789");
-        let part = read(&*ufs, "a", Some(2..5)).await;
-        assert_fails(part, &[base(uri), "enable Range requests"]);
-    }
-}
-
-#[tokio::test]
-async fn server_without_etags_is_rejected() {
-    let server = server().await;
-    server.state().ignored_headers = vec!["etag"];
-    let ufs = open(&request(&server, SITE, &[]));
-    let fragments = ["https://example.com/data/a:", "enable ETags"];
-    assert_fails(list(&*ufs, UfsListOptions::all("")).await, &fragments);
-    assert_fails(read(&*ufs, "a", None).await, &fragments);
+    server.state().ignores_ranges = true;
+    let ufs = open(&request(&server, MODEL, &[]));
+    assert_eq!(read(&*ufs, "a", Some(0..10)).await.unwrap(), b"0123456789");
+    let part = read(&*ufs, "a", Some(2..5)).await;
+    assert_fails(part, &[MODEL, "enable Range requests"]);
 }
 
 #[tokio::test]
 async fn rejected_requests_and_unusable_responses_are_explained() {
     let server = server().await;
-    for (uri, response, expected) in [
-        (SITE, "403", "the files must be public"),
-        (SITE, "405", "allow GET on"),
-        (SITE, "200\netag: W/\"weak\"", "enable ETags"),
+    for (response, expected) in [
+        ("404", "check the URI and the endpoint"),
+        ("200", "unexpected size"),
         (
-            SITE,
-            "200\netag: \"a\"\ncontent-encoding: gzip",
+            "206\ncontent-range: bytes 0-0/1\ncontent-encoding: gzip",
             "disable Content-Encoding",
         ),
-        (MODEL, "404", "check the URI and the endpoint"),
-        (MODEL, "200", "unexpected size"),
     ] {
         server
             .state()
             .overrides
             .insert("/z".to_owned(), response.to_owned());
-        let ufs = open(&request(&server, uri, &[]));
-        assert_fails(read(&*ufs, "z", None).await, &[base(uri), expected]);
+        let ufs = open(&request(&server, MODEL, &[]));
+        assert_fails(read(&*ufs, "z", None).await, &[MODEL, expected]);
     }
-}
-
-#[tokio::test]
-async fn changed_file_is_stale_even_if_the_server_ignores_the_precondition() {
-    let server = server().await;
-    server.state().ignored_headers = vec!["if-match"];
-    let ufs = open(&request(&server, SITE, &[]));
-    let old = ufs.head(&UfsKey::new("a")).await.unwrap().unwrap().version;
-    server.put("/data/a", "new");
-    for range in [0..2, 5..7] {
-        let stale = read_version(&*ufs, "a", Some(range), Some(old.clone())).await;
-        assert!(matches!(stale, Err(UfsError::Stale { .. })), "{stale:?}");
-    }
-}
-
-#[tokio::test]
-async fn listing_follows_the_manifest_across_pages_and_skips_missing_files() {
-    let server = server().await;
-    let ufs = open(&request(&server, SITE, &[]));
-    assert_eq!(read(&*ufs, "z", None).await.unwrap(), b"z");
-    let mut paths: Vec<_> = (0..200).map(|n| format!("gone/{n}")).collect();
-    paths.push("with space?#%".to_owned());
-    server.put("/data/files.txt", paths.join("\n"));
-    server.put("/data/with%20space%3F%23%25", "odd");
-    let listed = list(&*ufs, UfsListOptions::all("")).await.unwrap();
-    assert_eq!(listed, ["with space?#%"]);
-    assert_eq!(read(&*ufs, &listed[0], None).await.unwrap(), b"odd");
-}
-
-#[tokio::test]
-async fn u3_listing_skips_and_reports_a_file_that_cannot_be_read() {
-    let server = server().await;
-    let ufs = open(&request(&server, SITE, &[]));
-    let redirect_loop = "302\nlocation: /data/a";
-    for response in ["401", "403", "451", "200\netag: W/\"a\"", redirect_loop] {
-        server.state().overrides = [("/data/a".to_owned(), response.to_owned())].into();
-        let pages = ufs.list(UfsListOptions::all(""));
-        let pages: Vec<ListPage> = pages.try_collect().await.unwrap();
-        assert_eq!(pages[0].entries.len(), FILES.len() - 1, "{response}");
-        assert_eq!(pages[0].skipped[0].name, "a");
-        // A page can consist of that file.
-        let listed = list(&*ufs, UfsListOptions::all("a")).await;
-        assert!(listed.unwrap().is_empty());
-        assert!(ufs.head(&UfsKey::new("a")).await.is_err());
-    }
-}
-
-#[tokio::test]
-async fn listing_fails_instead_of_omitting_a_file_that_may_still_be_readable() {
-    let server = server().await;
-    for status in ["408", "429", "500", "502", "503"] {
-        let ufs = open(&request(&server, SITE, &[]));
-        server.state().overrides = [("/data/z".to_owned(), status.to_owned())].into();
-        let error = list(&*ufs, UfsListOptions::all("")).await.unwrap_err();
-        assert!(error.is_transient(), "{status}: {error}");
-    }
-    let ufs = open(&request(&server, SITE, &[]));
-    // A firewall that blocks this client denies every file.
-    let denied = FILES.map(|(path, _)| (format!("/data/{path}"), "403".to_owned()));
-    server.state().overrides = denied.into();
-    let listed = list(&*ufs, UfsListOptions::level("dir/")).await;
-    assert_fails(listed, &["the files must be public"]);
-}
-
-#[tokio::test]
-async fn u3_listing_skips_a_file_that_keeps_failing_but_not_an_outage() {
-    let server = server().await;
-    let request = request(&server, SITE, &[]);
-    // Without the registry's retries, each listing is one attempt.
-    let ufs = super::HttpsProvider.open(&request).unwrap();
-    let fail = |paths: &[&str]| {
-        let failing = paths
-            .iter()
-            .map(|it| (format!("/data/{it}"), "500".to_owned()));
-        server.state().overrides = failing.collect();
-    };
-    let count_failures = async |prefix| {
-        let mut failures = 0;
-        while failures < 10 && list(&*ufs, UfsListOptions::all(prefix)).await.is_err() {
-            failures += 1;
-        }
-        failures
-    };
-    fail(&["a"]);
-    assert_eq!(count_failures("").await, 5);
-    assert_eq!(count_failures("a").await, 0);
-    let listed = list(&*ufs, UfsListOptions::all("")).await.unwrap();
-    assert_eq!(listed.len(), FILES.len() - 1);
-
-    fail(&["a", "z"]);
-    assert_eq!(count_failures("").await, 10);
-    fail(&FILES.map(|(path, _)| path));
-    assert_eq!(count_failures("a").await, 10);
-    fail(&["a"]);
-    assert_eq!(count_failures("").await, 5);
-}
-
-#[tokio::test]
-async fn server_that_rejects_head_is_listed_with_one_byte_per_file() {
-    let server = server().await;
-    for response in ["400", "403", "404", "405", "500", "501", "200"] {
-        server.state().head_override = Some(response.to_owned());
-        let ufs = open(&request(&server, SITE, &[]));
-        for (path, content) in FILES {
-            let entry = ufs.head(&UfsKey::new(path)).await.unwrap().unwrap();
-            assert_eq!(entry.size, content.len() as u64, "{response}");
-            let whole = read_version(&*ufs, path, None, Some(entry.version)).await;
-            assert_eq!(whole.unwrap(), content);
-        }
-        server.state().requests.clear();
-        server.state().bytes_sent = 0;
-        let all = list(&*ufs, UfsListOptions::all("")).await.unwrap();
-        assert_eq!(all, FILES.map(|(path, _)| path));
-        // The manifest takes one request, and the empty file two.
-        assert_eq!(server.state().requests.len(), FILES.len() + 2);
-        assert_eq!(server.state().bytes_sent, FILES.len() - 1);
-    }
-}
-
-#[tokio::test]
-async fn invalid_and_missing_manifests_are_explained() {
-    let server = server().await;
-    let ufs = open(&request(&server, SITE, &[]));
-    let list_all = || list(&*ufs, UfsListOptions::all(""));
-    for line in ["../a", "/a", "https://other.example/a", "<html>", "dir/"] {
-        server.put("/data/files.txt", format!("a\n{line}\n"));
-        assert_fails(list_all().await, &[SITE, "line 2 is not a relative path"]);
-    }
-    server.state().files.clear();
-    assert_fails(list_all().await, &[SITE, "the manifest does not exist"]);
 }

@@ -1,15 +1,19 @@
-//! Mounts of read-only stores: `hf://`, `https://` and public buckets.
+//! Mounts of read-only stores: `hf://`, public buckets and the unsupported `https://`.
 
 use std::time::Duration;
 
 use arustio_client::{
-    CacheControl as _, Client, ErrorKind, FileSystem as _, Freshness, ListOptions, LoadEvent,
-    LoadOptions, MountControl as _, MountRequest, OpenOptions, StatOptions, SyncOptions,
+    CacheControl as _, Client, ErrorKind, FileSystem as _, FsError, ListOptions, LoadEvent,
+    LoadOptions, MountControl as _, MountRequest, OpenOptions, StatOptions,
 };
 use arustio_fake_s3::{Profile, S3Server};
+use arustio_meta::store::MetadataStore as _;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
+use arustio_types::meta::credential::Credential;
+use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
+use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_ufs::testing::web_server::FakeWebServer;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
@@ -45,30 +49,70 @@ async fn hub_mount_is_read_only_and_stays_on_its_commit_until_it_is_updated() {
     assert_eq!(read(&fs, "/m/f").await, "second");
 }
 
-#[tokio::test]
-async fn u3_site_without_head_is_listed_except_for_a_denied_file() {
-    let cluster = TestCluster::start().await;
-    let web = FakeWebServer::start().await.unwrap();
-    web.put("/files.txt", "denied\nfirst\nlast");
-    web.put("/first", "1");
-    web.put("/last", "22");
-    web.state().head_override = Some("403".to_owned());
-    web.state().overrides = [("/denied".to_owned(), "403".to_owned())].into();
-    let fs = cluster.client().await;
-    let site = request(&web, "/m", "https://example.com/files.txt");
-    fs.mount(site).await.unwrap();
-    assert_eq!(list_tree(&fs).await, ["/m/first", "/m/last"]);
-    assert_eq!(read(&fs, "/m/last").await, "22");
+const HTTPS_URI: &str = "https://example.com/files.txt";
 
-    // A server that denies every file does not empty the namespace.
-    for name in ["/first", "/last"] {
-        let denied = "403".to_owned();
-        web.state().overrides.insert(name.to_owned(), denied);
+#[track_caller]
+fn assert_names_https(error: &FsError) {
+    assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    let message = error.to_string();
+    assert!(message.contains("https:// is not supported"), "{message}");
+}
+
+#[tokio::test]
+async fn new_mount_of_a_removed_store_type_fails_with_its_name() {
+    let cluster = TestCluster::start().await;
+    let fs = cluster.client().await;
+    let site = MountRequest::new(p("/site"), HTTPS_URI).option("ca_bundle", "");
+    assert_names_https(&fs.mount(site).await.unwrap_err());
+    assert!(fs.mounts().await.unwrap().is_empty());
+}
+
+/// Adds `spec` to the mount table, bypassing the validation in the server's RPC handler.
+async fn store_unchecked_mount(cluster: &TestCluster, spec: MountSpec) {
+    let store = cluster.servers[0].metadata();
+    let mut context = RequestContext::default();
+    let open = Command::OpenSession {
+        nonce: 1,
+        ttl: Duration::from_secs(600),
+    };
+    let opened = store.propose(context.clone(), open).await.unwrap().outcome;
+    let Outcome::SessionOpened { session } = opened else {
+        panic!("{opened:?}");
+    };
+    context.id.session = session;
+    context.id.sequence = 1;
+    let proposed = store.propose(context, Command::Mount(spec)).await;
+    let mounted = proposed.unwrap().outcome;
+    assert!(matches!(mounted, Outcome::Mounted { .. }), "{mounted:?}");
+}
+
+#[tokio::test]
+async fn stored_mount_of_a_removed_store_type_fails_with_its_name_and_can_be_unmounted() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let spec = MountSpec {
+        path: p("/site"),
+        uri: HTTPS_URI.to_owned(),
+        options: [].into(),
+        credential: Credential::Provider,
+        readonly: true,
+        bound_to: None,
+        capabilities: MountCapabilities::default(),
+    };
+    store_unchecked_mount(&cluster, spec).await;
+    let token = cluster.add_user("reader", false, &[]).await;
+    cluster.grant("reader", "/site", Access::Read).await;
+    for client in [&fs, &cluster.connect_as(&token).await] {
+        assert_names_https(&client.read_to_string("/site/f").await.unwrap_err());
+        let listed = client.list(&p("/site"), ListOptions::new());
+        assert_names_https(&listed.try_collect::<Vec<_>>().await.unwrap_err());
     }
-    let error = fs.sync(&p("/m"), SyncOptions::new()).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
-    let known = fs.list(&p("/m"), ListOptions::new().freshness(Freshness::StaleOk));
-    assert_eq!(known.try_collect::<Vec<_>>().await.unwrap().len(), 2);
+
+    let root = fs.list(&p("/"), ListOptions::new());
+    assert_eq!(root.try_collect::<Vec<_>>().await.unwrap().len(), 2);
+    assert_eq!(fs.mounts().await.unwrap().len(), 2);
+    cluster.revoke("reader", "/site").await;
+    fs.unmount(&p("/site"), false).await.unwrap();
+    assert_eq!(fs.mounts().await.unwrap().len(), 1);
 }
 
 /// Returns the number of requests to `hub` whose URL contains `part`.
@@ -255,8 +299,6 @@ async fn user_with_a_read_grant_reads_public_stores_without_credentials() {
     let admin = cluster.client().await;
     let web = web.unwrap();
     web.commit("datasets/org/set", "main", &[("dir/f", b"/hub")]);
-    web.put("/files.txt", "dir/f");
-    web.put("/dir/f", "/site");
     let s3 = S3Server::builder().bucket("open").public_reads();
     let s3 = s3.start().await.unwrap();
     s3.backdoor().put("open", "dir/f", "/bucket");
@@ -265,7 +307,6 @@ async fn user_with_a_read_grant_reads_public_stores_without_credentials() {
     let token = cluster.add_user("reader", false, &[]).await;
     for request in [
         request(&web, "/hub", "hf://datasets/org/set"),
-        request(&web, "/site", "https://example.com/files.txt"),
         bucket.option("anonymous", "true"),
     ] {
         let spec = admin.mount(request).await.unwrap().entry.spec;

@@ -25,7 +25,6 @@ fn mount_options_page_is_up_to_date() {
         ("Azure Blob Storage (`az://`)", Scheme::Azure),
         ("Google Cloud Storage (`gs://`)", Scheme::Gcs),
         ("Hugging Face (`hf://`)", Scheme::HuggingFace),
-        ("Web servers (`https://`)", Scheme::Https),
         ("Local directories (`file://`)", Scheme::File),
         ("Memory (`mem://`)", Scheme::Mem),
     ] {
