@@ -31,7 +31,7 @@ use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use arustio_types::{Classify, ErrorKind, FsPath, MountId, Source, UfsKey};
 use arustio_ufs::key::{directory_key, file_key};
 use arustio_ufs::layer::StoreRetryConfig;
-use arustio_ufs::read_signer::ReadSigner;
+use arustio_ufs::presign::ReadSigner;
 use arustio_ufs::registry::{COMMIT_OPTION, Environment, OpenRequest, OpenedUfs, UfsRegistry};
 use arustio_ufs::secrets::Secrets;
 use arustio_ufs::uri::{Scheme, UfsUri};

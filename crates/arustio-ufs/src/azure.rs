@@ -2,18 +2,20 @@
 //!
 //! An object is a block blob, and its version is its ETag without the quotes. Azure enforces every
 //! precondition itself. `object_store` resolves credentials and signs. The requests are built by
-//! `container`, because `object_store` cannot commit blocks conditionally. ADR 0069 explains how
+//! `client`, because `object_store` cannot commit blocks conditionally. ADR 0069 explains how
 //! multipart uploads are built on uncommitted blocks.
 
 mod blocks;
-mod container;
+mod client;
 mod copy;
 mod credentials;
 mod dialect;
 mod hierarchy;
+mod issuer;
 mod list;
 mod metadata;
-mod presign;
+mod read;
+mod resume;
 mod settings;
 mod shared_key;
 mod store;

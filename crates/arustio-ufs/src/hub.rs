@@ -3,9 +3,10 @@
 //! The requests are those of the `huggingface_hub` library; see
 //! <https://huggingface.co/docs/hub/api>. Unlike the other backends, this one follows redirects.
 
-mod fetch;
-mod hub;
+mod client;
+mod repository;
 mod scope;
+mod settings;
 mod store;
 #[cfg(test)]
 #[cfg(feature = "s3")]

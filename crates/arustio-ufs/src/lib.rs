@@ -5,10 +5,25 @@
 //! with [`ufs`], which defines the [`UnderFileSystem`] trait and its contract. [`memory`] is a
 //! small but complete backend.
 //!
+//! Each backend is a directory, and uses these file names for these roles. A role that needs only a
+//! few lines stays in `store.rs` or `client.rs`.
+//!
+//! | File | Role |
+//! |---|---|
+//! | `store.rs` | The provider and the implementation of the trait. Start here. |
+//! | `settings.rs`, `credentials.rs` | Where the store is, and how requests are authorized. |
+//! | `client.rs`, `dialect.rs` | Sending requests, and interpreting their errors. |
+//! | `metadata.rs` | An object's headers and user metadata, in the store's format. |
+//! | `read.rs`, `write.rs`, `list.rs`, `copy.rs`, `delete.rs` | The operations. |
+//! | `upload.rs`, `resume.rs` | [`Upload`], and the [`ResumedUpload`] that any client can continue. |
+//! | `issuer.rs` | Presigned URLs and temporary credentials for users. |
+//!
 //! This crate does not depend on Arustio's namespace, metadata service or network protocols. It
 //! does not read environment variables itself and has no global state.
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "azure")]
+pub mod azure;
 pub mod capability;
 pub mod config;
 mod deadline;
@@ -19,23 +34,28 @@ mod deadline;
 )]
 mod endpoint;
 pub mod error;
-pub mod key;
-pub mod layer;
-pub mod local;
-pub mod memory;
+#[cfg(feature = "gcs")]
+pub mod gcs;
 #[cfg(feature = "http-client")]
 #[cfg_attr(
     not(all(feature = "gcs", feature = "s3")),
     allow(dead_code, reason = "no single backend uses all shared code")
 )]
-pub mod object;
+mod http;
+#[cfg(feature = "hf")]
+pub mod hub;
+pub mod key;
+pub mod layer;
+pub mod local;
+pub mod memory;
 pub mod presign;
 pub mod probe;
 mod provider;
-pub mod read_signer;
 pub mod redact;
 pub mod registry;
 pub mod resume;
+#[cfg(feature = "s3")]
+pub mod s3;
 pub mod secrets;
 pub mod smallest;
 #[cfg(any(test, feature = "testing"))]

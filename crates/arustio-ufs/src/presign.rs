@@ -1,12 +1,15 @@
-//! The trait with which a server gives users limited access to a store (A11, A12).
+//! Limited access to a store: how a server issues it, and how a reader uses it (A11, A12).
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::meta::Rejection;
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Source, Timestamp};
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 
 use crate::error::Result;
 
@@ -29,7 +32,7 @@ pub struct TemporaryCredential {
 /// A server calls this concurrently, after it has checked the user's grant. A URL allows no write
 /// and no listing, and contains no reusable credential. Calls change nothing in the store, so they
 /// can be retried or canceled. The store's backend uses the URLs if it is opened with a
-/// [`ReadSigner`](crate::read_signer::ReadSigner).
+/// [`ReadSigner`].
 #[async_trait]
 pub trait AccessIssuer: Send + Sync + fmt::Debug {
     /// Returns a URL that reads `source`, whose key is relative to the mount, from `now` until
@@ -58,4 +61,27 @@ pub trait AccessIssuer: Send + Sync + fmt::Debug {
         readonly: bool,
         now: Timestamp,
     ) -> Result<TemporaryCredential>;
+}
+
+/// The future of a presigned URL, or of the reason why there is none.
+pub type SignFuture = BoxFuture<'static, Result<PresignedRead, Rejection>>;
+
+/// A callback that returns a presigned URL for one version of one object.
+#[derive(Clone, derive_more::Debug)]
+#[debug("ReadSigner {{ .. }}")]
+pub struct ReadSigner(Arc<dyn Fn(Source, Option<PresignedRead>) -> SignFuture + Send + Sync>);
+
+impl ReadSigner {
+    /// Wraps `sign`. Its arguments are the object, with a key relative to the mount, and a URL that
+    /// the store has just rejected, which must not be returned from a cache.
+    pub fn new(
+        sign: impl Fn(Source, Option<PresignedRead>) -> SignFuture + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(sign))
+    }
+
+    /// Returns a presigned URL for `source`, and a new one if `rejected` is the cached one.
+    pub fn sign(&self, source: Source, rejected: Option<PresignedRead>) -> SignFuture {
+        (self.0)(source, rejected)
+    }
 }

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arustio_types::{SystemClock, WallClock};
-use parking_lot::Mutex;
 
 use crate::error::{ConfigError, Result};
 use crate::layer::{LimitConfig, ManagedUfs, Rooted, UfsMetrics};
 use crate::local::LocalProvider;
-use crate::memory::{MemoryStore, MemoryUfs};
+use crate::memory::MemoryProvider;
 use crate::presign::AccessIssuer;
 use crate::ufs::UnderFileSystem;
 use crate::uri::{Scheme, UfsUri};
@@ -55,13 +54,13 @@ impl UfsRegistry {
         let local = Arc::new(LocalProvider::new(clock));
         let registry = Self::new(seed).with(memory).with(local);
         #[cfg(feature = "gcs")]
-        let registry = registry.with(Arc::new(crate::object::GcsProvider));
+        let registry = registry.with(Arc::new(crate::gcs::GcsProvider));
         #[cfg(feature = "azure")]
-        let registry = registry.with(Arc::new(crate::object::AzureProvider));
+        let registry = registry.with(Arc::new(crate::azure::AzureProvider));
         #[cfg(feature = "hf")]
-        let registry = registry.with(Arc::new(crate::object::HubProvider));
+        let registry = registry.with(Arc::new(crate::hub::HubProvider));
         #[cfg(feature = "s3")]
-        let registry = registry.with(Arc::new(crate::object::S3Provider));
+        let registry = registry.with(Arc::new(crate::s3::S3Provider));
         registry
     }
 
@@ -157,46 +156,5 @@ impl UfsRegistry {
             unprefixed,
             metrics,
         })
-    }
-}
-
-/// The provider for `mem://` URIs. It holds the in-memory stores by name, and keeps them until the
-/// provider is dropped.
-#[derive(Debug)]
-pub struct MemoryProvider {
-    seed: u64,
-    clock: Arc<dyn WallClock>,
-    stores: Mutex<BTreeMap<String, Arc<MemoryStore>>>,
-}
-
-impl MemoryProvider {
-    /// Creates a provider without stores. `seed` is a random value that makes the object versions
-    /// of its stores unique.
-    pub fn new(seed: u64, clock: Arc<dyn WallClock>) -> Self {
-        Self {
-            seed,
-            clock,
-            stores: Mutex::default(),
-        }
-    }
-
-    /// Returns the store called `name`, creating it on first use.
-    pub fn store(&self, name: &str) -> Arc<MemoryStore> {
-        let mut stores = self.stores.lock();
-        let generation = self.seed.wrapping_add(stores.len() as u64);
-        let create = || MemoryStore::new(generation, Arc::clone(&self.clock));
-        let store = stores.entry(name.to_owned()).or_insert_with(create);
-        Arc::clone(store)
-    }
-}
-
-impl UfsProvider for MemoryProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::Mem]
-    }
-
-    fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
-        let name = request.uri.authority();
-        Ok(Arc::new(MemoryUfs::new(name, self.store(name))))
     }
 }

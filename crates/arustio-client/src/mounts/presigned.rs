@@ -10,7 +10,7 @@ use arustio_meta_client::MetadataClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Identity, MountId, Source, UfsKey};
-use arustio_ufs::read_signer::ReadSigner;
+use arustio_ufs::presign::ReadSigner;
 use futures::FutureExt as _;
 use lru::LruCache;
 use parking_lot::Mutex;

@@ -12,7 +12,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use ring::rand::{SystemRandom, generate};
 
-use super::container::{BlobRequest, Container};
+use super::client::{BlobRequest, Container};
 use super::metadata::Attributes;
 use crate::error::{Result, UfsError};
 use crate::ufs::{WriteMode, Written};

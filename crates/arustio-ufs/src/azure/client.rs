@@ -1,13 +1,11 @@
 //! Builds, signs and sends the requests to one container, and implements those on a single blob.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::azure_keys::{UNADDRESSABLE_REASON, is_addressable, rejection_reason};
 use arustio_types::meta::mount::MountSpec;
-use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
-use futures::StreamExt as _;
+use arustio_types::{ObjectVersion, UfsKey};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use object_store::PutPayload;
 use object_store::azure::{AzureAuthorizer, AzureCredential};
@@ -16,28 +14,27 @@ use percent_encoding::utf8_percent_encode;
 
 use super::credentials::AzureCredentials;
 use super::dialect::AZURE_DIALECT;
-use super::hierarchy::directory_version;
-use super::metadata::{self, Attributes, DIRECTORY_HEADER, LINK_HEADER, WRITE_ID_HEADER};
+use super::metadata::{
+    self, Attributes, DIRECTORY_HEADER, LINK_HEADER, WRITE_ID_HEADER, directory_version,
+};
 use super::settings::AzureSettings;
 use super::shared_key;
 use crate::capability::{Capabilities, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
-use crate::object::checksum::BodyHasher;
-use crate::object::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
-use crate::object::http::client;
-use crate::object::messages::{
-    PATH_ENCODE_SET, QUERY_ENCODE_SET, READ_DEADLINE, enforce_body_length, invalid_key,
-    is_requested_range, parse_http_date, quoted_etag, range_header, requested_version_id,
+use crate::http::checksum::BodyHasher;
+use crate::http::client::client;
+use crate::http::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
+use crate::http::messages::{
+    PATH_ENCODE_SET, QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, parse_http_date, quoted_etag,
     total_size, version_from_etag, with_timeout,
 };
-use crate::object::proxy::find_proxy;
-use crate::object::transfer::StreamedBody;
+use crate::http::proxy::find_proxy;
+use crate::http::transfer::StreamedBody;
+use crate::presign::ReadSigner;
 use crate::provider::OpenRequest;
-use crate::read_signer::ReadSigner;
 use crate::ufs::{
-    ConditionCheck, EntryKind, ObjectEntry, Payload, ReadBody, UfsDescription, UfsReadOptions,
-    WriteMode, Written, resolve_range,
+    ConditionCheck, EntryKind, ObjectEntry, Payload, UfsDescription, WriteMode, Written,
 };
 
 /// The version of the REST API. `startFrom` in listings needs 2023-05-03 or later.
@@ -56,7 +53,7 @@ pub(super) struct Container {
     http: HttpClient,
     pub(super) hasher: BodyHasher,
     pub(super) anonymous: bool,
-    read_signer: Option<ReadSigner>,
+    pub(super) read_signer: Option<ReadSigner>,
     route: Arc<BucketRoute>,
     pub(super) credentials: AzureCredentials,
     pub(super) capabilities: Capabilities,
@@ -79,7 +76,7 @@ pub(super) struct BlobRequest {
     body: Payload,
     streamed: Option<StreamedBody>,
     /// A query string that authorizes the request instead of the credentials.
-    signature: Option<String>,
+    pub(super) signature: Option<String>,
     /// Whether the request addresses the account instead of the container.
     pub(super) is_for_account: bool,
 }
@@ -221,7 +218,7 @@ impl Container {
         self.map_fault(self.context(key), fault)
     }
 
-    fn context(&self, key: &UfsKey) -> RequestContext {
+    pub(super) fn context(&self, key: &UfsKey) -> RequestContext {
         RequestContext {
             at: self.location(key),
             route: Arc::clone(&self.route),
@@ -493,96 +490,6 @@ impl Container {
             target: None,
             recently_modified: false,
         })
-    }
-
-    /// Starts reading a blob or a range of it.
-    pub(super) async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let at = self.location(key);
-        if options.range.as_ref().is_some_and(Range::is_empty) {
-            resolve_range(at.clone(), options.range.clone(), 0)?;
-        }
-        let (parts, body) = match self.send_read(key, &options).await {
-            Ok(response) => response.into_parts(),
-            Err(UfsError::NotFound { at }) if options.required.is_some() => {
-                return Err(UfsError::Stale { at });
-            }
-            // A SAS token need not allow reading versions.
-            Err(error) if options.noncurrent && error.kind() == ErrorKind::PermissionDenied => {
-                return Err(UfsError::Stale { at });
-            }
-            Err(UfsError::InvalidRange { at, size, .. }) => {
-                let Range { start, end } = options.range.unwrap_or_default();
-                return Err(UfsError::InvalidRange {
-                    at,
-                    start,
-                    end,
-                    size,
-                });
-            }
-            Err(error) => return Err(error),
-        };
-        let entry = self.entry(key, &parts.headers)?;
-        if options
-            .required
-            .is_some_and(|version| version != entry.version)
-        {
-            return Err(UfsError::Stale { at });
-        }
-        let range = resolve_range(at.clone(), options.range, entry.size)?;
-        if !is_requested_range(&parts.headers, &range, entry.size) {
-            let what = "the returned range differs from the requested one".to_owned();
-            return Err(self.error(key, Fault::InvalidResponse(what)));
-        }
-        let context = self.context(key);
-        let body = body.bytes_stream().map(move |chunk| {
-            chunk.map_err(|error| context.clone().into_error(Fault::from_error(&error)))
-        });
-        let body = enforce_body_length(at, range.clone(), body.boxed());
-        Ok(ReadBody { entry, range, body })
-    }
-
-    /// Sends the `GET` of a read, with a SAS from the server if this client has no credentials.
-    /// Only the store's clock determines when a SAS expires, so a rejected one is renewed once.
-    async fn send_read(&self, key: &UfsKey, options: &UfsReadOptions) -> Result<HttpResponse> {
-        let get = |signature: Option<String>| {
-            let mut request = BlobRequest::new(Method::GET, key);
-            // A SAS from the server reads only the current version.
-            if let Some(id) = requested_version_id(options).filter(|_| signature.is_none()) {
-                request.query.push(("versionid", id.to_owned()));
-            }
-            request.signature = signature;
-            if let Some(version) = &options.required {
-                request = request.header("if-match", quoted_etag(version));
-            }
-            if let Some(range) = &options.range {
-                request = request.header("x-ms-range", range_header(range));
-            }
-            self.send(request, READ_DEADLINE)
-        };
-        let Some((signer, version)) = self.read_signer.as_ref().zip(options.required.as_ref())
-        else {
-            return get(None).await;
-        };
-        let source = Source {
-            key: UfsKey::new(key.as_str().strip_prefix(&self.prefix).unwrap_or_default()),
-            version: version_from_etag(version.identity.as_str(), None),
-        };
-        let mut rejected = None;
-        loop {
-            let is_retry = rejected.is_some();
-            let presigned = signer.sign(source.clone(), rejected).await;
-            let presigned = presigned.map_err(|error| {
-                self.error(key, Fault::NotAuthorized(error.kind, error.message))
-            })?;
-            let (_, query) = presigned.url.split_once('?').unwrap_or_default();
-            let response = get(Some(query.to_owned())).await;
-            let kind = response.as_ref().err().map(UfsError::kind);
-            let denials = [ErrorKind::PermissionDenied, ErrorKind::Unauthenticated].map(Some);
-            if is_retry || !denials.contains(&kind) {
-                return response;
-            }
-            rejected = Some(presigned);
-        }
     }
 
     /// Sends a Put Blob or Put Block List that creates a version with `attributes` if `mode` holds.

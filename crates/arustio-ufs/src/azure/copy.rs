@@ -12,11 +12,11 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::azure::AzureCredential;
 use percent_encoding::utf8_percent_encode;
 
-use super::container::{BlobRequest, Container, MAX_BLOCKS};
-use super::presign::SasSigner;
+use super::client::{BlobRequest, Container, MAX_BLOCKS};
+use super::issuer::SasSigner;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::object::messages::{QUERY_ENCODE_SET, quoted_etag, range_header};
+use crate::http::messages::{QUERY_ENCODE_SET, quoted_etag, range_header};
 use crate::ufs::{Payload, UfsReadOptions};
 
 /// Maximum number of blocks that one copy transfers concurrently.

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::settings::AzureSettings;
-use crate::object::fault::Fault;
-use crate::object::http::Connector;
-use crate::object::messages::{METADATA_SERVICE_TIMEOUT, READ_DEADLINE, no_retries, with_timeout};
+use crate::http::client::Connector;
+use crate::http::fault::Fault;
+use crate::http::messages::{METADATA_SERVICE_TIMEOUT, READ_DEADLINE, no_retries, with_timeout};
 use crate::provider::OpenRequest;
 use crate::secrets::Secrets;
 

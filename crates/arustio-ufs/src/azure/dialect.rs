@@ -4,9 +4,9 @@ use http::{HeaderMap, Method};
 use object_store::client::HttpRequest;
 use serde::Deserialize;
 
+use crate::http::client::Dialect;
+use crate::http::fault::{ErrorResponse, sanitize_message};
 use crate::layer::Operation;
-use crate::object::fault::{ErrorResponse, sanitize_message};
-use crate::object::http::Dialect;
 
 /// The dialect of the Blob service's REST API.
 pub(super) const AZURE_DIALECT: Dialect = Dialect {

@@ -9,22 +9,17 @@ use std::time::Duration;
 use arustio_types::azure_keys::UPLOADS_DIRECTORY;
 use arustio_types::{ObjectVersion, UfsKey};
 
-use super::container::{BlobRequest, Container};
+use super::client::{BlobRequest, Container};
 use super::list::reports_resource_types;
-use super::metadata::{Attributes, DIRECTORY_HEADER};
+use super::metadata::{Attributes, DIRECTORY_HEADER, directory_version};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::object::messages::READ_DEADLINE;
+use crate::http::messages::READ_DEADLINE;
 use crate::ufs::{Payload, WriteMode, Written};
 
 /// The number of attempts to delete a directory whose ETag changes. After that, another writer is
 /// assumed to use it.
 const MAX_DELETE_ATTEMPTS: usize = 4;
-
-/// Returns the version of every directory. Azure does not document when a directory's ETag changes.
-pub(super) fn directory_version() -> ObjectVersion {
-    ObjectVersion::new("directory")
-}
 
 /// Returns whether the account has a hierarchical namespace, or `None` if that cannot be determined.
 pub(super) async fn detect(container: &Arc<Container>) -> Result<Option<bool>> {

@@ -21,11 +21,11 @@ use ring::hmac;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::container::{API_VERSION, BlobRequest, Container};
+use super::client::{API_VERSION, BlobRequest, Container};
 use crate::error::{Result, UfsError};
-use crate::object::fault::Fault;
-use crate::object::http::read_body;
-use crate::object::messages::{QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, with_timeout};
+use crate::http::client::read_body;
+use crate::http::fault::Fault;
+use crate::http::messages::{QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, with_timeout};
 use crate::presign::{AccessIssuer, CREDENTIAL_LIFETIME, TemporaryCredential};
 
 /// How long a user delegation key is reused, in milliseconds. Azure throttles requests for keys.

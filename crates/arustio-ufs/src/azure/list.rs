@@ -21,11 +21,11 @@ use futures::stream::{BoxStream, try_unfold};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::container::{BlobRequest, Container, HIERARCHY_OPTION};
+use super::client::{BlobRequest, Container, HIERARCHY_OPTION};
 use crate::error::{Result, UfsError};
-use crate::object::fault::{Fault, sanitize_message};
-use crate::object::http::read_body;
-use crate::object::messages::{
+use crate::http::client::read_body;
+use crate::http::fault::{Fault, sanitize_message};
+use crate::http::messages::{
     READ_DEADLINE, parse_http_date, response_time, version_from_etag, with_timeout,
 };
 use crate::ufs::{EntryKind, ListPage, ObjectEntry, Skipped, UfsListOptions};

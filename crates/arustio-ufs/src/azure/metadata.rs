@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use arustio_types::{ObjectHeaders, WriteId};
+use arustio_types::{ObjectHeaders, ObjectVersion, WriteId};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::object::s3_metadata::{self, METADATA_PREFIX as S3_PREFIX};
+use crate::http::metadata::{self, METADATA_PREFIX as S3_PREFIX};
 
 const PREFIX: &str = "x-ms-meta-";
 const ESCAPED_PREFIX: &str = "x-ms-meta-arustio_x";
@@ -37,14 +37,14 @@ impl Attributes {
             self.link
                 .then(|| (LINK_HEADER.to_owned(), "true".to_owned())),
         );
-        for (name, value) in &s3_metadata::to_http(&self.headers) {
+        for (name, value) in &metadata::to_http(&self.headers) {
             let name = match name.as_str().strip_prefix(S3_PREFIX) {
                 Some(key) if is_plain_name(key) => format!("{PREFIX}{key}"),
                 Some(key) => format!("{ESCAPED_PREFIX}{}", hex::encode(key)),
                 None if name == "expires" => EXPIRES_HEADER.to_owned(),
                 None => format!("x-ms-blob-{name}"),
             };
-            http.push((name, s3_metadata::to_text(value.as_bytes())));
+            http.push((name, metadata::to_text(value.as_bytes())));
         }
         http
     }
@@ -62,7 +62,7 @@ pub(super) fn from_http(response: &HeaderMap) -> ObjectHeaders {
         };
         Some((HeaderName::from_bytes(&name).ok()?, value.clone()))
     };
-    s3_metadata::from_http(&response.iter().filter_map(translate).collect())
+    metadata::from_http(&response.iter().filter_map(translate).collect())
 }
 
 /// Returns whether `key` can be a metadata name as it is, and has no special meaning.
@@ -71,4 +71,9 @@ fn is_plain_name(key: &str) -> bool {
         && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         && !key.starts_with("arustio_")
         && !["is_symlink", "hdi_isfolder"].contains(&key)
+}
+
+/// Returns the version of every directory. Azure does not document when a directory's ETag changes.
+pub(super) fn directory_version() -> ObjectVersion {
+    ObjectVersion::new("directory")
 }

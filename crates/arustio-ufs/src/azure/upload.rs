@@ -14,26 +14,19 @@ use std::time::Duration;
 use arustio_types::azure_keys::UPLOADS_DIRECTORY;
 use arustio_types::{Source, UfsKey, WriteId};
 use async_trait::async_trait;
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::Method;
 use parking_lot::Mutex;
 use ring::digest;
 
-use super::container::{BlobRequest, Container, MAX_BLOCKS, needs_check};
+use super::client::{BlobRequest, Container, MAX_BLOCKS, needs_check};
 use super::list;
 use super::metadata::Attributes;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::messages::{READ_DEADLINE, parse_http_date};
 use crate::layer::StoreRetryConfig;
-use crate::object::checksum::StreamedMd5;
-use crate::object::fault::{Fault, corrupted_part};
-use crate::object::messages::{READ_DEADLINE, parse_http_date, version_from_etag};
-use crate::object::transfer::StreamedBody;
-use crate::resume::{
-    PartBody, PartInfo, ResumedUpload, invalid_part, nothing_selected, selected_size,
-};
+use crate::resume::{PartInfo, invalid_part};
 use crate::ufs::{ObjectEntry, Payload, UfsListOptions, UploadEntry, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
@@ -41,14 +34,12 @@ use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 const DELETE_CONCURRENCY: usize = 16;
 /// Deadline for removing the state of an upload that was dropped or completed.
 const CLEANUP_DEADLINE: Duration = Duration::from_secs(30);
-/// Time limit for transfers that have no deadline. They also fail when they make no progress.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state of one upload in the store.
 #[derive(Debug, Clone)]
 pub(super) struct StoredUpload {
-    container: Arc<Container>,
-    key: UfsKey,
+    pub(super) container: Arc<Container>,
+    pub(super) key: UfsKey,
     id: UploadId,
     record: UfsKey,
 }
@@ -113,17 +104,17 @@ impl StoredUpload {
     }
 
     /// Returns the record. Fails with `NotFound` if the upload was completed or aborted.
-    async fn record(&self) -> Result<ObjectEntry> {
+    pub(super) async fn record(&self) -> Result<ObjectEntry> {
         let at = self.container.location(&self.key);
         let found = self.container.head(&self.record).await?;
         found.ok_or(UfsError::NotFound { at })
     }
 
-    fn part_key(&self, number: u32) -> UfsKey {
+    pub(super) fn part_key(&self, number: u32) -> UfsKey {
         UfsKey::new(&format!("{}.{number:05}", self.record.as_str()))
     }
 
-    async fn parts(&self) -> Result<Vec<PartInfo>> {
+    pub(super) async fn parts(&self) -> Result<Vec<PartInfo>> {
         let prefix = format!("{}.", self.record.as_str());
         let to_part = |blob: ObjectEntry| {
             Some(PartInfo {
@@ -138,7 +129,7 @@ impl StoredUpload {
         Ok(blobs.into_iter().filter_map(to_part).collect())
     }
 
-    fn check_number(&self, number: u32) -> Result<()> {
+    pub(super) fn check_number(&self, number: u32) -> Result<()> {
         if (1..=MAX_BLOCKS).contains(&number) {
             return Ok(());
         }
@@ -163,7 +154,7 @@ impl StoredUpload {
         results.fold(Ok(()), first_error).await
     }
 
-    async fn clean_up(&self) {
+    pub(super) async fn clean_up(&self) {
         let timer = DeadlineTimer::new(CLEANUP_DEADLINE);
         let remove = || self.remove(timer.remaining());
         if let Err(error) = StoreRetryConfig::default().run(remove).await {
@@ -171,7 +162,7 @@ impl StoredUpload {
         }
     }
 
-    async fn complete(
+    pub(super) async fn complete(
         &self,
         blocks: &[String],
         write_id: WriteId,
@@ -327,112 +318,5 @@ impl Drop for BlockUpload {
             let stored = self.stored.clone();
             runtime.spawn(async move { stored.clean_up().await });
         }
-    }
-}
-
-/// A handle to a detached upload.
-#[derive(Debug)]
-pub(super) struct ResumedBlockUpload {
-    pub(super) stored: StoredUpload,
-    pub(super) write_id: WriteId,
-    /// The blocks that hold the selected parts.
-    pub(super) selected: Mutex<Option<Vec<String>>>,
-}
-
-#[async_trait]
-impl ResumedUpload for ResumedBlockUpload {
-    async fn stream_part(&self, number: u32, mut body: PartBody) -> Result<PartInfo> {
-        let stored = &self.stored;
-        let container = &self.stored.container;
-        stored.check_number(number)?;
-        stored.record().await?;
-        let key = stored.part_key(number);
-        let size = body.length();
-        let whole = body.peek_single_chunk().await;
-        let (mut chunks, failure) = body.into_chunks(container.location(&stored.key));
-        let mut md5 = None;
-        if whole.is_none() {
-            chunks = md5.insert(StreamedMd5::default()).observe(chunks);
-        }
-        let mut request = if size == 0 {
-            // An empty body is never polled, so its source must be checked first.
-            while chunks.try_next().await?.is_some() {}
-            BlobRequest::put(&key, Payload::default())
-        } else {
-            BlobRequest::put_streamed(&key, size, StreamedBody::new(size, chunks))
-        };
-        if let Some(data) = whole {
-            request = request.header("content-md5", container.hasher.content_md5(&data).await);
-        }
-        let sent = container.send(request.whole_blob(), TRANSFER_TIMEOUT).await;
-        let response = sent.map_err(|error| failure.get().cloned().unwrap_or(error))?;
-        if let Err(error @ UfsError::NotFound { .. }) = stored.record().await {
-            // A concurrent abort or completion may not have seen this part.
-            stored.clean_up().await;
-            return Err(error);
-        }
-        let text = |name: &str| response.headers().get(name)?.to_str().ok();
-        if let Some((md5, found)) = md5.zip(text("content-md5"))
-            && BASE64_STANDARD.encode(md5.value()) != found
-        {
-            return Err(corrupted_part(container.location(&stored.key)));
-        }
-        let missing = || Fault::InvalidResponse("the ETag is missing".to_owned());
-        let etag = text("etag").ok_or_else(|| container.error(&key, missing()))?;
-        Ok(PartInfo {
-            number,
-            etag: etag.trim_matches('"').to_owned(),
-            size,
-            modified: text("last-modified")
-                .and_then(parse_http_date)
-                .unwrap_or_default(),
-            storage: Default::default(),
-        })
-    }
-
-    async fn list_parts(&self) -> Result<Vec<PartInfo>> {
-        let parts = self.stored.parts().await?;
-        // Removal deletes the record first, so the list is complete if the record still exists.
-        self.stored.record().await?;
-        Ok(parts)
-    }
-
-    async fn select_parts(&self, parts: &[(u32, String)]) -> Result<u64> {
-        let stored = &self.stored;
-        let found = self.list_parts().await?;
-        let at = stored.container.location(&stored.key);
-        let size = selected_size(&at, &found, parts)?;
-        let is_selected = |part: &&PartInfo| {
-            parts
-                .binary_search_by_key(&part.number, |name| name.0)
-                .is_ok()
-        };
-        let to_source = |part: &PartInfo| {
-            let version = version_from_etag(&part.etag, None);
-            let key = stored.part_key(part.number);
-            (Source { key, version }, part.size)
-        };
-        let sources: Vec<_> = found.iter().filter(is_selected).map(to_source).collect();
-        let staged = stored
-            .container
-            .stage_copies(&stored.key, &sources, TRANSFER_TIMEOUT);
-        let blocks = match staged.await {
-            Err(UfsError::Stale { .. }) => {
-                stored.record().await?;
-                let what = "a part was replaced while it was being copied".to_owned();
-                return Err(UfsError::InvalidArgument { at, what });
-            }
-            blocks => blocks?,
-        };
-        *self.selected.lock() = Some(blocks);
-        Ok(size)
-    }
-
-    async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let stored = &self.stored;
-        let blocks = self.selected.lock().clone();
-        let at = stored.container.location(&stored.key);
-        let blocks = blocks.ok_or_else(|| nothing_selected(at))?;
-        stored.complete(&blocks, self.write_id, &options).await
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Method, Uri};
 use object_store::PutPayload;
-use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
+use object_store::client::{HttpClient, HttpRequestBody, HttpResponse};
 use percent_encoding::utf8_percent_encode;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
@@ -20,24 +20,21 @@ use serde_json::{Value, json};
 
 use super::checksum::Crc32c;
 use super::credentials::{Credentials, GOOGLE_ENDPOINT};
-use super::resource::{Attributes, Object};
+use super::dialect::GCS_DIALECT;
+use super::metadata::{Attributes, Object};
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::endpoint::checked_endpoint;
 use crate::error::{ConfigError, Result, UfsError};
-use crate::layer::Operation;
-use crate::object::fault::{
-    BAD_DIGEST, BucketRoute, ErrorResponse, Fault, PreconditionFailure, RequestContext,
-    sanitize_message,
+use crate::http::client::{client, read_body};
+use crate::http::fault::{
+    BucketRoute, Fault, PreconditionFailure, RequestContext, sanitize_message,
 };
-use crate::object::http::{Dialect, client, read_body};
-use crate::object::messages::{
-    QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, total_size, with_timeout,
-};
-use crate::object::proxy::find_proxy;
-use crate::object::transfer::StreamedBody;
+use crate::http::messages::{QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, with_timeout};
+use crate::http::proxy::find_proxy;
+use crate::http::transfer::StreamedBody;
+use crate::presign::ReadSigner;
 use crate::provider::OpenRequest;
-use crate::read_signer::ReadSigner;
 use crate::ufs::{ConditionCheck, Payload, UfsDescription, WriteMode};
 use crate::upload::UfsUploadOptions;
 
@@ -45,12 +42,6 @@ use crate::upload::UfsUploadOptions;
 pub(super) const STAGING_DIRECTORY: &str = ".arustio-uploads";
 /// Maximum size of a single-request write or a part, in bytes. It equals the limit of S3.
 const MAX_REQUEST_BYTES: u64 = 5 << 30;
-
-const DIALECT: Dialect = Dialect {
-    operation: |request| classify(request).0,
-    permission: |request| classify(request).1,
-    parse_error,
-};
 
 /// The state shared by all requests to one bucket.
 #[derive(Debug)]
@@ -108,7 +99,7 @@ impl Bucket {
     pub(super) fn open(request: &OpenRequest) -> Result<Self> {
         let endpoint = endpoint(request)?;
         let authority = endpoint.split_once("://").map_or("", |(_, rest)| rest);
-        let http = client(authority, Arc::clone(&request.metrics), DIALECT);
+        let http = client(authority, Arc::clone(&request.metrics), GCS_DIALECT);
         let http = http.map_err(|error| ConfigError::InvalidOption {
             key: "endpoint",
             reason: format!("failed to create the HTTP client: {error}"),
@@ -493,70 +484,5 @@ fn assumed_capabilities(support: Support) -> Capabilities {
         max_part: MAX_REQUEST_BYTES,
         max_parts: 10_000,
         ..Capabilities::full()
-    }
-}
-
-/// Returns the operation that a request is counted as, and the permission that it requires.
-fn classify(request: &HttpRequest) -> (Operation, &'static str) {
-    let get = "storage.objects.get";
-    let create = "storage.objects.create";
-    let path = request.uri().path();
-    // The segments after the bucket. An object's name is one segment, because `/` is encoded.
-    let segments = path.strip_prefix("/storage/v1/b/");
-    let segments = segments.map(|rest| rest.matches('/').count());
-    let query = request.uri().query().unwrap_or_default();
-    match (request.method(), segments) {
-        (&Method::PUT, _) => (Operation::Part, create),
-        _ if query.contains("uploadType=resumable") => (Operation::Upload, create),
-        (&Method::DELETE, _) => (Operation::Delete, "storage.objects.delete"),
-        (&Method::GET, None) => (Operation::Read, get),
-        (&Method::GET, Some(0)) => (Operation::Head, "storage.buckets.get"),
-        (&Method::GET, Some(1)) => (Operation::List, "storage.objects.list"),
-        (&Method::GET, Some(_)) => (Operation::Head, get),
-        (_, None) => (Operation::Write, create),
-        (_, Some(3)) => (Operation::Upload, create),
-        (_, Some(_)) => (Operation::Copy, create),
-    }
-}
-
-/// Parses an error of the JSON or XML API, and translates it to the codes that `fault` classifies.
-fn parse_error(status: u16, headers: &HeaderMap, body: &[u8]) -> ErrorResponse {
-    let text = String::from_utf8_lossy(body);
-    let element = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
-        rest.split('<').next()
-    };
-    let json: Value = serde_json::from_slice(body).unwrap_or_default();
-    let field = |pointer: &str| json.pointer(pointer).and_then(Value::as_str);
-    let message = field("/error/message").or_else(|| element("Message"));
-    let message = message.unwrap_or_default();
-    let code = field("/error/errors/0/reason").or_else(|| element("Code"));
-    let code = match (status, code.unwrap_or_default()) {
-        (404, _) if message.starts_with("The specified bucket does not exist") => "NoSuchBucket",
-        (400, _) if message.to_ascii_lowercase().contains("crc32c") => BAD_DIGEST,
-        (408, _) => "RequestTimeout",
-        (_, code) => code,
-    };
-    let message = if status == 400 && message.to_ascii_lowercase().contains("requester pays") {
-        "it is a Requester Pays bucket; mount it with -o user_project=PROJECT_ID"
-    } else {
-        message
-    };
-    let is_throttled = matches!(code, "rateLimitExceeded" | "userRateLimitExceeded");
-    let size = if status == 308 {
-        // The number of bytes that a resumable upload has, from `Range: bytes=0-LAST`.
-        let range = headers.get("range").and_then(|range| range.to_str().ok());
-        let last = range.and_then(|range| range.strip_prefix("bytes=0-")?.parse::<u64>().ok());
-        last.and_then(|last| last.checked_add(1))
-    } else {
-        total_size(headers).filter(|_| headers.contains_key("content-range"))
-    };
-    ErrorResponse {
-        // Some rate limits are reported with 403, which would not be retried.
-        status: if is_throttled { 429 } else { status },
-        code: sanitize_message(code),
-        message: sanitize_message(message),
-        size,
-        ..ErrorResponse::default()
     }
 }

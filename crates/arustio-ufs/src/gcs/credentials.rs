@@ -4,7 +4,6 @@
 //! three fields that signing needs are passed on, and `token_uri` and every other field are dropped.
 //! This process's own credentials are used only for Google's endpoint.
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +26,10 @@ use serde_json::Value;
 use super::tokens::{
     TokenError, TokenSource, Tokens, boundary, downscope, failed, impersonated_email,
 };
-use crate::object::credential_source::SourceContext;
-use crate::object::fault::Fault;
-use crate::object::http::Connector;
-use crate::object::messages::{PATH_ENCODE_SET, invalid_key, no_retries};
+use crate::http::client::Connector;
+use crate::http::credential_source::SourceContext;
+use crate::http::fault::Fault;
+use crate::http::messages::{PATH_ENCODE_SET, invalid_key, no_retries};
 use crate::presign::TemporaryCredential;
 use crate::provider::{Environment, OpenRequest};
 use crate::secrets::Secrets;

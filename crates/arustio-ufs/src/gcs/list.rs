@@ -11,11 +11,11 @@ use futures::stream::{BoxStream, try_unfold};
 use http::Method;
 use serde::Deserialize;
 
-use super::bucket::{Bucket, Call, is_staged};
-use super::resource::Object;
+use super::client::{Bucket, Call, is_staged};
+use super::metadata::Object;
 use crate::error::Result;
-use crate::object::fault::Fault;
-use crate::object::messages::{READ_DEADLINE, response_time, with_timeout};
+use crate::http::fault::Fault;
+use crate::http::messages::{READ_DEADLINE, response_time, with_timeout};
 use crate::ufs::{ListPage, UfsListOptions};
 
 /// Number of entries requested per page, which is the maximum that the store returns.

@@ -1,69 +1,24 @@
-//! Reads objects with the XML API, and signs the URLs with which readers do so (A11).
+//! Reads objects with the XML API.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use arustio_types::headers::is_link_mode;
-use arustio_types::meta::store_access::PresignedRead;
-use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, Timestamp, UfsKey};
-use async_trait::async_trait;
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
 use futures::StreamExt as _;
 use http::{HeaderMap, Method};
 use object_store::client::HttpResponse;
 use percent_encoding::utf8_percent_encode;
 
-use super::bucket::{Bucket, Call, encode, generation, path_of};
+use super::client::{Bucket, Call, encode, generation, path_of};
 use super::credentials::IF_GENERATION_HEADER;
-use super::resource::Attributes;
+use super::metadata::Attributes;
 use crate::error::{Result, UfsError};
-use crate::object::fault::{Fault, PreconditionFailure, RequestContext};
-use crate::object::messages::{
+use crate::http::fault::{Fault, PreconditionFailure, RequestContext};
+use crate::http::messages::{
     PATH_ENCODE_SET, READ_DEADLINE, enforce_body_length, expected_range, is_requested_range,
     parse_http_date, range_or_suffix_header, total_size, with_timeout,
 };
-use crate::presign::{AccessIssuer, TemporaryCredential};
 use crate::ufs::{EntryKind, ObjectEntry, ReadBody, UfsReadOptions, resolve_range};
-
-#[async_trait]
-impl AccessIssuer for Bucket {
-    /// Ignores `_now`, because the signer of `object_store` reads the system clock.
-    async fn presign(
-        &self,
-        source: &Source,
-        _now: Timestamp,
-        valid_for: Duration,
-    ) -> Result<PresignedRead> {
-        let key = UfsKey::new(&format!("{}{}", self.prefix, source.key));
-        // A `GET` without a key would list the bucket.
-        self.check_name(&key, source.key.as_str())?;
-        if source.version.version_id.is_some() {
-            let at = self.context(&key, false, PreconditionFailure::Stale).at;
-            return Err(UfsError::Stale { at });
-        }
-        let generation = generation(&source.version);
-        let signed = self.credentials.sign_read(
-            key.as_str(),
-            &generation,
-            self.user_project.as_deref(),
-            valid_for,
-        );
-        let url = with_timeout(READ_DEADLINE, signed).await;
-        let url = url.map_err(|fault| self.read_error(&key, fault))?;
-        Ok(PresignedRead { url, valid_for })
-    }
-
-    /// Ignores `_user`, because a downscoped token has no field for a name.
-    async fn issue_credential(
-        &self,
-        _user: &str,
-        readonly: bool,
-        _now: Timestamp,
-    ) -> Result<TemporaryCredential> {
-        let issued = self.credentials.downscope(&self.prefix, readonly);
-        let issued = with_timeout(READ_DEADLINE, issued).await;
-        issued.map_err(|fault| self.read_error(&UfsKey::new(&self.prefix), fault))
-    }
-}
 
 /// Starts reading an object or a range of it, and verifies the version and range of the response.
 pub(super) async fn read(

@@ -27,16 +27,16 @@ use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use serde_json::json;
 
-use super::bucket::{Bucket, Call, STAGING_DIRECTORY, encode, failure_of, precondition};
 use super::checksum::Crc32c;
+use super::client::{Bucket, Call, STAGING_DIRECTORY, encode, failure_of, precondition};
 use super::list::Listing;
-use super::resource::{Attributes, Object};
+use super::metadata::{Attributes, Object};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::object::fault::{PreconditionFailure, corrupted_part};
-use crate::object::messages::{READ_DEADLINE, with_timeout};
-use crate::object::transfer::StreamedBody;
+use crate::http::fault::{PreconditionFailure, corrupted_part};
+use crate::http::messages::{READ_DEADLINE, with_timeout};
+use crate::http::transfer::StreamedBody;
 use crate::resume::{
     PartBody, PartInfo, ResumedUpload, invalid_part, nothing_selected, selected_size,
 };

@@ -1,22 +1,4 @@
-//! The backend for Google Cloud Storage (ADR 0070).
-//!
-//! An object's version is its generation. Reads of data use the XML API, which is the one that
-//! accepts signed URLs. All other requests use the JSON API.
-//!
-//! Preconditions are always sent. If the store is not known to enforce one, it is also checked
-//! immediately before the request, unless the caller is probing the store.
-
-mod bucket;
-mod checksum;
-mod composed;
-mod credentials;
-mod list;
-mod read;
-mod resource;
-mod resumable;
-#[cfg(test)]
-mod tests;
-mod tokens;
+//! The provider and the [`UnderFileSystem`] implementation for Google Cloud Storage.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -32,14 +14,15 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use self::bucket::{Bucket, Call, encode, endpoint, failure_of, generation, precondition};
-use self::composed::ComposedUpload;
-use self::resource::{Attributes, Object};
-use self::resumable::ResumableUpload;
-use super::fault::PreconditionFailure;
+use super::client::{Bucket, Call, encode, endpoint, failure_of, generation, precondition};
+use super::metadata::{Attributes, Object};
+use super::resume::ComposedUpload;
+use super::upload::ResumableUpload;
+use super::{list, read, resume};
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, Result, UfsError};
+use crate::http::fault::{Fault, PreconditionFailure};
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
@@ -185,7 +168,7 @@ impl UnderFileSystem for GcsUfs {
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
-        composed::list(Arc::clone(&self.bucket), prefix.clone())
+        resume::list(Arc::clone(&self.bucket), prefix.clone())
     }
 
     async fn abort_upload(
@@ -298,7 +281,7 @@ impl UnderFileSystem for GcsUfs {
                 (None, Some(token)) => Some(token),
                 (None, None) => {
                     let what = "the response to a copy has neither an object nor a token";
-                    let fault = super::fault::Fault::InvalidResponse(what.to_owned());
+                    let fault = Fault::InvalidResponse(what.to_owned());
                     let context = bucket.context(target, true, PreconditionFailure::Conflict);
                     return Err(context.into_error(fault));
                 }

@@ -14,7 +14,7 @@ use percent_encoding::utf8_percent_encode;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, GrantCredential as _, ProvideCredential};
 use reqsign_google::{
-    Credential, CredentialAccessBoundaryGrant, CredentialAccessBoundaryPermissions,
+    CredentialAccessBoundaryGrant, CredentialAccessBoundaryPermissions,
     ServerSideCredentialAccessBoundaryGranter, ServiceAccount,
     ServiceAccountImpersonationCredentialProvider, ServiceAccountImpersonationGrant,
     ServiceAccountTokenCredentialProvider, StaticCredentialProvider, Token,
@@ -22,10 +22,11 @@ use reqsign_google::{
 };
 use serde_json::{Value, json};
 
-use crate::object::credential_cache::{CredentialCache, Fetched, MAX_LIFETIME};
-use crate::object::credential_source::{SourceContext, failure_message, lifetime};
-use crate::object::fault::Fault;
-use crate::object::messages::QUERY_ENCODE_SET;
+use crate::error::Result;
+use crate::http::credential_cache::{CredentialCache, Fetched, MAX_LIFETIME};
+use crate::http::credential_source::{SourceContext, failure_message, lifetime};
+use crate::http::fault::Fault;
+use crate::http::messages::QUERY_ENCODE_SET;
 
 const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 const ADVICE: &str = "mount with service_account_key, set GOOGLE_APPLICATION_CREDENTIALS to valid \

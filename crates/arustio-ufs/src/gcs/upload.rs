@@ -17,13 +17,13 @@ use http::Method;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::bucket::{Bucket, Call, failure_of, path_of, precondition};
 use super::checksum::Crc32c;
-use super::resource::Object;
+use super::client::{Bucket, Call, failure_of, path_of, precondition};
+use super::metadata::Object;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::object::fault::{BAD_DIGEST, Fault};
-use crate::object::messages::{READ_DEADLINE, with_timeout};
+use crate::http::fault::{BAD_DIGEST, Fault};
+use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::ufs::{Payload, WriteMode, Written};
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 

@@ -21,14 +21,14 @@ const MAX_INLINE_BYTES: u64 = 256 << 10;
 
 /// Hashes the request bodies for one store without blocking the runtime.
 #[derive(Debug, Default)]
-pub(super) struct BodyHasher {
+pub(crate) struct BodyHasher {
     /// One permit per core, so that the first of many parts is sent while the others wait.
     permits: OnceLock<Arc<Semaphore>>,
 }
 
 impl BodyHasher {
     /// Returns the value of the `Content-MD5` header for `body`.
-    pub(super) async fn content_md5(&self, body: &Payload) -> String {
+    pub(crate) async fn content_md5(&self, body: &Payload) -> String {
         if body.len() <= MAX_INLINE_BYTES {
             return content_md5(body);
         }
@@ -50,11 +50,11 @@ impl BodyHasher {
 
 /// The MD5 of a body that is hashed while it is sent, to be compared with the one in the response.
 #[derive(Debug, Default)]
-pub(super) struct StreamedMd5(Arc<Mutex<Md5>>);
+pub(crate) struct StreamedMd5(Arc<Mutex<Md5>>);
 
 impl StreamedMd5 {
     /// Returns a stream that yields and hashes `chunks`.
-    pub(super) fn observe(
+    pub(crate) fn observe(
         &self,
         chunks: BoxStream<'static, Result<Bytes>>,
     ) -> BoxStream<'static, Result<Bytes>> {
@@ -65,13 +65,13 @@ impl StreamedMd5 {
     }
 
     /// Returns the MD5 of the chunks so far.
-    pub(super) fn value(&self) -> [u8; 16] {
+    pub(crate) fn value(&self) -> [u8; 16] {
         self.0.lock().clone().finalize().into()
     }
 }
 
 /// Returns the value of the `Content-MD5` header for a small `body`.
-pub(super) fn content_md5(body: &Payload) -> String {
+pub(crate) fn content_md5(body: &Payload) -> String {
     let mut digest = Md5::new();
     body.chunks().iter().for_each(|chunk| digest.update(chunk));
     BASE64_STANDARD.encode(digest.finalize())

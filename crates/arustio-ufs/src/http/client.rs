@@ -27,6 +27,7 @@ use super::tls_verifier::LazyVerifier;
 use super::transfer::{
     IdleTimeoutBody, StreamedBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error,
 };
+use crate::error::Result;
 use crate::layer::{Operation, UfsMetrics};
 
 /// Maximum size of a response body that is buffered in memory, in bytes.
@@ -50,33 +51,33 @@ const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
 
 /// The functions that interpret the requests and error responses of one store API.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Dialect {
+pub(crate) struct Dialect {
     /// Returns the operation that a request is counted as.
-    pub(super) operation: fn(&HttpRequest) -> Operation,
+    pub(crate) operation: fn(&HttpRequest) -> Operation,
     /// Returns the name of the permission that a request requires, for error messages.
-    pub(super) permission: fn(&HttpRequest) -> &'static str,
+    pub(crate) permission: fn(&HttpRequest) -> &'static str,
     /// Parses the status, headers and body of an error response. The client sets `permission`.
-    pub(super) parse_error: fn(u16, &HeaderMap, &[u8]) -> ErrorResponse,
+    pub(crate) parse_error: fn(u16, &HeaderMap, &[u8]) -> ErrorResponse,
 }
 
 /// A request extension that adds `Accept-Encoding: gzip` after signing, because the front ends of
 /// some stores rewrite that header.
 #[cfg(feature = "s3")]
 #[derive(Debug, Clone, Copy)]
-pub(super) struct AcceptGzip;
+pub(crate) struct AcceptGzip;
 
 /// The optional settings of an HTTP client.
 #[derive(Default)]
-pub(super) struct ClientSetup {
+pub(crate) struct ClientSetup {
     /// The CAs to trust in addition to the system's.
-    pub(super) roots: Vec<CertificateDer<'static>>,
+    pub(crate) roots: Vec<CertificateDer<'static>>,
     /// Replaces the system's resolver for host names.
-    pub(super) resolver: Option<Arc<dyn Resolve>>,
+    pub(crate) resolver: Option<Arc<dyn Resolve>>,
 }
 
 /// An error from building the HTTP client.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ClientBuildError {
+pub(crate) enum ClientBuildError {
     #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
@@ -86,7 +87,7 @@ pub(super) enum ClientBuildError {
 /// Builds an HTTP client that converts error responses from `authority`, the store's host and port,
 /// to [`ErrorResponse`], and counts the requests to it in `metrics`.
 #[cfg(any(feature = "azure", feature = "gcs"))]
-pub(super) fn client(
+pub(crate) fn client(
     authority: &str,
     metrics: Arc<UfsMetrics>,
     dialect: Dialect,
@@ -95,7 +96,7 @@ pub(super) fn client(
 }
 
 /// Builds a client like `client`, with the settings in `setup`.
-pub(super) fn client_with(
+pub(crate) fn client_with(
     authority: &str,
     metrics: Arc<UfsMetrics>,
     dialect: Dialect,
@@ -157,7 +158,7 @@ fn tls_config(extra_roots: Vec<CertificateDer<'static>>) -> Result<ClientConfig,
 
 /// Makes `object_store` use the given HTTP client instead of creating its own.
 #[derive(Debug)]
-pub(super) struct Connector(pub(super) HttpClient);
+pub(crate) struct Connector(pub(crate) HttpClient);
 
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -257,7 +258,7 @@ impl HttpService for StoreHttpService {
 }
 
 /// Reads a whole response body into memory. Fails if it exceeds [`MAX_RESPONSE_BYTES`].
-pub(super) async fn read_body(body: HttpResponseBody) -> Result<Vec<u8>, Fault> {
+pub(crate) async fn read_body(body: HttpResponseBody) -> Result<Vec<u8>, Fault> {
     collect(body, MAX_RESPONSE_BYTES).await
 }
 
@@ -277,102 +278,12 @@ async fn collect(body: HttpResponseBody, max_bytes: usize) -> Result<Vec<u8>, Fa
 }
 
 #[cfg(test)]
-#[cfg(feature = "s3")]
 mod tests {
-    use std::process::Command;
 
-    use arustio_types::UfsKey;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::object::S3Ufs;
-    use crate::object::s3_dialect::S3_DIALECT;
-    use crate::registry::{Environment, OpenRequest};
-    use crate::testing::tls::{CA_PATH, CA_PEM, SERVER_PEM, tls_endpoint};
-    use crate::testing::web_server::FakeWebServer;
-    use crate::ufs::UnderFileSystem as _;
-
-    type Pairs<'a> = &'a [(&'a str, &'a str)];
-
-    const MOUNT_KEYS: Pairs = &[("access_key_id", "key"), ("secret_access_key", "secret")];
-    const OWN_KEYS: Pairs = &[("AWS_ACCESS_KEY_ID", "own"), ("AWS_SECRET_ACCESS_KEY", "s")];
-
-    /// Sends a `HEAD` request over TLS to the empty store `server`. Returns the error message.
-    async fn head_error(
-        server: &FakeWebServer,
-        options: Pairs<'_>,
-        variables: Pairs<'_>,
-    ) -> Option<String> {
-        let endpoint = tls_endpoint(server.endpoint()).await;
-        let options = options.iter().copied().chain([("endpoint", &*endpoint)]);
-        let variables = variables.iter().map(|&(k, v)| (k.to_owned(), v.to_owned()));
-        let request = OpenRequest::parse("s3://b", options, Environment::from_vars(variables));
-        let head = async { S3Ufs::open(&request?)?.head(&UfsKey::new("a")).await };
-        head.await.err().map(|error| error.to_string())
-    }
-
-    #[tokio::test]
-    async fn a_private_ca_is_trusted_through_the_environment_the_profile_or_the_mount() {
-        let server = FakeWebServer::start().await.unwrap();
-        let config = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&config, format!("[default]\nca_bundle = {CA_PATH}")).unwrap();
-        let profile = ("AWS_CONFIG_FILE", config.path().to_str().unwrap());
-        for variable in [("AWS_CA_BUNDLE", CA_PATH), profile] {
-            let variables = [OWN_KEYS, &[variable]].concat();
-            assert_eq!(head_error(&server, &[], &variables).await, None);
-        }
-        for access in [MOUNT_KEYS, &[("anonymous", "true")]] {
-            let options = [access, &[("ca_bundle", CA_PEM)]].concat();
-            assert_eq!(head_error(&server, &options, &[]).await, None);
-        }
-        let missing = [("AWS_CA_BUNDLE", "/missing"), profile];
-        let message = head_error(&server, MOUNT_KEYS, &missing).await.unwrap();
-        assert!(message.contains("correct AWS_CA_BUNDLE"), "{message}");
-    }
-
-    #[tokio::test]
-    async fn c2_the_ca_of_a_mount_is_not_a_path_and_never_receives_the_clients_credentials() {
-        let server = FakeWebServer::start().await.unwrap();
-        let bundle = ("ca_bundle", CA_PEM);
-        let huge = CA_PEM.repeat(100);
-        let cases: [(Pairs, &str); 5] = [
-            (&[bundle], "set AWS_CA_BUNDLE on each client"),
-            (&[bundle, ("session_token", "t")], "no credentials"),
-            (&[("ca_bundle", CA_PATH)], "ca_bundle=@FILE"),
-            (&[("ca_bundle", SERVER_PEM)], "private key"),
-            (&[("ca_bundle", &huge)], "exceeds 32 KiB"),
-        ];
-        for (options, expected) in cases {
-            let message = head_error(&server, options, OWN_KEYS).await.unwrap();
-            assert!(message.contains(expected), "{message}");
-        }
-        assert_eq!(server.state().requests, []);
-    }
-
-    /// Checks that a TLS connection to a store succeeds only if its certificate is trusted. Trust
-    /// is configured by an environment variable, so the test reruns itself in a child process with
-    /// `SSL_CERT_FILE` set.
-    #[tokio::test]
-    async fn a_store_behind_tls_needs_a_certificate_that_is_trusted() {
-        let server = FakeWebServer::start().await.unwrap();
-        let error = head_error(&server, MOUNT_KEYS, &[]).await;
-        if std::env::var_os("SSL_CERT_FILE").is_some_and(|file| file == CA_PATH) {
-            assert_eq!(error, None);
-            return;
-        }
-        let message = error.unwrap();
-        assert!(message.contains("invalid peer certificate"), "{message}");
-        let (_, module) = module_path!().split_once("::").unwrap();
-        let name = format!("{module}::a_store_behind_tls_needs_a_certificate_that_is_trusted");
-        let trusting = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", &name])
-            .env("SSL_CERT_FILE", CA_PATH)
-            .output()
-            .unwrap();
-        let stdout = String::from_utf8_lossy(&trusting.stdout);
-        assert!(stdout.contains("1 passed"), "{stdout}");
-    }
 
     /// Starts a server that waits for a signal before responding to one request, and then sends
     /// only half of the body. Returns its address and the signal's sender.
@@ -402,7 +313,12 @@ mod tests {
         let (address, release_tx) = stalling_store().await;
         let metrics = Arc::default();
         let setup = ClientSetup::default();
-        let client = client_with_timeouts(&address, metrics, S3_DIALECT, setup, timeouts).unwrap();
+        let dialect = Dialect {
+            operation: |_| Operation::Read,
+            permission: |_| "",
+            parse_error: |_, _, _| ErrorResponse::default(),
+        };
+        let client = client_with_timeouts(&address, metrics, dialect, setup, timeouts).unwrap();
         let request = http::Request::get(format!("http://{address}/"));
         let request = request.body(Bytes::new().into()).unwrap();
         let request_task = tokio::spawn(async move { client.execute(request).await });

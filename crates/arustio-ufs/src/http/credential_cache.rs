@@ -25,16 +25,16 @@ const MIN_REFETCH_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest assumed lifetime. During an outage, EC2 returns expired credentials that still work.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
 /// The longest assumed lifetime, so that a change of the configuration takes effect.
-pub(super) const MAX_LIFETIME: Duration = Duration::from_secs(60 * 60);
+pub(crate) const MAX_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
 /// New credentials, and the time for which they are valid. [`Fault::Unreachable`] means that a
 /// metadata service did not respond, which is an outage only if it has responded before.
-pub(super) type Fetched<T> = Result<(T, Duration), Fault>;
+pub(crate) type Fetched<T> = Result<(T, Duration), Fault>;
 
 /// Credentials that are fetched on first use, and again after half of their lifetime.
 #[derive(derive_more::Debug)]
 #[debug("CredentialCache {{ .. }}")]
-pub(super) struct CredentialCache<T> {
+pub(crate) struct CredentialCache<T> {
     fetch: Box<dyn Fn() -> BoxFuture<'static, Fetched<T>> + Send + Sync>,
     state: Mutex<State<T>>,
 }
@@ -60,7 +60,7 @@ struct Entry<T> {
 
 impl<T: PartialEq + Send + Sync + 'static> CredentialCache<T> {
     /// Creates an empty cache.
-    pub(super) fn new(
+    pub(crate) fn new(
         fetch: impl Fn() -> BoxFuture<'static, Fetched<T>> + Send + Sync + 'static,
     ) -> Self {
         Self {
@@ -75,7 +75,7 @@ impl<T: PartialEq + Send + Sync + 'static> CredentialCache<T> {
     }
 
     /// Returns credentials that have not expired, or why there are none.
-    pub(super) async fn get(&self) -> Result<Arc<T>, Fault> {
+    pub(crate) async fn get(&self) -> Result<Arc<T>, Fault> {
         let has_valid;
         let (fetch, started) = {
             let mut state = self.state.lock();
@@ -111,7 +111,7 @@ impl<T: PartialEq + Send + Sync + 'static> CredentialCache<T> {
 
     /// Fetches new credentials after the store has rejected `rejected`, which may have been revoked
     /// or have expired by the store's clock. Returns whether the cache now has other credentials.
-    pub(super) async fn replace(&self, rejected: &T) -> Result<bool, Fault> {
+    pub(crate) async fn replace(&self, rejected: &T) -> Result<bool, Fault> {
         let pending = {
             let mut state = self.state.lock();
             state.record_finished_fetch();

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use reqsign_core::crypto::CryptoProvider;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, Env, Error, FileRead, HttpSend, ProvideCredentialDyn};
+use reqsign_google::Credential;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use ring::{digest, hmac};
@@ -22,9 +23,9 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::AsyncReadExt as _;
 
+use super::client::read_body;
 use super::credential_cache::MAX_LIFETIME;
 use super::fault::{Fault, sanitize_message};
-use super::http::read_body;
 use super::messages::METADATA_SERVICE_TIMEOUT;
 use crate::provider::Environment;
 
@@ -33,9 +34,9 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// What a provider may use: the network, the environment and local files.
 #[derive(Debug, Clone)]
-pub(super) struct SourceContext {
-    pub(super) http: HttpClient,
-    pub(super) environment: Environment,
+pub(crate) struct SourceContext {
+    pub(crate) http: HttpClient,
+    pub(crate) environment: Environment,
 }
 
 /// Why a provider returned no credentials.
@@ -51,7 +52,7 @@ enum SourceError {
 
 impl SourceContext {
     /// Calls `provider`. Errors start with `name`, and a permanent one ends with `advice`.
-    pub(super) async fn fetch<C: Send + Sync + Unpin + 'static>(
+    pub(crate) async fn fetch<C: Send + Sync + Unpin + 'static>(
         &self,
         provider: &dyn ProvideCredentialDyn<Credential = C>,
         name: &str,
@@ -63,7 +64,7 @@ impl SourceContext {
 
     /// Calls the `provider` of a metadata service, which exists only on some machines. Fails with
     /// [`Fault::Unreachable`] if the service does not respond promptly.
-    pub(super) async fn fetch_from_metadata_service<C: Send + Sync + Unpin + 'static>(
+    pub(crate) async fn fetch_from_metadata_service<C: Send + Sync + Unpin + 'static>(
         &self,
         provider: &dyn ProvideCredentialDyn<Credential = C>,
         name: &str,
@@ -129,12 +130,12 @@ impl SourceError {
 }
 
 /// Returns the message for a permanent failure of the source `name`.
-pub(super) fn failure_message(name: &str, cause: &str, advice: &str) -> String {
+pub(crate) fn failure_message(name: &str, cause: &str, advice: &str) -> String {
     format!("no credentials from {name} ({cause}); {advice}")
 }
 
 /// Returns the time that is left until `expiry`.
-pub(super) fn lifetime(expiry: Option<Timestamp>) -> Duration {
+pub(crate) fn lifetime(expiry: Option<Timestamp>) -> Duration {
     expiry.map_or(MAX_LIFETIME, |expiry| {
         let seconds = expiry.as_second() - Timestamp::now().as_second();
         Duration::from_secs(seconds.try_into().unwrap_or(0))

@@ -20,10 +20,10 @@ use crate::error::{KeyLocation, UfsError};
 /// Maximum number of characters from a store's response that are quoted in an error message.
 const MAX_MESSAGE_CHARS: usize = 300;
 /// The error code for a body that does not match its checksum.
-pub(super) const BAD_DIGEST: &str = "BadDigest";
+pub(crate) const BAD_DIGEST: &str = "BadDigest";
 
 /// Returns the error for a part whose checksum in the store's response is not that of its data.
-pub(super) fn corrupted_part(at: KeyLocation) -> UfsError {
+pub(crate) fn corrupted_part(at: KeyLocation) -> UfsError {
     let cause = "a part was corrupted in transit; send it again, and check the proxies, the network \
                  and the memory of this host";
     UfsError::Unavailable {
@@ -46,28 +46,28 @@ fn is_about_attribute(code: &str) -> bool {
 /// An error response from a store: the HTTP status and the details reported with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{status} {code} {message}")]
-pub(super) struct ErrorResponse {
+pub(crate) struct ErrorResponse {
     /// The HTTP status code.
-    pub(super) status: u16,
+    pub(crate) status: u16,
     /// The store's error code, such as `NoSuchKey`. Empty if the response has none.
-    pub(super) code: String,
+    pub(crate) code: String,
     /// The store's error message.
-    pub(super) message: String,
+    pub(crate) message: String,
     /// The object's size in bytes, as reported when a range is not satisfiable, or the number of
     /// bytes that an incomplete resumable upload has.
-    pub(super) size: Option<u64>,
+    pub(crate) size: Option<u64>,
     /// The bucket's actual region, if the response reports it.
-    pub(super) region: Option<String>,
+    pub(crate) region: Option<String>,
     /// The permission that the failed request requires, such as `s3:GetObject`.
-    pub(super) permission: &'static str,
+    pub(crate) permission: &'static str,
     /// How long the store specified to wait before the next request, in seconds.
-    pub(super) retry_after_seconds: Option<u16>,
+    pub(crate) retry_after_seconds: Option<u16>,
     /// The ID by which the store's operator can find the request. It is boxed to keep errors small.
-    pub(super) request_id: Option<Box<HeaderValue>>,
+    pub(crate) request_id: Option<Box<HeaderValue>>,
 }
 
 /// Returns the request ID in the response headers of S3, Azure, GCS, R2 or the Hub.
-pub(super) fn request_id(headers: &HeaderMap) -> Option<Box<HeaderValue>> {
+pub(crate) fn request_id(headers: &HeaderMap) -> Option<Box<HeaderValue>> {
     let names = [
         "x-amz-request-id",
         "x-ms-request-id",
@@ -81,7 +81,7 @@ pub(super) fn request_id(headers: &HeaderMap) -> Option<Box<HeaderValue>> {
 
 /// The way in which an HTTP request to a store failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     /// The store returned an error response.
     Rejected(ErrorResponse),
     /// No connection could be established, so nothing was sent.
@@ -102,7 +102,7 @@ pub(super) enum Fault {
 
 impl Fault {
     /// Classifies an error from `object_store` or the HTTP client by inspecting its source chain.
-    pub(super) fn from_error(error: &(dyn Error + 'static)) -> Self {
+    pub(crate) fn from_error(error: &(dyn Error + 'static)) -> Self {
         let mut next = Some(error);
         while let Some(current) = next {
             if let Some(response_error) = current.downcast_ref::<ErrorResponse>() {
@@ -124,7 +124,7 @@ impl Fault {
     }
 
     /// Returns a short description of the failure for error messages.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self {
             Self::Rejected(response_error) => describe_error_response(response_error),
             Self::TimedOut(after) => format!("no response within {after:?}"),
@@ -182,7 +182,7 @@ fn describe_cause(error: &dyn Error) -> String {
 
 /// Prepares text from a store's response for an error message: removes control characters and
 /// truncates it to [`MAX_MESSAGE_CHARS`].
-pub(super) fn sanitize_message(text: &str) -> String {
+pub(crate) fn sanitize_message(text: &str) -> String {
     let clean: String = text
         .chars()
         .filter(|c| !c.is_control())
@@ -193,7 +193,7 @@ pub(super) fn sanitize_message(text: &str) -> String {
 
 /// The error to report when a request's precondition fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PreconditionFailure {
+pub(crate) enum PreconditionFailure {
     /// The version to be read no longer exists.
     Stale,
     /// The key of a create-only write already exists.
@@ -204,37 +204,37 @@ pub(super) enum PreconditionFailure {
 
 /// The destination of all requests to a bucket, for use in error messages.
 #[derive(Debug)]
-pub(super) struct BucketRoute {
+pub(crate) struct BucketRoute {
     /// The store's scheme, host and port.
-    pub(super) endpoint: String,
+    pub(crate) endpoint: String,
     /// The bucket's name.
-    pub(super) bucket: String,
+    pub(crate) bucket: String,
     /// The region that requests are signed for.
-    pub(super) region: String,
+    pub(crate) region: String,
     /// The HTTP proxy's host and port and the environment variable that sets it, if a proxy is
     /// used.
-    pub(super) proxy: Option<(String, &'static str)>,
+    pub(crate) proxy: Option<(String, &'static str)>,
 }
 
 /// The details of a request that are needed to convert a [`Fault`] to a [`UfsError`].
 #[derive(Debug, Clone)]
-pub(super) struct RequestContext {
+pub(crate) struct RequestContext {
     /// The object or prefix that the request targets.
-    pub(super) at: KeyLocation,
+    pub(crate) at: KeyLocation,
     /// The endpoint, bucket and proxy that the request was sent to.
-    pub(super) route: Arc<BucketRoute>,
+    pub(crate) route: Arc<BucketRoute>,
     /// Whether the request modifies the store. If so, a lost response means that it is unknown
     /// whether the request took effect.
-    pub(super) mutates: bool,
+    pub(crate) mutates: bool,
     /// The error to report if the request's precondition fails.
-    pub(super) on_precondition_failure: PreconditionFailure,
+    pub(crate) on_precondition_failure: PreconditionFailure,
     /// The requested byte range as `(start, end)`, if the request is a range read.
-    pub(super) range: Option<(u64, u64)>,
+    pub(crate) range: Option<(u64, u64)>,
 }
 
 impl RequestContext {
     /// Converts `fault` to the error returned to the store's caller.
-    pub(super) fn into_error(self, fault: Fault) -> UfsError {
+    pub(crate) fn into_error(self, fault: Fault) -> UfsError {
         let at = self.at.clone();
         match fault {
             Fault::Rejected(response_error) => self.map_error_response(response_error),

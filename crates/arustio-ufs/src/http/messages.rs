@@ -18,25 +18,25 @@ use crate::error::{KeyLocation, Result, UfsError};
 
 /// Timeout for the response headers of a read-only request. It does not cover streaming an object's
 /// body.
-pub(super) const READ_DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) const READ_DEADLINE: Duration = Duration::from_secs(30);
 /// Timeout for fetching credentials from a cloud's metadata service. The service is on the same
 /// host, but requests to it are often dropped silently, for example in a container.
-pub(super) const METADATA_SERVICE_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const METADATA_SERVICE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The characters to percent-encode in a query string: all except the unreserved characters of RFC
 /// 3986.
-pub(super) const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
+pub(crate) const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
 /// The characters to percent-encode in a URL path: as in a query string, except for `/`.
-pub(super) const PATH_ENCODE_SET: &AsciiSet = &QUERY_ENCODE_SET.remove(b'/');
+pub(crate) const PATH_ENCODE_SET: &AsciiSet = &QUERY_ENCODE_SET.remove(b'/');
 
 /// Returns a configuration that disables retries in `object_store`, because `ManagedUfs` is the
 /// only layer that retries.
-pub(super) fn no_retries() -> RetryConfig {
+pub(crate) fn no_retries() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig::default(),
         max_retries: 0,
@@ -46,7 +46,7 @@ pub(super) fn no_retries() -> RetryConfig {
 
 /// Awaits `request`, failing with a timeout after `deadline`. The request is then dropped, which
 /// closes its connection.
-pub(super) async fn with_timeout<T>(
+pub(crate) async fn with_timeout<T>(
     deadline: Duration,
     request: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, Fault> {
@@ -56,7 +56,7 @@ pub(super) async fn with_timeout<T>(
     }
 }
 
-pub(super) fn invalid_key(reason: &str) -> Fault {
+pub(crate) fn invalid_key(reason: &str) -> Fault {
     Fault::Rejected(ErrorResponse {
         status: 400,
         message: format!("invalid key: {reason}"),
@@ -66,7 +66,7 @@ pub(super) fn invalid_key(reason: &str) -> Fault {
 
 /// Builds an object version from an ETag. A strong ETag loses its quotes; a weak one (`W/...`) is
 /// kept verbatim.
-pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectVersion {
+pub(crate) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectVersion {
     let identity = if etag.starts_with("W/") {
         etag
     } else {
@@ -81,13 +81,13 @@ pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectV
 /// Returns the version ID that a read sends. Only a read of a noncurrent version sends one, because
 /// every other read has to fail if its version was replaced.
 #[cfg(any(feature = "s3", feature = "azure"))]
-pub(super) fn requested_version_id(options: &crate::ufs::UfsReadOptions) -> Option<&str> {
+pub(crate) fn requested_version_id(options: &crate::ufs::UfsReadOptions) -> Option<&str> {
     let version = options.required.as_ref().filter(|_| options.noncurrent)?;
     version.version_id.as_deref()
 }
 
 /// Returns the ETag of `version` in the quoted form used in HTTP headers.
-pub(super) fn quoted_etag(version: &ObjectVersion) -> String {
+pub(crate) fn quoted_etag(version: &ObjectVersion) -> String {
     match version.identity.as_str() {
         weak if weak.starts_with("W/") => weak.to_owned(),
         strong => format!("\"{strong}\""),
@@ -95,25 +95,25 @@ pub(super) fn quoted_etag(version: &ObjectVersion) -> String {
 }
 
 /// Returns the whole object's size in bytes from response headers, even for a range response.
-pub(super) fn total_size(headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn total_size(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get("content-range");
     let length = range.or_else(|| headers.get("content-length"))?;
     length.to_str().ok()?.rsplit('/').next()?.parse().ok()
 }
 
 /// Parses the date in an HTTP header such as `Last-Modified`. Returns `None` if it is malformed.
-pub(super) fn parse_http_date(text: &str) -> Option<Timestamp> {
+pub(crate) fn parse_http_date(text: &str) -> Option<Timestamp> {
     let parsed = DateTime::parse_from_rfc2822(text).ok()?;
     Some(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
 /// Returns the time of a response on the store's clock, if it has a valid `Date`.
-pub(super) fn response_time(headers: &HeaderMap) -> Option<Timestamp> {
+pub(crate) fn response_time(headers: &HeaderMap) -> Option<Timestamp> {
     parse_http_date(headers.get("date")?.to_str().ok()?)
 }
 
 /// Wraps `body` so that it fails if it is shorter or longer than `range`.
-pub(super) fn enforce_body_length(
+pub(crate) fn enforce_body_length(
     at: KeyLocation,
     range: Range<u64>,
     body: BoxStream<'static, Result<Bytes>>,
@@ -144,7 +144,7 @@ pub(super) fn enforce_body_length(
 }
 
 /// Returns the value of the `Range` header for `range`, which must not be empty.
-pub(super) fn range_header(range: &Range<u64>) -> String {
+pub(crate) fn range_header(range: &Range<u64>) -> String {
     match range.end {
         u64::MAX => format!("bytes={}-", range.start),
         end => format!("bytes={}-{}", range.start, end - 1),
@@ -153,7 +153,7 @@ pub(super) fn range_header(range: &Range<u64>) -> String {
 
 /// Returns the value of the `Range` header for a read with `options`, if it needs one.
 #[cfg(any(feature = "s3", feature = "gcs"))]
-pub(super) fn range_or_suffix_header(options: &crate::ufs::UfsReadOptions) -> Option<String> {
+pub(crate) fn range_or_suffix_header(options: &crate::ufs::UfsReadOptions) -> Option<String> {
     let suffix = || options.suffix.map(|length| format!("bytes=-{length}"));
     options.range.as_ref().map(range_header).or_else(suffix)
 }
@@ -161,7 +161,7 @@ pub(super) fn range_or_suffix_header(options: &crate::ufs::UfsReadOptions) -> Op
 /// Returns the range that a response with `headers` must have for a read with `options` of an object
 /// of `size` bytes. `None` is the whole object, with which a store may respond to a suffix.
 #[cfg(any(feature = "s3", feature = "gcs"))]
-pub(super) fn expected_range(
+pub(crate) fn expected_range(
     options: &crate::ufs::UfsReadOptions,
     headers: &HeaderMap,
     size: u64,
@@ -173,7 +173,7 @@ pub(super) fn expected_range(
 }
 
 /// Returns whether a response with `headers` contains exactly `range` of an object of `size` bytes.
-pub(super) fn is_requested_range(headers: &HeaderMap, range: &Range<u64>, size: u64) -> bool {
+pub(crate) fn is_requested_range(headers: &HeaderMap, range: &Range<u64>, size: u64) -> bool {
     let Some(provided) = headers.get("content-range") else {
         return *range == (0..size);
     };

@@ -1,4 +1,5 @@
-//! Converts between [`ObjectHeaders`] and the headers of S3 requests and responses (S8).
+//! Converts between [`ObjectHeaders`] and the headers of S3 requests and responses (S8). Azure uses
+//! the same encoding under other names.
 //!
 //! S3 accepts a metadata value that is not ASCII only as encoded words (RFC 2047). Stores return it
 //! either as it was sent or in an encoding of their own choice.
@@ -11,10 +12,10 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::percent_decode_str;
 
 /// The prefix of the headers that hold user metadata.
-pub(super) const METADATA_PREFIX: &str = "x-amz-meta-";
+pub(crate) const METADATA_PREFIX: &str = "x-amz-meta-";
 
 /// Returns the request headers that set `headers`, without reserved and invalid entries.
-pub(super) fn to_http(headers: &ObjectHeaders) -> HeaderMap {
+pub(crate) fn to_http(headers: &ObjectHeaders) -> HeaderMap {
     let headers = headers.clone().sanitized();
     let standard = STANDARD_HEADERS.into_iter().zip(headers.standard());
     let standard = standard.filter_map(|(name, value)| Some((name.to_owned(), value.clone()?)));
@@ -29,7 +30,7 @@ pub(super) fn to_http(headers: &ObjectHeaders) -> HeaderMap {
 
 /// Extracts an object's headers from a request or response. Omits the entries that are reserved or
 /// invalid, or that exceed the limits, so that such an object can still be read.
-pub(super) fn from_http(http: &HeaderMap) -> ObjectHeaders {
+pub(crate) fn from_http(http: &HeaderMap) -> ObjectHeaders {
     let joined = |name: &str| {
         let values = http.get_all(name).iter();
         let values: Vec<_> = values.map(|value| to_text(value.as_bytes())).collect();
@@ -50,7 +51,7 @@ pub(super) fn from_http(http: &HeaderMap) -> ObjectHeaders {
 }
 
 /// Decodes UTF-8, or else ISO 8859-1, which is the historical character set of HTTP.
-pub(super) fn to_text(bytes: &[u8]) -> String {
+pub(crate) fn to_text(bytes: &[u8]) -> String {
     let latin1 = |_| bytes.iter().copied().map(char::from).collect();
     str::from_utf8(bytes).map_or_else(latin1, str::to_owned)
 }

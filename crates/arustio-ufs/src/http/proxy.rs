@@ -10,7 +10,7 @@ use crate::provider::Environment;
 
 /// Returns the host and port of the proxy used for `url` and the environment variable that sets it,
 /// or `None` if no proxy applies. The proxy's credentials are never included.
-pub(super) fn find_proxy(url: &str, environment: &Environment) -> Option<(String, &'static str)> {
+pub(crate) fn find_proxy(url: &str, environment: &Environment) -> Option<(String, &'static str)> {
     let url: Uri = url.parse().ok()?;
     let scheme_variables = match url.scheme_str() {
         Some("https") => ["HTTPS_PROXY", "https_proxy"],

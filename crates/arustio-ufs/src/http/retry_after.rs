@@ -7,11 +7,11 @@ use http::HeaderMap;
 use super::messages::parse_http_date;
 
 /// Maximum delay that a server can impose. It equals the window of the Hub's rate limits.
-pub(super) const MAX_DELAY: Duration = Duration::from_secs(5 * 60);
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// Returns the seconds in `Retry-After` (RFC 9110), or else in the Hub's `RateLimit` header, which
 /// has the form `"resolvers";r=0;t=55`.
-pub(super) fn retry_after(status: u16, headers: &HeaderMap) -> Option<u16> {
+pub(crate) fn retry_after(status: u16, headers: &HeaderMap) -> Option<u16> {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     let seconds = |text: &str| text.trim().parse().ok().map(Duration::from_secs);
     let until = |date| Some(parse_http_date(date)?.since(parse_http_date(text("date")?)?));

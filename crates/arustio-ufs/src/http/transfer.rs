@@ -3,7 +3,6 @@
 //! A slow link is not an error: a transfer may take any time while it makes progress, and fails
 //! only if it stalls. The caller sets any limit on a request's total duration.
 
-use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -29,17 +28,17 @@ const BUFFER_FILL_TIME: Duration = Duration::from_secs(1);
 
 /// The timeouts for an HTTP transfer that makes no progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct TransferTimeouts {
+pub(crate) struct TransferTimeouts {
     /// Maximum time between two chunks of a request or response body.
-    pub(super) idle: Duration,
+    pub(crate) idle: Duration,
     /// Maximum time between the last chunk of a non-empty request body and the response.
-    pub(super) response: Duration,
+    pub(crate) response: Duration,
 }
 
 /// The error for a transfer that made no progress for the given duration.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("the transfer made no progress for {0:?}")]
-pub(super) struct StallTimeout(pub(super) Duration);
+pub(crate) struct StallTimeout(pub(crate) Duration);
 
 impl StallTimeout {
     fn into_http_error(self) -> HttpError {
@@ -49,7 +48,7 @@ impl StallTimeout {
 
 /// A shared handle for observing the progress of sending a request body.
 #[derive(Debug, Clone)]
-pub(super) struct SendProgress(Arc<Mutex<LastProgress>>);
+pub(crate) struct SendProgress(Arc<Mutex<LastProgress>>);
 
 #[derive(Debug, Clone, Copy)]
 struct LastProgress {
@@ -61,7 +60,7 @@ struct LastProgress {
 impl SendProgress {
     /// Waits until the request body stalls or the response is overdue, and returns the timeout
     /// error.
-    pub(super) async fn wait_for_stall(&self, timeouts: TransferTimeouts) -> HttpError {
+    pub(crate) async fn wait_for_stall(&self, timeouts: TransferTimeouts) -> HttpError {
         loop {
             let last = *self.0.lock();
             let timeout = if last.is_complete {
@@ -82,14 +81,14 @@ type Chunks = BoxStream<'static, Result<Bytes, HttpError>>;
 /// A request body that is produced while it is sent. It is attached to the request as an extension,
 /// because the bodies of `object_store` are held in memory.
 #[derive(Clone)]
-pub(super) struct StreamedBody {
+pub(crate) struct StreamedBody {
     length: u64,
     chunks: Arc<Mutex<Option<Chunks>>>,
 }
 
 impl StreamedBody {
     /// Creates a body of `length` bytes.
-    pub(super) fn new(length: u64, chunks: BoxStream<'static, Result<Bytes, UfsError>>) -> Self {
+    pub(crate) fn new(length: u64, chunks: BoxStream<'static, Result<Bytes, UfsError>>) -> Self {
         let chunks = chunks.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error));
         Self {
             length,
@@ -98,7 +97,7 @@ impl StreamedBody {
     }
 
     /// Returns the body for sending. After the first call it is truncated, which fails the request.
-    pub(super) fn take(&self) -> (TrackedRequestBody, SendProgress) {
+    pub(crate) fn take(&self) -> (TrackedRequestBody, SendProgress) {
         let chunks = self.chunks.lock().take();
         let chunks = chunks.unwrap_or_else(|| stream::empty().boxed());
         TrackedRequestBody::from_chunks(self.length, chunks)
@@ -106,7 +105,7 @@ impl StreamedBody {
 }
 
 /// A request body that is sent in chunks and records when the connection accepts each one.
-pub(super) struct TrackedRequestBody {
+pub(crate) struct TrackedRequestBody {
     /// The mutex is never locked. It makes the body `Sync`, which `reqwest` requires.
     inner: Mutex<Chunks>,
     chunk: Bytes,
@@ -114,11 +113,11 @@ pub(super) struct TrackedRequestBody {
     progress: SendProgress,
     first_chunk_at: Option<Instant>,
     /// Receives the progress of a slow upload.
-    pub(super) metrics: Option<Arc<UfsMetrics>>,
+    pub(crate) metrics: Option<Arc<UfsMetrics>>,
 }
 
 impl TrackedRequestBody {
-    pub(super) fn new(mut body: HttpRequestBody) -> (Self, SendProgress) {
+    pub(crate) fn new(mut body: HttpRequestBody) -> (Self, SendProgress) {
         let length = body.content_length() as u64;
         let frames = stream::poll_fn(move |cx| Pin::new(&mut body).poll_frame(cx));
         let chunks = frames.map_ok(|frame| frame.into_data().unwrap_or_default());
@@ -182,14 +181,14 @@ impl Body for TrackedRequestBody {
 }
 
 /// A response body that fails if no data arrives within the idle timeout.
-pub(super) struct IdleTimeoutBody {
+pub(crate) struct IdleTimeoutBody {
     inner: reqwest::Body,
     idle: Duration,
     idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl IdleTimeoutBody {
-    pub(super) fn new(inner: reqwest::Body, idle: Duration) -> Self {
+    pub(crate) fn new(inner: reqwest::Body, idle: Duration) -> Self {
         Self {
             inner,
             idle,
@@ -227,7 +226,7 @@ impl Body for IdleTimeoutBody {
 }
 
 /// Converts a `reqwest` error to an [`HttpError`], removing the URL from its message.
-pub(super) fn map_reqwest_error(error: reqwest::Error) -> HttpError {
+pub(crate) fn map_reqwest_error(error: reqwest::Error) -> HttpError {
     // A connect timeout is classified as a connection failure, because nothing was sent.
     let kind = match (error.is_connect(), error.is_timeout(), error.is_decode()) {
         (true, _, _) => HttpErrorKind::Connect,
@@ -239,7 +238,7 @@ pub(super) fn map_reqwest_error(error: reqwest::Error) -> HttpError {
 }
 
 /// Returns how long the transfer was stalled if `error` is a [`StallTimeout`].
-pub(super) fn stall_duration(error: &(dyn Error + 'static)) -> Option<Duration> {
+pub(crate) fn stall_duration(error: &(dyn Error + 'static)) -> Option<Duration> {
     error.downcast_ref::<StallTimeout>().map(|stall| stall.0)
 }
 

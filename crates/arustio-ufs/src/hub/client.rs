@@ -22,23 +22,23 @@ use super::scope::{AddressScope, ForbiddenAddress};
 use super::throttle::Throttle;
 use crate::endpoint::checked_endpoint;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
-use crate::layer::Operation;
-use crate::object::fault::{
+use crate::http::client::{ClientSetup, Dialect, client_with, read_body};
+use crate::http::fault::{
     BucketRoute, ErrorResponse, Fault, PreconditionFailure, RequestContext, request_id,
     sanitize_message,
 };
-use crate::object::http::{ClientSetup, Dialect, client_with, read_body};
-use crate::object::messages::{
+use crate::http::messages::{
     READ_DEADLINE, enforce_body_length, is_requested_range, range_header, total_size, with_timeout,
 };
-use crate::object::proxy::find_proxy;
-use crate::object::retry_after::retry_after;
+use crate::http::proxy::find_proxy;
+use crate::http::retry_after::retry_after;
+use crate::layer::Operation;
 use crate::provider::Environment;
 
 /// Maximum number of redirects that one request follows.
 const MAX_REDIRECTS: usize = 10;
 
-const WEB_DIALECT: Dialect = Dialect {
+const HUB_DIALECT: Dialect = Dialect {
     operation: |_| Operation::Read,
     permission: |_| "",
     parse_error: |status, headers, _| error_response(status, headers),
@@ -46,7 +46,7 @@ const WEB_DIALECT: Dialect = Dialect {
 
 /// An HTTP client for one store.
 #[derive(Debug)]
-pub(super) struct Fetcher {
+pub(super) struct HubClient {
     /// For each [`AddressScope`], a client that resolves names to no address that is more private.
     /// Each has its own connections, so a pooled connection cannot bypass that limit.
     clients: Vec<HttpClient>,
@@ -70,7 +70,7 @@ pub(super) struct Target {
     pub(super) is_home: bool,
 }
 
-impl Fetcher {
+impl HubClient {
     /// Creates a client that sends `token`, if any, to the origin of `home`.
     pub(super) fn new(
         at: KeyLocation,
@@ -95,7 +95,7 @@ impl Fetcher {
                 roots: Vec::new(),
                 resolver: Some(Arc::new(scope)),
             };
-            let client = client_with("", Arc::default(), WEB_DIALECT, setup);
+            let client = client_with("", Arc::default(), HUB_DIALECT, setup);
             client.map_err(|error| failed(error.to_string()))
         });
         Ok(Self {

@@ -13,13 +13,13 @@ use http::{HeaderMap, StatusCode};
 use lru::LruCache;
 use object_store::client::HttpResponse;
 use parking_lot::Mutex;
-use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-use super::fetch::{Fetcher, Target, append, header_text, invalid_response, parse_url};
+use super::client::{HubClient, Target, append, header_text, invalid_response};
+use super::settings::{is_valid_path, parse_repository, select_token};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::layer::StoreRetryConfig;
 use crate::provider::{COMMIT_OPTION, OpenRequest, UfsProvider};
@@ -27,11 +27,8 @@ use crate::ufs::{
     EntryKind, ListPage, ObjectEntry, ReadBody, UfsDescription, UfsListOptions, UfsReadOptions,
     resolve_range,
 };
-use crate::uri::{Scheme, UfsUri};
+use crate::uri::Scheme;
 
-const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
-/// Maximum length of a file's path, in bytes. It equals the limit of S3.
-const MAX_PATH_BYTES: usize = 1024;
 /// Maximum number of files in a repository, which bounds the memory of the file list. The Hub
 /// recommends fewer than 100,000.
 const MAX_FILES: usize = 250_000;
@@ -71,7 +68,7 @@ type Snapshot = BTreeMap<UfsKey, ObjectEntry>;
 #[derive(Debug)]
 pub(super) struct Repository {
     pub(super) description: UfsDescription,
-    fetcher: Fetcher,
+    client: HubClient,
     retry: StoreRetryConfig,
     /// The URL of the repository in the Hub's API.
     api_url: Url,
@@ -108,7 +105,7 @@ impl Repository {
         let kind = if is_dataset { "datasets" } else { "models" };
         let page = is_dataset.then_some(kind).into_iter();
         Ok(Self {
-            fetcher: Fetcher::new(at, &endpoint, token, &request.environment)?,
+            client: HubClient::new(at, &endpoint, token, &request.environment)?,
             description,
             api_url: append(&endpoint, ["api", kind].into_iter().chain(name.split('/'))),
             download_url: append(&endpoint, page.chain(name.split('/')).chain(["resolve"])),
@@ -158,7 +155,7 @@ impl Repository {
             let target = response.extensions().get::<Target>().cloned();
             let response = self.check_status(&at, response)?;
             let body = self
-                .fetcher
+                .client
                 .stream(at.clone(), response, range.clone(), entry.size)?;
             if let Some(target) = target {
                 self.redirects.lock().put(url.clone(), target);
@@ -167,14 +164,14 @@ impl Repository {
         };
         let cached = self.redirects.lock().get(&url).cloned();
         if let Some(target) = cached {
-            let sent = self.fetcher.send_to(&at, target, partial);
+            let sent = self.client.send_to(&at, target, partial);
             if let Ok(body) = sent.await.and_then(stream) {
                 return Ok(ReadBody { entry, range, body });
             }
             // A signed URL expires, and the Hub then issues a new one.
             self.redirects.lock().pop(&url);
         }
-        let sent = self.fetcher.send(&at, url.clone(), partial);
+        let sent = self.client.send(&at, url.clone(), partial);
         let body = stream(sent.await?)?;
         Ok(ReadBody { entry, range, body })
     }
@@ -194,7 +191,7 @@ impl Repository {
 
     /// Sends a `GET` request, and fails unless it succeeds.
     async fn get(&self, at: &KeyLocation, url: Url) -> Result<HttpResponse> {
-        let response = self.fetcher.send(at, url, None).await?;
+        let response = self.client.send(at, url, None).await?;
         self.check_status(at, response)
     }
 
@@ -229,14 +226,14 @@ impl Repository {
                      endpoint, or {advice}"
                 ),
             ),
-            _ => return Err(self.fetcher.error(at, &response)),
+            _ => return Err(self.client.error(at, &response)),
         };
         let at = at.clone();
         Err(UfsError::NotAuthorized { at, kind, what })
     }
 
     async fn parse<T: DeserializeOwned>(&self, response: HttpResponse) -> Result<T> {
-        let body = self.fetcher.buffer(&self.root(), response).await?;
+        let body = self.client.buffer(&self.root(), response).await?;
         let what = "it is not from the Hub's API; check the endpoint";
         serde_json::from_slice(&body).map_err(|_| invalid_response(&self.root(), what))
     }
@@ -258,7 +255,7 @@ impl Repository {
     async fn check_gate(&self) -> Result<()> {
         let at = self.root();
         let url = append(&self.api_url, ["auth-check"]);
-        let sent = self.fetcher.send(&at, url, None);
+        let sent = self.client.send(&at, url, None);
         let response = sent.await?;
         // A mirror may not implement this request.
         if response.status() == StatusCode::NOT_FOUND {
@@ -326,68 +323,6 @@ fn decode_version(version: &ObjectVersion) -> Option<(&str, u64)> {
     Some((commit, fields.next()?.parse().ok()?))
 }
 
-/// Returns whether `uri` refers to a data set, its `OWNER/REPO`, and its revision.
-fn parse_repository(uri: &UfsUri) -> Result<(bool, String, String), ConfigError> {
-    let (path, revision) = uri.path().split_once('@').unwrap_or((uri.path(), "main"));
-    let revision = percent_decode_str(revision).decode_utf8_lossy();
-    let is_dataset = uri.authority() == "datasets";
-    let name = if is_dataset {
-        path.to_owned()
-    } else {
-        format!("{}/{path}", uri.authority())
-    };
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-    let is_valid = name.split('/').count() == 2 && name.chars().all(is_allowed);
-    if is_valid && is_valid_path(&name) && is_valid_path(&revision) {
-        return Ok((is_dataset, name, revision.into_owned()));
-    }
-    Err(ConfigError::InvalidUri {
-        uri: uri.to_string(),
-        reason: "expected hf://OWNER/REPO or hf://datasets/OWNER/REPO, with an optional @REVISION",
-    })
-}
-
-/// Returns the Hub that this process is configured to use.
-fn own_endpoint(request: &OpenRequest) -> Result<Url, ConfigError> {
-    let configured = request.environment.get("HF_ENDPOINT");
-    parse_url(configured.unwrap_or(DEFAULT_ENDPOINT))
-}
-
-/// Returns the Hub that has the repository.
-pub(super) fn endpoint(request: &OpenRequest) -> Result<Url, ConfigError> {
-    let mut url = match request.options.get("endpoint") {
-        Some(endpoint) => parse_url(endpoint),
-        None => own_endpoint(request),
-    }?;
-    url.set_query(None);
-    Ok(url)
-}
-
-/// Returns the token to send to `endpoint`, and the advice for a request that is denied.
-///
-/// `HF_TOKEN` is sent only to this process's own Hub. Otherwise, the creator of a mount could
-/// collect the token of every client.
-fn select_token<'a>(request: &'a OpenRequest, endpoint: &Url) -> (Option<&'a str>, &'static str) {
-    let is_own = own_endpoint(request).is_ok_and(|own| {
-        own.as_str().trim_end_matches('/') == endpoint.as_str().trim_end_matches('/')
-    });
-    match request.environment.get("HF_TOKEN") {
-        _ if request.mount_credentials_only => (
-            None,
-            "set HF_TOKEN on the servers and add the repository to identity.allowed_stores",
-        ),
-        _ if !is_own => (
-            None,
-            "set HF_TOKEN, and set HF_ENDPOINT to the mount's endpoint",
-        ),
-        None => (None, "set HF_TOKEN to a token that can read it"),
-        Some(token) => (
-            Some(token.trim()),
-            "check that HF_TOKEN is valid and can read it",
-        ),
-    }
-}
-
 /// Returns whether `text` is a full Git object ID.
 fn is_object_id(text: &str) -> bool {
     text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -405,13 +340,6 @@ fn next_link(headers: &HeaderMap) -> Option<&str> {
         let (url, parameters) = link.split_once('>')?;
         parameters.contains("rel=\"next\"").then_some(url)
     })
-}
-
-/// Returns whether `path` is a relative path that stays below the URL that it is appended to.
-fn is_valid_path(path: &str) -> bool {
-    path.len() <= MAX_PATH_BYTES
-        && !path.chars().any(char::is_control)
-        && path.split('/').all(|name| !matches!(name, "" | "." | ".."))
 }
 
 /// Returns the entry of a regular file.

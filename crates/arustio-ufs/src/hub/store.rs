@@ -11,7 +11,8 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 
-use super::hub::Repository;
+use super::repository::Repository;
+use super::settings::endpoint;
 use crate::capability::{Capabilities, Support};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};

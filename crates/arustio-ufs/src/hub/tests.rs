@@ -8,7 +8,7 @@ use arustio_types::{ObjectVersion, UfsKey};
 use futures::TryStreamExt as _;
 use tokio::time::Instant;
 
-use super::fetch::{Fetcher, Target, follow, parse_url};
+use super::client::{HubClient, Target, follow, parse_url};
 use super::scope::AddressScope;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
@@ -222,14 +222,14 @@ async fn redirect_from_a_public_or_private_server_cannot_resolve_to_loopback() {
     let server = server().await;
     let at = KeyLocation::new(&MODEL.into(), &UfsKey::default());
     let url = parse_url(&server.endpoint().replace("127.0.0.1", "localhost")).unwrap();
-    let fetcher = Fetcher::new(at.clone(), &url, None, &Environment::default()).unwrap();
+    let client = HubClient::new(at.clone(), &url, None, &Environment::default()).unwrap();
     let send = |max_scope| {
         let target = Target {
             url: url.clone(),
             max_scope,
             is_home: false,
         };
-        fetcher.send_to(&at, target, None)
+        client.send_to(&at, target, None)
     };
     send(AddressScope::Loopback).await.unwrap();
     for scope in [AddressScope::Public, AddressScope::Private] {

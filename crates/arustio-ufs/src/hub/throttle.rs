@@ -9,7 +9,7 @@ use reqwest::Url;
 use tokio::time::Instant;
 
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::object::retry_after::MAX_DELAY;
+use crate::http::retry_after::MAX_DELAY;
 
 /// Maximum time that one request waits. With more time left, it fails without being sent.
 const MAX_WAIT: Duration = Duration::from_secs(30);

@@ -12,19 +12,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::{Timestamp, UfsKey, WriteId};
 use parking_lot::MutexGuard;
-use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, RenameFlags};
+use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::permissions::{self, TRANSIENT_PREFIX, keep_permissions};
-use super::tree::{LocalPath, Tree, directory_flags};
+use super::permissions::{self, keep_permissions};
+use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
+use super::tree::{LocalPath, Tree, directory_flags, rename_noreplace};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::key::file_key;
 use crate::ufs::{UploadEntry, WriteMode, Written};
 use crate::upload::UploadId;
 
-/// The directory in the store's root that holds the staging directories. Listings hide it.
-pub(super) const STAGING_ROOT: &str = ".arustio-tmp";
 /// The file in a write's staging directory that records the ID of the write attempt and the target
 /// key.
 const MANIFEST_FILE: &str = "for";
@@ -251,34 +250,6 @@ impl Drop for StagedObject {
         if *self.needs_cleanup.get_mut() {
             self.discard();
         }
-    }
-}
-
-/// Renames a file, failing with `EEXIST` if the new name already exists. The caller must hold the
-/// commit lock.
-pub(super) fn rename_noreplace(
-    tree: &Tree,
-    old_dir: &OwnedFd,
-    old: &str,
-    new_dir: &OwnedFd,
-    new: &str,
-) -> Result<(), Errno> {
-    match rustix::fs::renameat_with(old_dir, old, new_dir, new, RenameFlags::NOREPLACE) {
-        // NFS defers the unlink of an open file until it is closed. That would change the file's
-        // ctime, and therefore its version, after the commit.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) if tree.is_shared => {
-            match rustix::fs::statat(new_dir, new, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(_) => Err(Errno::EXIST),
-                Err(Errno::NOENT) => rustix::fs::renameat(old_dir, old, new_dir, new),
-                Err(error) => Err(error),
-            }
-        }
-        // Not every file system supports `RENAME_NOREPLACE`, so fall back to link and unlink.
-        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            rustix::fs::linkat(old_dir, old, new_dir, new, AtFlags::empty())?;
-            rustix::fs::unlinkat(old_dir, old, AtFlags::empty())
-        }
-        done => done,
     }
 }
 

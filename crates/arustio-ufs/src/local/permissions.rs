@@ -11,12 +11,8 @@ use std::os::unix::fs::fchown;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
-use super::commit::rename_noreplace;
-use super::tree::{Tree, directory_flags, file_flags};
+use super::tree::{Tree, directory_flags, file_flags, rename_noreplace};
 
-/// The start of the name that a new file briefly has in its directory, if the file system has no
-/// unnamed files. Listings hide such names.
-pub(super) const TRANSIENT_PREFIX: &str = ".arustio-new-";
 const ACCESS_ACL: &str = "system.posix_acl_access";
 const DEFAULT_ACL: &str = "system.posix_acl_default";
 const NFS4_ACL: &str = "system.nfs4_acl";

@@ -2,18 +2,29 @@
 
 mod existing_data;
 
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
 use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{Classify, ErrorKind, ManualClock, SystemClock, Timestamp, WriteId};
+use arustio_types::{
+    Classify, ErrorKind, ManualClock, ObjectVersion, SystemClock, Timestamp, UfsKey, WriteId,
+};
+use bytes::Bytes;
 use futures::TryStreamExt;
+use rustix::fs::XattrFlags;
 
-use super::*;
+use super::store::LocalUfs;
+use crate::error::Result;
 use crate::testing::UfsExt;
 use crate::testing::conformance::{self, StoreUnderTest};
-use crate::ufs::WriteMode;
-use crate::upload::CompleteOptions;
+use crate::ufs::{
+    ObjectEntry, UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, WriteMode, Written,
+};
+use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

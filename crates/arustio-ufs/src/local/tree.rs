@@ -1,7 +1,7 @@
 //! Path resolution, file metadata and versions under the root of a local store.
 //!
 //! Paths are resolved with `openat` without following symbolic links, so nothing outside the root
-//! is reachable even if links change concurrently. All functions in this module block.
+//! is reachable even if links change concurrently. Call these functions through [`blocking`].
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -12,18 +12,18 @@ use std::time::Duration;
 use arustio_types::content::HARD_LINK_SUFFIX;
 use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, XattrFlags};
-#[cfg(target_os = "linux")]
-use rustix::fs::{ResolveFlags, openat2};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, XattrFlags};
 use rustix::io::Errno;
 
-use super::commit::STAGING_ROOT;
-use super::permissions::TRANSIENT_PREFIX;
+use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
 use super::shared;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::key::{KeyTarget, classify_key};
-use crate::ufs::{Deleted, EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
+use crate::ufs::{EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
+
+#[cfg(target_os = "linux")]
+use rustix::fs::{ResolveFlags, openat2};
 
 /// The extended attribute that holds the ID of the write that created a file. A retry compares the
 /// ID to detect that an earlier attempt already succeeded (guarantee W2).
@@ -453,44 +453,46 @@ impl Tree {
             Err(error) => Err(self.io_error(key, error.into())),
         }
     }
+}
 
-    pub(super) fn delete(
-        &self,
-        key: &UfsKey,
-        required: Option<&ObjectVersion>,
-        deadline_timer: DeadlineTimer,
-    ) -> Result<Deleted> {
-        let Ok(name) = self.resolve_key(key) else {
-            return Ok(Deleted::default());
-        };
-        let (path, flags) = match &name {
-            LocalPath::File(path) => (path, AtFlags::empty()),
-            LocalPath::Directory(path) => (path, AtFlags::REMOVEDIR),
-        };
-        let (dir, last) = match self.open_parent(path, false) {
-            Ok(found) => found,
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(Deleted::default()),
-            Err(error) => return Err(self.io_error(key, error.into())),
-        };
-        let lock_guard = super::commit::lock_commits(self, key)?;
-        deadline_timer.check(self.location(key))?;
-        let Some(current) = self.current_version(key, &dir, last)? else {
-            return Ok(Deleted::default());
-        };
-        if required.is_some_and(|version| !current.matches_despite_links(version)) {
-            return Err(UfsError::Conflict {
-                at: self.location(key),
-            });
+/// Runs blocking file system work on tokio's blocking thread pool.
+pub(super) async fn blocking<T: Send + 'static>(
+    tree: &Arc<Tree>,
+    work: impl FnOnce(&Arc<Tree>) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let tree = Arc::clone(tree);
+    let done = tokio::task::spawn_blocking(move || work(&tree)).await;
+    done.unwrap_or_else(|join_error| {
+        // The task is never canceled, so a join error always means a panic.
+        std::panic::resume_unwind(join_error.into_panic())
+    })
+}
+
+/// Renames a file, failing with `EEXIST` if the new name already exists. The caller must hold the
+/// commit lock.
+pub(super) fn rename_noreplace(
+    tree: &Tree,
+    old_dir: &OwnedFd,
+    old: &str,
+    new_dir: &OwnedFd,
+    new: &str,
+) -> Result<(), Errno> {
+    match rustix::fs::renameat_with(old_dir, old, new_dir, new, RenameFlags::NOREPLACE) {
+        // NFS defers the unlink of an open file until it is closed. That would change the file's
+        // ctime, and therefore its version, after the commit.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) if tree.is_shared => {
+            match rustix::fs::statat(new_dir, new, AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(_) => Err(Errno::EXIST),
+                Err(Errno::NOENT) => rustix::fs::renameat(old_dir, old, new_dir, new),
+                Err(error) => Err(error),
+            }
         }
-        match rustix::fs::unlinkat(&dir, last, flags) {
-            // A non-empty directory remains, as a prefix would in an object store. An entry of the
-            // wrong type (file or directory) is a different key, so there is nothing to delete.
-            Ok(()) | Err(Errno::NOENT | Errno::NOTEMPTY | Errno::NOTDIR | Errno::ISDIR) => {}
-            Err(error) => return Err(self.io_error(key, error.into())),
+        // Not every file system supports `RENAME_NOREPLACE`, so fall back to link and unlink.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            rustix::fs::linkat(old_dir, old, new_dir, new, AtFlags::empty())?;
+            rustix::fs::unlinkat(old_dir, old, AtFlags::empty())
         }
-        drop(lock_guard);
-        rustix::fs::fsync(&dir).map_err(|error| self.io_error(key, error.into()))?;
-        Ok(Deleted::default())
+        done => done,
     }
 }
 

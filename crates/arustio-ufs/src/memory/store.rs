@@ -1,167 +1,77 @@
-//! An in-memory store that supports versions, preconditions and multipart uploads.
-//!
-//! It backs `mem://`, tests and demos. It is also the reference implementation of the contract:
-//! every operation is atomic under a single lock. Nothing is durable, and the only size limit is
-//! available memory.
-//!
-//! A version combines the store's random generation with a counter, so versions are unique even
-//! across stores.
-
-mod resume;
+//! The provider and the [`UnderFileSystem`] implementation for an in-memory store.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
-use self::resume::ResumedMemoryUpload;
+use super::resume::ResumedMemoryUpload;
+use super::state::{MemoryStore, Object, PendingUpload, State};
+use super::upload::MemoryUpload;
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::resume::{PartInfo, ResumedUpload};
+use crate::provider::{OpenRequest, UfsProvider};
+use crate::resume::ResumedUpload;
 use crate::ufs::{
-    DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, batch_delete_unsupported,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
     resolve_range,
 };
-use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
+use crate::uri::Scheme;
 
 /// Maximum number of entries and common prefixes per listing page.
 const PAGE_SIZE: usize = 1000;
 /// Maximum size of one chunk of a response body, in bytes.
 const CHUNK_SIZE: usize = 1 << 20;
 
-/// The contents of one `mem://` store, shared by all handles opened with the same name.
+/// The provider for `mem://` URIs. It holds the in-memory stores by name, and keeps them until the
+/// provider is dropped.
 #[derive(Debug)]
-pub struct MemoryStore {
-    generation: u64,
+pub struct MemoryProvider {
+    seed: u64,
     clock: Arc<dyn WallClock>,
-    state: Mutex<State>,
+    stores: Mutex<BTreeMap<String, Arc<MemoryStore>>>,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    counter: u64,
-    objects: BTreeMap<UfsKey, Object>,
-    uploads: BTreeMap<UploadId, PendingUpload>,
-}
-
-#[derive(Debug, Clone)]
-struct Object {
-    bytes: Bytes,
-    identity: u64,
-    modified: Timestamp,
-    write_id: WriteId,
-    link: bool,
-}
-
-#[derive(Debug)]
-struct PendingUpload {
-    key: UfsKey,
-    write_id: WriteId,
-    started_at: Timestamp,
-    parts: BTreeMap<u32, Payload>,
-    /// The parts of a detached upload.
-    streamed: BTreeMap<u32, (PartInfo, Payload)>,
-}
-
-impl MemoryStore {
-    /// Creates an empty store. `generation` should be random, so that different stores never
-    /// produce the same version.
-    pub fn new(generation: u64, clock: Arc<dyn WallClock>) -> Arc<Self> {
-        Arc::new(Self {
-            generation,
+impl MemoryProvider {
+    /// Creates a provider without stores. `seed` is a random value that makes the object versions
+    /// of its stores unique.
+    pub fn new(seed: u64, clock: Arc<dyn WallClock>) -> Self {
+        Self {
+            seed,
             clock,
-            state: Mutex::default(),
-        })
-    }
-
-    /// Returns the number of objects in the store.
-    pub fn len(&self) -> usize {
-        self.state.lock().objects.len()
-    }
-
-    /// Returns whether the store has no objects.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    fn version(&self, object: &Object) -> ObjectVersion {
-        ObjectVersion::new(&format!("{:016x}-{}", self.generation, object.identity))
-    }
-
-    fn entry(&self, key: &UfsKey, object: &Object) -> ObjectEntry {
-        let size = object.bytes.len() as u64;
-        ObjectEntry {
-            key: key.clone(),
-            kind: EntryKind::of(key, size),
-            size,
-            modified: object.modified,
-            version: self.version(object),
-            write_id: Some(object.write_id),
-            link: object.link,
-            headers: None,
-            target: None,
-            recently_modified: false,
+            stores: Mutex::default(),
         }
     }
 
-    /// Checks the write precondition `mode` against the current state of `key`.
-    fn check_precondition(
-        &self,
-        state: &State,
-        at: KeyLocation,
-        key: &UfsKey,
-        mode: &WriteMode,
-    ) -> Result<()> {
-        let found = state.objects.get(key);
-        match (mode, found) {
-            (WriteMode::Replace, _) | (WriteMode::CreateOnly, None) => Ok(()),
-            (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
-            (WriteMode::ReplaceIf(version), Some(object)) if self.version(object) == *version => {
-                Ok(())
-            }
-            (WriteMode::ReplaceIf(_), _) => Err(UfsError::Conflict { at }),
-        }
+    /// Returns the store called `name`, creating it on first use.
+    pub fn store(&self, name: &str) -> Arc<MemoryStore> {
+        let mut stores = self.stores.lock();
+        let generation = self.seed.wrapping_add(stores.len() as u64);
+        let create = || MemoryStore::new(generation, Arc::clone(&self.clock));
+        let store = stores.entry(name.to_owned()).or_insert_with(create);
+        Arc::clone(store)
+    }
+}
+
+impl UfsProvider for MemoryProvider {
+    fn schemes(&self) -> &[Scheme] {
+        &[Scheme::Mem]
     }
 
-    fn put(
-        &self,
-        state: &mut State,
-        key: &UfsKey,
-        bytes: Bytes,
-        link: bool,
-        write_id: WriteId,
-    ) -> Written {
-        state.counter += 1;
-        let object = Object {
-            bytes,
-            identity: state.counter,
-            modified: self.clock.now(),
-            write_id,
-            link,
-        };
-        let version = self.version(&object);
-        state.objects.insert(key.clone(), object);
-        Written::acknowledged(version)
-    }
-
-    /// Returns the listing page that starts after `after`, with at most `limit` entries and common
-    /// prefixes.
-    fn page(&self, options: &UfsListOptions, after: Option<&UfsKey>, limit: usize) -> ListPage {
-        let state = self.state.lock();
-        let (found, mut page) = options.select_page(&state.objects, after, limit);
-        let entries = found.into_iter();
-        page.entries = entries.map(|(key, it)| self.entry(key, it)).collect();
-        page
+    fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
+        let name = request.uri.authority();
+        Ok(Arc::new(MemoryUfs::new(name, self.store(name))))
     }
 }
 
@@ -271,8 +181,8 @@ impl UnderFileSystem for MemoryUfs {
         };
         state.uploads.insert(id.clone(), pending);
         Ok(Box::new(MemoryUpload {
-            ufs: self.clone(),
-            key: key.clone(),
+            store: Arc::clone(&self.store),
+            at: self.location(key),
             id,
             is_detached: AtomicBool::new(false),
         }))
@@ -415,76 +325,3 @@ fn stream_chunks(bytes: Bytes, range: Range<u64>) -> BoxStream<'static, Result<B
     }))
     .boxed()
 }
-
-/// A multipart upload to a [`MemoryStore`].
-#[derive(Debug)]
-struct MemoryUpload {
-    ufs: MemoryUfs,
-    key: UfsKey,
-    id: UploadId,
-    is_detached: AtomicBool,
-}
-
-#[async_trait]
-impl Upload for MemoryUpload {
-    fn id(&self) -> &UploadId {
-        &self.id
-    }
-
-    async fn put_part(&self, number: u32, payload: Payload, _deadline: Duration) -> Result<()> {
-        let at = self.ufs.location(&self.key);
-        let mut state = self.ufs.store.state.lock();
-        let pending = state
-            .uploads
-            .get_mut(&self.id)
-            .ok_or(UfsError::NotFound { at })?;
-        pending.parts.insert(number, payload);
-        Ok(())
-    }
-
-    async fn detach(&self) -> Result<()> {
-        self.is_detached.store(true, Ordering::SeqCst);
-        Ok(())
-    }
-
-    async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let at = self.ufs.location(&self.key);
-        let store = &self.ufs.store;
-        let mut state = store.state.lock();
-        let Some(pending) = state.uploads.get(&self.id) else {
-            return Err(UfsError::NotFound { at });
-        };
-        if pending
-            .parts
-            .keys()
-            .copied()
-            .ne(1..=pending.parts.len() as u32)
-        {
-            let what = "a part is missing".to_owned();
-            return Err(UfsError::InvalidArgument { at, what });
-        }
-        store.check_precondition(&state, at, &self.key, &options.mode)?;
-        let write_id = pending.write_id;
-        let parts = pending.parts.values();
-        let bytes: Vec<Bytes> = parts.flat_map(|part| part.chunks().to_vec()).collect();
-        state.uploads.remove(&self.id);
-        let bytes = Payload::from(bytes).to_bytes();
-        Ok(store.put(&mut state, &self.key, bytes, false, write_id))
-    }
-
-    async fn abort(&self, _options: AbortOptions) -> Result<()> {
-        self.ufs.store.state.lock().uploads.remove(&self.id);
-        Ok(())
-    }
-}
-
-impl Drop for MemoryUpload {
-    fn drop(&mut self) {
-        if !*self.is_detached.get_mut() {
-            self.ufs.store.state.lock().uploads.remove(&self.id);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests;

@@ -1,12 +1,16 @@
 //! Runs the conformance suite on the in-memory store, and tests behavior specific to it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::{ManualClock, Timestamp, UfsKey, WriteId};
 use futures::TryStreamExt;
 
-use super::*;
+use super::state::MemoryStore;
+use super::store::MemoryUfs;
 use crate::testing::conformance::{self, StoreUnderTest};
+use crate::ufs::{ListPage, UfsListOptions, UfsWriteOptions, WriteMode};
+use crate::upload::UfsUploadOptions;
 
 fn store() -> Arc<MemoryStore> {
     let clock = ManualClock::new(Timestamp::from_millis(1_000));

@@ -5,8 +5,8 @@ use arustio_types::{Classify as _, ErrorKind};
 use super::{ProbeReport, ProbeScope};
 use crate::error::Result;
 use crate::layer::Operation;
-use crate::object::S3Issuer;
 use crate::registry::OpenRequest;
+use crate::s3::S3Issuer;
 use crate::uri::Scheme;
 
 /// Adds the result to `report`. A failure of STS is only a warning, because administrators and

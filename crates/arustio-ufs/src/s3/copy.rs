@@ -18,22 +18,24 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{HeaderMap, Method};
 
-use super::fault::Fault;
-use super::http::read_body;
-use super::messages::{quoted_etag, version_from_etag, with_timeout};
-use super::s3::{Shared, WRITE_ID_HEADER};
-use super::s3_headers::{WriteHeaders, kept_by_copy, read_tags, tag_count};
-use super::s3_metadata::{from_http, to_http};
-use super::s3_requests::{Header, S3Request};
-use super::s3_storage::{ALGORITHM_HEADER, attributes};
-use super::s3_upload::{describe, omits_encryption};
-use super::s3_write::{
+use super::client::Bucket;
+use super::metadata::{WRITE_ID_HEADER, WriteHeaders, kept_by_copy, tag_count};
+use super::read::read;
+use super::request::{Header, S3Request};
+use super::storage::{ALGORITHM_HEADER, attributes};
+use super::tags::read_tags;
+use super::upload::{describe, omits_encryption};
+use super::write::{
     delete, map_not_found_to_conflict, precondition_failure, precondition_header, write,
 };
-use super::s3_xml::{ETagResponse, parse};
+use super::xml::{ETagResponse, parse};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::client::read_body;
+use crate::http::fault::Fault;
+use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
+use crate::http::metadata::{from_http, to_http};
 use crate::ufs::{
     ConditionCheck, MAX_REWRITE_BYTES, ObjectTags, Payload, UfsCopyOptions, UfsDeleteOptions,
     UfsReadOptions, UfsWriteOptions, Written,
@@ -57,9 +59,9 @@ pub(super) struct SourceObject<'a> {
 
 impl SourceObject<'_> {
     /// Returns the object's tags. Sends no request for an object without any.
-    pub(super) async fn tags(&self, shared: &Shared) -> Result<ObjectTags> {
+    pub(super) async fn tags(&self, bucket: &Bucket) -> Result<ObjectTags> {
         if self.tag_count > 0 {
-            read_tags(shared, self.key).await
+            read_tags(bucket, self.key).await
         } else {
             Ok(ObjectTags::new())
         }
@@ -68,13 +70,13 @@ impl SourceObject<'_> {
     /// Returns the headers and tags of a copy: the given ones, or else those of this object.
     pub(super) async fn headers_with_tags(
         &self,
-        shared: &Shared,
+        bucket: &Bucket,
         headers: Option<&ObjectHeaders>,
         tags: Option<&ObjectTags>,
     ) -> Result<WriteHeaders> {
         let tags = match tags {
             Some(tags) => tags.clone(),
-            None => self.tags(shared).await?,
+            None => self.tags(bucket).await?,
         };
         Ok(self.headers_of_copy(headers).with_tags(Some(&tags)))
     }
@@ -88,7 +90,7 @@ impl SourceObject<'_> {
 
 /// Copies `source` to `target`, choosing a method that enforces the preconditions in `options`.
 pub(super) async fn copy(
-    shared: &Shared,
+    bucket: &Bucket,
     source: &UfsKey,
     target: &UfsKey,
     options: UfsCopyOptions,
@@ -97,18 +99,18 @@ pub(super) async fn copy(
     // A probe tests how the store itself handles a wrong version, so it skips the client-side
     // checks.
     let use_fallback = options.condition_check == ConditionCheck::WithFallback;
-    let capabilities = shared.capabilities();
+    let capabilities = bucket.capabilities();
     let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
     let needs_checks = use_fallback && !enforces_both;
     let required = &options.source_version;
     let (found, content) = if source.as_str().ends_with('/')
-        && let marker = stat_source(shared, source, None).await?
+        && let marker = stat_source(bucket, source, None).await?
         && marker.is_empty
     {
         (marker, Some(Payload::default()))
     } else if needs_checks {
-        fetch_source(shared, source, required).await?
+        fetch_source(bucket, source, required).await?
     } else if let Some(known) = &options.source_headers {
         let found = SourceObject {
             key: source,
@@ -120,16 +122,16 @@ pub(super) async fn copy(
         (found, None)
     } else {
         (
-            stat_source(shared, source, use_fallback.then_some(required)).await?,
+            stat_source(bucket, source, use_fallback.then_some(required)).await?,
             None,
         )
     };
     let options = UfsCopyOptions {
-        storage: (shared.storage).for_copy(&options.storage, found.encryption.as_ref()),
+        storage: (bucket.storage).for_copy(&options.storage, found.encryption.as_ref()),
         ..options
     };
     let job = CopyJob {
-        shared,
+        bucket,
         source: found,
         target,
         options,
@@ -145,14 +147,14 @@ pub(super) async fn copy(
 /// Fetches the source's metadata with a `HEAD`. Fails with `Stale` if the object is missing or does
 /// not have the `required` version.
 pub(super) async fn stat_source<'a>(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &'a UfsKey,
     required: Option<&ObjectVersion>,
 ) -> Result<SourceObject<'a>> {
     let stale = || UfsError::Stale {
-        at: shared.location(key),
+        at: bucket.location(key),
     };
-    let found = shared.head_with_headers(key).await?;
+    let found = bucket.head_with_headers(key).await?;
     let (entry, headers) = found.ok_or_else(stale)?;
     if required.is_some_and(|required| *required != entry.version) {
         return Err(stale());
@@ -169,7 +171,7 @@ pub(super) async fn stat_source<'a>(
 /// Fetches the source's metadata with a `GET`, along with its content if it is at most
 /// [`MAX_REWRITE_BYTES`] long. Fails with `Stale` if it does not have the `required` version.
 async fn fetch_source<'a>(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &'a UfsKey,
     required: &ObjectVersion,
 ) -> Result<(SourceObject<'a>, Option<Payload>)> {
@@ -178,12 +180,12 @@ async fn fetch_source<'a>(
         required: Some(required.clone()),
         ..UfsReadOptions::default()
     };
-    let (read, headers) = match shared.read(key, &options).await {
+    let (read, headers) = match read(bucket, key, &options).await {
         Ok(read) => read,
         // No range is valid for an empty object, and some stores report that before checking the
         // version.
         Err(UfsError::InvalidRange { .. }) => {
-            let found = stat_source(shared, key, Some(required)).await?;
+            let found = stat_source(bucket, key, Some(required)).await?;
             let empty = found.is_empty.then(Payload::default);
             return Ok((found, empty));
         }
@@ -193,7 +195,7 @@ async fn fetch_source<'a>(
     // Verify the version, because the store may have ignored `If-Match`.
     if read.entry.version != *required {
         return Err(UfsError::Stale {
-            at: shared.location(key),
+            at: bucket.location(key),
         });
     }
     let source = SourceObject {
@@ -206,14 +208,14 @@ async fn fetch_source<'a>(
     let chunks: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(chunks);
     if content.len() != read.range.end {
-        return Err(shared.invalid_response(key, "the body was truncated"));
+        return Err(bucket.invalid_response(key, "the body was truncated"));
     }
     let is_complete = content.len() == read.entry.size;
     Ok((source, is_complete.then_some(content)))
 }
 
 struct CopyJob<'a> {
-    shared: &'a Shared,
+    bucket: &'a Bucket,
     source: SourceObject<'a>,
     target: &'a UfsKey,
     options: UfsCopyOptions,
@@ -222,13 +224,13 @@ struct CopyJob<'a> {
 
 impl CopyJob<'_> {
     fn remaining_time(&self) -> Result<Duration> {
-        self.until.check(self.shared.location(self.target))
+        self.until.check(self.bucket.location(self.target))
     }
 
     /// Fails with `Stale` if the source no longer has the version to be copied.
     async fn verify_source(&self) -> Result<()> {
         let required = Some(&self.options.source_version);
-        stat_source(self.shared, self.source.key, required)
+        stat_source(self.bucket, self.source.key, required)
             .await
             .map(drop)
     }
@@ -237,28 +239,28 @@ impl CopyJob<'_> {
     /// side. The target is checked before the copy. If the store does not enforce the source
     /// version, the source is checked afterward, and the copy is deleted if that check fails.
     async fn copy_object_with_checks(&self) -> Result<Written> {
-        let shared = self.shared;
+        let bucket = self.bucket;
         let mode = &self.options.mode;
         let condition_check = self.options.condition_check;
-        shared
+        bucket
             .check_precondition(self.target, mode, Support::Checked, condition_check)
             .await?;
         let copied = self.copy_object(false).await?;
         // A copy onto itself has replaced its source, which the check of the target has covered.
-        if shared.capabilities().copy_source_if != Support::Atomic
+        if bucket.capabilities().copy_source_if != Support::Atomic
             && self.source.key != self.target
             && let Err(changed) = self.verify_source().await
         {
             // The target may hold another version of the source, so delete it.
             let options = UfsDeleteOptions::new(Some(copied.version), ABORT_DEADLINE);
-            delete(shared, self.target, &options).await?;
+            delete(bucket, self.target, &options).await?;
             return Err(changed);
         }
         Ok(copied)
     }
 
     fn copy_source(&self) -> Header {
-        let source = self.shared.client.copy_source(self.source.key);
+        let source = self.bucket.client.copy_source(self.source.key);
         ("x-amz-copy-source", source)
     }
 
@@ -276,7 +278,7 @@ impl CopyJob<'_> {
             ("x-amz-metadata-directive", "REPLACE".to_owned()),
             (WRITE_ID_HEADER, self.options.write_id.to_string()),
         ];
-        let condition = precondition_header(&self.shared.capabilities(), &self.options.mode);
+        let condition = precondition_header(&self.bucket.capabilities(), &self.options.mode);
         headers.extend(condition.filter(|_| send_target_condition));
         // Without this directive, the store copies the tags itself.
         let tags = self.options.tags.as_ref();
@@ -284,12 +286,13 @@ impl CopyJob<'_> {
         let object_headers = self.source.headers_of_copy(self.options.headers.as_deref());
         let storage = &self.options.storage;
         let object_headers = object_headers.with_tags(tags);
-        let object_headers = object_headers.with_storage(self.shared, self.target, storage)?;
+        let at = self.bucket.location(self.target);
+        let object_headers = object_headers.with_storage(&self.bucket.storage, at, storage)?;
         let algorithm = storage.checksum_algorithm;
-        let algorithm = algorithm.filter(|_| self.shared.capabilities().trailing_checksums);
+        let algorithm = algorithm.filter(|_| self.bucket.capabilities().trailing_checksums);
         headers.extend(algorithm.map(|it| (ALGORITHM_HEADER, it.name().to_owned())));
         // The copy can have the ETag of the object that it replaces, but other headers.
-        self.shared.header_cache.remove(self.target);
+        self.bucket.header_cache.remove(self.target);
         let request = S3Request {
             method: Method::PUT,
             key: Some(self.target),
@@ -298,7 +301,7 @@ impl CopyJob<'_> {
             ..S3Request::default()
         };
         let done = with_timeout(self.remaining_time()?, async {
-            let (response, body) = self.shared.client.send(request).await?.into_parts();
+            let (response, body) = self.bucket.client.send(request).await?.into_parts();
             let done = parse::<ETagResponse>(&read_body(body).await?)?;
             let version = version_from_etag(&done.e_tag, None);
             Ok((version, done.with_headers(response.headers)))
@@ -311,9 +314,9 @@ impl CopyJob<'_> {
         if let Some(headers) = written.headers.as_mut().filter(|_| tags.is_none()) {
             Arc::make_mut(headers).storage.tag_count = self.source.tag_count;
         }
-        let needs_head = omits_encryption(self.shared, &object_headers, &response);
+        let needs_head = omits_encryption(self.bucket, &object_headers, &response);
         let write_id = self.options.write_id;
-        describe(self.shared, self.target, write_id, written, needs_head).await
+        describe(self.bucket, self.target, write_id, written, needs_head).await
     }
 
     /// Converts a failed `CopyObject` to an error. After a 404 or 412, it rechecks the source to
@@ -326,11 +329,11 @@ impl CopyJob<'_> {
             return error;
         }
         let context = self
-            .shared
+            .bucket
             .context(self.target, true, precondition_failure(mode));
         match context.into_error(fault) {
             UfsError::Archived { .. } => UfsError::Archived {
-                at: self.shared.location(self.source.key),
+                at: self.bucket.location(self.source.key),
             },
             UfsError::PermissionDenied { at, detail, .. } if self.source.tag_count > 0 => {
                 let right = TAGGED_COPY_PERMISSIONS;
@@ -343,15 +346,15 @@ impl CopyJob<'_> {
     /// Writes `content` to the target. Only the target's precondition is needed, because `content`
     /// was read from the required version of the source.
     async fn rewrite(&self, content: Payload) -> Result<Written> {
-        let shared = self.shared;
+        let bucket = self.bucket;
         let headers = self.options.headers.as_deref();
         let tags = self.options.tags.as_ref();
-        let object_headers = &self.source.headers_with_tags(shared, headers, tags).await?;
+        let object_headers = &self.source.headers_with_tags(bucket, headers, tags).await?;
         let mode = self.options.mode.clone();
         let options = UfsWriteOptions {
             storage: self.options.storage.clone(),
             ..UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?)
         };
-        write(shared, self.target, content, &options, object_headers).await
+        write(bucket, self.target, content, &options, object_headers).await
     }
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use object_store::aws::AwsCredential;
 use object_store::client::HttpClient;
 
-use super::credential_cache::CredentialCache;
-use super::fault::Fault;
-use super::s3_identity::AwsIdentity;
-use super::s3_settings::{StaticCredentials, has_mount_ca};
+use super::identity::AwsIdentity;
+use super::settings::{StaticCredentials, has_mount_ca};
+use crate::http::credential_cache::CredentialCache;
+use crate::http::fault::Fault;
 use crate::provider::OpenRequest;
 use crate::secrets::Secrets;
 

@@ -14,17 +14,17 @@ use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::Method;
 
-use super::checksum::content_md5;
-use super::fault::PreconditionFailure;
-use super::messages::{quoted_etag, with_timeout};
-use super::s3::Shared;
-use super::s3_features::Feature;
-use super::s3_list::{self, PAGE_SIZE};
-use super::s3_requests::S3Request;
-use super::s3_write::{has_stamp, is_required};
-use super::s3_xml::{DeleteObjectsResponse, delete_document, parse};
+use super::client::Bucket;
+use super::features::Feature;
+use super::list::{self, PAGE_SIZE};
+use super::request::S3Request;
+use super::write::{has_stamp, is_required};
+use super::xml::{DeleteObjectsResponse, delete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::checksum::content_md5;
+use crate::http::fault::PreconditionFailure;
+use crate::http::messages::{quoted_etag, with_timeout};
 use crate::key::{common_prefix, just_before};
 use crate::ufs::{
     DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsListOptions, VersionCheck,
@@ -43,22 +43,22 @@ const MAX_EXTRA_LIST_PAGES: usize = 2;
 const HEAD_CONCURRENCY: usize = 32;
 
 pub(super) async fn delete_batch(
-    shared: &Arc<Shared>,
+    bucket: &Arc<Bucket>,
     requests: &[DeleteRequest],
     deadline: Duration,
 ) -> Result<Vec<Result<Deleted>>> {
     let deadline_timer = DeadlineTimer::new(deadline);
     let is_xml_safe = |request: &DeleteRequest| !request.key.as_str().contains(char::is_control);
-    let sent_feature = shared.unsupported.if_supported(Some(Feature::DeleteBatch));
+    let sent_feature = bucket.unsupported.if_supported(Some(Feature::DeleteBatch));
     if sent_feature.is_none() || requests.len() < 2 || !requests.iter().all(is_xml_safe) {
-        return batch_delete_unsupported(&shared.description, requests);
+        return batch_delete_unsupported(&bucket.description, requests);
     }
-    let Some(mut current_versions) = list_current_versions(shared, requests).await? else {
-        return batch_delete_unsupported(&shared.description, requests);
+    let Some(mut current_versions) = list_current_versions(bucket, requests).await? else {
+        return batch_delete_unsupported(&bucket.description, requests);
     };
-    head_unlisted_stamps(shared, requests, &mut current_versions).await?;
+    head_unlisted_stamps(bucket, requests, &mut current_versions).await?;
     let conflict = |key: &UfsKey| UfsError::Conflict {
-        at: shared.location(key),
+        at: bucket.location(key),
     };
     let should_delete = |request: &DeleteRequest| match current_versions.get(&request.key) {
         _ if request.check == VersionCheck::StoreOnly => Ok(true),
@@ -84,7 +84,7 @@ pub(super) async fn delete_batch(
             if let Some(found) = current_versions.get(&request.key)
                 && found.kind == EntryKind::Marker
             {
-                request.required = guards_marker(shared, found).then(|| found.version.clone());
+                request.required = guards_marker(bucket, found).then(|| found.version.clone());
             }
             to_delete.push((index, request));
         }
@@ -93,7 +93,7 @@ pub(super) async fn delete_batch(
     // Wait for every request to finish, even if another one fails (P5).
     let deletes = to_delete
         .chunks(MAX_OBJECTS_PER_REQUEST)
-        .map(|sub_batch| delete_objects(shared, sub_batch, &deadline_timer));
+        .map(|sub_batch| delete_objects(bucket, sub_batch, &deadline_timer));
     let mut failures = Vec::new();
     for response in join_all(deletes).await {
         match response {
@@ -112,9 +112,9 @@ pub(super) async fn delete_batch(
 
 /// Returns whether the delete of the listed `marker` must have its ETag. SeaweedFS would otherwise
 /// delete a file `a` that has replaced `a/`. In other stores, a marker's ETag is unreliable.
-fn guards_marker(shared: &Shared, marker: &ObjectEntry) -> bool {
+fn guards_marker(bucket: &Bucket, marker: &ObjectEntry) -> bool {
     const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
-    let capabilities = shared.capabilities();
+    let capabilities = bucket.capabilities();
     capabilities.sorts_listings
         && capabilities.measured
         && marker.version.identity.as_str() == EMPTY_MD5
@@ -123,7 +123,7 @@ fn guards_marker(shared: &Shared, marker: &ObjectEntry) -> bool {
 /// Sends one `DeleteObjects` request for objects paired with their index in the batch. Returns the
 /// index and error of each object that the store failed to delete.
 async fn delete_objects(
-    shared: &Shared,
+    bucket: &Bucket,
     sub_batch: &[(usize, DeleteRequest)],
     deadline_timer: &DeadlineTimer,
 ) -> Result<Vec<(usize, UfsError)>> {
@@ -143,18 +143,18 @@ async fn delete_objects(
         ..S3Request::default()
     };
     let to_error = |key, fault| {
-        shared
+        bucket
             .context(key, true, PreconditionFailure::Conflict)
             .into_error(fault)
     };
-    let remaining = deadline_timer.check(shared.location(&first.key))?;
-    let response = match with_timeout(remaining, shared.client.request(request)).await {
+    let remaining = deadline_timer.check(bucket.location(&first.key))?;
+    let response = match with_timeout(remaining, bucket.client.request(request)).await {
         Err(fault)
-            if shared
+            if bucket
                 .unsupported
                 .record_if_unsupported(Some(Feature::DeleteBatch), &fault) =>
         {
-            return batch_delete_unsupported(&shared.description, std::slice::from_ref(first));
+            return batch_delete_unsupported(&bucket.description, std::slice::from_ref(first));
         }
         response => response.and_then(|response| parse::<DeleteObjectsResponse>(&response)),
     };
@@ -167,7 +167,7 @@ async fn delete_objects(
             .iter()
             .find(|(_, it)| it.key.as_str() == error.key);
         let Some((index, request)) = matching_request else {
-            return Err(shared.invalid_response(
+            return Err(bucket.invalid_response(
                 &first.key,
                 "an error is reported for a key that was not in the request",
             ));
@@ -183,7 +183,7 @@ async fn delete_objects(
 /// Lists the key range of `requests` and returns the current version of each object in it. Returns
 /// `None` if the range contains too many other objects to list cheaply.
 async fn list_current_versions(
-    shared: &Arc<Shared>,
+    bucket: &Arc<Bucket>,
     requests: &[DeleteRequest],
 ) -> Result<Option<HashMap<UfsKey, ObjectEntry>>> {
     let listed = (requests.iter()).filter(|request| request.check == VersionCheck::Listing);
@@ -192,8 +192,8 @@ async fn list_current_versions(
     let (Some(first), Some(last)) = (keys.first(), keys.last()) else {
         return Ok(Some(HashMap::new()));
     };
-    let mut pages = s3_list::pages(
-        Arc::clone(shared),
+    let mut pages = list::pages(
+        Arc::clone(bucket),
         UfsListOptions {
             prefix: UfsKey::new(common_prefix(first.as_str(), last.as_str())),
             start_after: just_before(first.as_str()),
@@ -220,7 +220,7 @@ async fn list_current_versions(
 /// before the delete or move of a tree leaves such stamps only on files that were written during it.
 /// Also adds the versions of the requests that are checked only with a `HEAD`.
 async fn head_unlisted_stamps(
-    shared: &Shared,
+    bucket: &Bucket,
     requests: &[DeleteRequest],
     current_versions: &mut HashMap<UfsKey, ObjectEntry>,
 ) -> Result<()> {
@@ -244,7 +244,7 @@ async fn head_unlisted_stamps(
         }
     }
     let mut heads = futures::stream::iter(keys)
-        .map(|key| async move { shared.head(&key).await.map(|found| (key, found)) })
+        .map(|key| async move { bucket.head(&key).await.map(|found| (key, found)) })
         .buffer_unordered(HEAD_CONCURRENCY);
     while let Some((key, found)) = heads.try_next().await? {
         match found {

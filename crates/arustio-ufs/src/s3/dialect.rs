@@ -2,10 +2,10 @@
 
 use http::{HeaderMap, Method, Request};
 
-use super::fault::{ErrorResponse, sanitize_message};
-use super::http::Dialect;
-use super::s3_permissions::required_permission;
-use super::s3_xml::ErrorBody;
+use super::permissions::required_permission;
+use super::xml::ErrorBody;
+use crate::http::client::Dialect;
+use crate::http::fault::{ErrorResponse, sanitize_message};
 use crate::layer::Operation;
 
 /// The dialect of the S3 API.

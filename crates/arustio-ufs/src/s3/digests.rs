@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use http::Uri;
 use ring::digest::{Context, Digest, SHA256};
 
-use super::fault::Fault;
+use crate::http::fault::Fault;
 use crate::ufs::Payload;
 
 /// Tracks whether a store requires signed bodies for uploads.
@@ -63,8 +63,8 @@ pub(super) fn sha256(body: &Payload) -> Digest {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fault::ErrorResponse;
     use super::*;
+    use crate::http::fault::ErrorResponse;
 
     #[test]
     fn payloads_sent_over_an_unencrypted_network_are_signed() {

@@ -6,8 +6,8 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use super::fault::Fault;
 use crate::capability::{Capabilities, Support};
+use crate::http::fault::Fault;
 use crate::ufs::WriteMode;
 
 /// An optional S3 feature that a store may reject as not implemented. Each value is a bit flag.
@@ -126,8 +126,8 @@ fn is_not_implemented(fault: &Fault) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fault::ErrorResponse;
     use super::*;
+    use crate::http::fault::ErrorResponse;
 
     #[test]
     fn u7_only_features_rejected_as_not_implemented_are_disabled() {

@@ -24,14 +24,14 @@ use reqsign_core::{
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use super::credential_cache::{CredentialCache, MAX_LIFETIME};
-use super::credential_source::{SourceContext, failure_message, lifetime};
-use super::fault::Fault;
-use super::http::read_body;
-use super::messages::QUERY_ENCODE_SET;
-use super::s3_settings::{Profile, StaticCredentials, aws_endpoint, own_region};
-use super::s3_sts::{is_permanent, parse_credential, parse_sts_error, session_secrets};
+use super::settings::{Profile, StaticCredentials, aws_endpoint, own_region};
+use super::sts::{is_permanent, parse_credential, parse_sts_error, session_secrets};
 use crate::endpoint::checked_region;
+use crate::http::client::read_body;
+use crate::http::credential_cache::{CredentialCache, MAX_LIFETIME};
+use crate::http::credential_source::{SourceContext, failure_message, lifetime};
+use crate::http::fault::Fault;
+use crate::http::messages::QUERY_ENCODE_SET;
 use crate::presign::{CREDENTIAL_LIFETIME, TemporaryCredential};
 use crate::provider::{ENDPOINT_VARIABLES, Environment};
 

@@ -6,24 +6,25 @@ use std::time::Duration;
 
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Classify as _, ErrorKind, Source, Timestamp, UfsKey};
+use async_trait::async_trait;
 use futures::StreamExt as _;
 use object_store::aws::AwsAuthorizer;
 use object_store::client::{HttpClient, HttpRequestBody};
 use percent_encoding::utf8_percent_encode;
 use ring::digest;
 
-use super::fault::{Fault, PreconditionFailure};
-use super::http::{client_with, read_body};
-use super::messages::{QUERY_ENCODE_SET, parse_http_date, with_timeout};
-use super::s3::S3Ufs;
-use super::s3_dialect::S3_DIALECT;
-use super::s3_identity::AwsIdentity;
-use super::s3_policy::{PolicyScope, escape, session_policy};
-use super::s3_presign::{PresignedObject, presigned_get};
-use super::s3_settings::{S3Settings, aws_endpoint, client_setup};
-use super::s3_sts::{is_permanent, parse_credential, parse_sts_error};
+use super::client::{Bucket, S3Ufs};
+use super::dialect::S3_DIALECT;
+use super::identity::AwsIdentity;
+use super::policy::{PolicyScope, escape, session_policy};
+use super::presign::{PresignedObject, presigned_get};
+use super::settings::{S3Settings, aws_endpoint, client_setup};
+use super::sts::{is_permanent, parse_credential, parse_sts_error};
 use crate::endpoint::sts_endpoint;
 use crate::error::{ConfigError, Result, UfsError};
+use crate::http::client::{client_with, read_body};
+use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::messages::{QUERY_ENCODE_SET, parse_http_date, with_timeout};
 use crate::presign::{AccessIssuer, CREDENTIAL_LIFETIME, TemporaryCredential};
 use crate::provider::OpenRequest;
 use crate::ufs::{UfsListOptions, UnderFileSystem as _};
@@ -39,7 +40,7 @@ const MAX_SESSION_NAME_BYTES: usize = 64;
 pub struct S3Issuer {
     request: OpenRequest,
     settings: S3Settings,
-    store: S3Ufs,
+    bucket: Bucket,
     /// The client for STS, which returns 4xx responses unchanged.
     http: HttpClient,
 }
@@ -81,7 +82,7 @@ impl S3Issuer {
         Ok(Self {
             request: request.clone(),
             settings: S3Settings::new(request)?,
-            store: S3Ufs::open(request)?,
+            bucket: Bucket::open(request)?,
             http,
         })
     }
@@ -98,25 +99,25 @@ impl S3Issuer {
         now: Timestamp,
         valid_for: Duration,
     ) -> Result<PresignedRead> {
-        let shared = &self.store.shared;
+        let bucket = &self.bucket;
         let key = UfsKey::new(&format!("{}{}", self.request.uri.key_prefix(), source.key));
         let to_error = |fault| {
-            let context = shared.context(&key, false, PreconditionFailure::Stale);
+            let context = bucket.context(&key, false, PreconditionFailure::Stale);
             context.into_error(fault)
         };
-        let credential = shared.client.credentials().await.map_err(to_error)?;
-        let url = shared.client.url(Some(&key), &[]).map_err(to_error)?;
+        let credential = bucket.client.credentials().await.map_err(to_error)?;
+        let url = bucket.client.url(Some(&key), &[]).map_err(to_error)?;
         let object = PresignedObject {
             url: &url,
             version: &source.version,
-            with_checksum: shared.capabilities().trailing_checksums,
+            with_checksum: bucket.capabilities().trailing_checksums,
         };
         let signed = presigned_get(&self.settings, &credential, object, now, valid_for);
         // A `GET` without a key would list the bucket.
         match signed.filter(|_| !source.key.as_str().is_empty()) {
             Some(url) => Ok(PresignedRead { url, valid_for }),
             None => Err(UfsError::InvalidArgument {
-                at: shared.location(&key),
+                at: bucket.location(&key),
                 what: "its key or version cannot be used in a presigned URL".to_owned(),
             }),
         }
@@ -225,7 +226,7 @@ impl S3Issuer {
             .header("content-length", body.len())
             .body(HttpRequestBody::from(body))
             .map_err(|error| invalid(&error))?;
-        let credential = self.store.shared.client.credentials().await?;
+        let credential = self.bucket.client.credentials().await?;
         AwsAuthorizer::new(&credential, "sts", &self.settings.region)
             .try_authorize(&mut request, None)
             .map_err(|error| invalid(&error))?;
@@ -291,7 +292,7 @@ impl S3Issuer {
 
     fn error(&self, kind: ErrorKind, what: String) -> UfsError {
         let prefix = UfsKey::new(&self.request.uri.key_prefix());
-        let at = self.store.shared.location(&prefix);
+        let at = self.bucket.location(&prefix);
         UfsError::NotAuthorized { at, kind, what }
     }
 }

@@ -18,15 +18,15 @@ use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 use http::Method;
 
-use super::fault::{Fault, PreconditionFailure};
-use super::http::read_body;
-use super::messages::{response_time, version_from_etag, with_timeout};
-use super::s3::Shared;
-use super::s3_requests::S3Request;
-use super::s3_xml::{
+use super::client::Bucket;
+use super::request::S3Request;
+use super::xml::{
     ListObjectsResponse, ListUploadsResponse, decode_listed_key, parse, parse_listing_time,
 };
 use crate::error::{Result, UfsError};
+use crate::http::client::read_body;
+use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::messages::{response_time, version_from_etag, with_timeout};
 use crate::ufs::{EntryKind, ListPage, ObjectEntry, UfsListOptions, UploadEntry};
 use crate::upload::UploadId;
 
@@ -37,7 +37,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pagination state of a `ListObjectsV2` listing.
 struct Listing {
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     options: UfsListOptions,
     after: Option<UfsKey>,
     token: Option<String>,
@@ -48,19 +48,19 @@ struct Listing {
 
 /// Returns a stream of the pages of the listing described by `options`.
 pub(super) fn pages(
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     mut options: UfsListOptions,
 ) -> BoxStream<'static, Result<ListPage>> {
     // Garage and SeaweedFS can return nothing if the listing starts before its prefix.
     options.start_after.take_if(|after| *after < options.prefix);
-    if shared.capabilities().sorts_listings {
-        return by_directory::pages(shared, options);
+    if bucket.capabilities().sorts_listings {
+        return by_directory::pages(bucket, options);
     }
     let listing = Listing {
-        derives_prefixes: shared.capabilities().lists_deleted_prefixes
+        derives_prefixes: bucket.capabilities().lists_deleted_prefixes
             && options.delimiter
             && options.start_after.is_none(),
-        shared,
+        bucket,
         after: options.start_after.clone(),
         token: None,
         remaining: options.limit.map_or(usize::MAX, |limit| limit.max(1)),
@@ -89,7 +89,7 @@ impl Listing {
                 token: self.token.as_deref(),
                 max_keys: self.remaining.min(PAGE_SIZE),
             };
-            let mut response = request.send(&self.shared).await?;
+            let mut response = request.send(&self.bucket).await?;
             // A store may return the start key, or the common prefix that contains it, again.
             let after = self.after.as_ref().map_or("", UfsKey::as_str);
             response.page.entries.retain(|it| it.key.as_str() != after);
@@ -100,7 +100,7 @@ impl Listing {
             if response.keys().any(|key| key < after)
                 || !response.page.common_prefixes.is_sorted_by(|a, b| a < b)
             {
-                return Err(out_of_order(&self.shared, prefix));
+                return Err(out_of_order(&self.bucket, prefix));
             }
             let mut page = response.page;
             self.token = response.token;
@@ -157,7 +157,7 @@ struct PageRequest<'a> {
 }
 
 /// Returns whether a listing shows an object at `key`, which ends in `/`.
-pub(super) async fn is_marker_listed(shared: &Shared, key: &UfsKey) -> Result<bool> {
+pub(super) async fn is_marker_listed(bucket: &Bucket, key: &UfsKey) -> Result<bool> {
     let request = PageRequest {
         prefix: key.as_str(),
         delimiter: true,
@@ -165,7 +165,7 @@ pub(super) async fn is_marker_listed(shared: &Shared, key: &UfsKey) -> Result<bo
         token: None,
         max_keys: PAGE_SIZE,
     };
-    let entries = request.send(shared).await?.page.entries;
+    let entries = request.send(bucket).await?.page.entries;
     Ok(entries.first().is_some_and(|entry| entry.key == *key))
 }
 
@@ -177,9 +177,9 @@ struct StorePage {
 }
 
 impl PageRequest<'_> {
-    async fn send(&self, shared: &Shared) -> Result<StorePage> {
-        let context = shared.context(&UfsKey::new(self.prefix), false, PreconditionFailure::Stale);
-        let result = self.fetch(shared).await;
+    async fn send(&self, bucket: &Bucket) -> Result<StorePage> {
+        let context = bucket.context(&UfsKey::new(self.prefix), false, PreconditionFailure::Stale);
+        let result = self.fetch(bucket).await;
         let response = result.map_err(|fault| match context.clone().into_error(fault) {
             // S3 lists an empty prefix with status 200, and a missing bucket has already become
             // `RootMissing`.
@@ -192,11 +192,11 @@ impl PageRequest<'_> {
         if response.page.entries.is_sorted_by(|a, b| a.key < b.key) {
             Ok(response)
         } else {
-            Err(out_of_order(shared, self.prefix))
+            Err(out_of_order(bucket, self.prefix))
         }
     }
 
-    async fn fetch(&self, shared: &Shared) -> Result<StorePage, Fault> {
+    async fn fetch(&self, bucket: &Bucket) -> Result<StorePage, Fault> {
         let max_keys = self.max_keys.to_string();
         let mut query = vec![
             ("list-type", "2"),
@@ -217,7 +217,7 @@ impl PageRequest<'_> {
             query: &query,
             ..S3Request::default()
         };
-        let (body, store_time) = fetch_page(shared, request).await?;
+        let (body, store_time) = fetch_page(bucket, request).await?;
         let response: ListObjectsResponse = parse(&body)?;
         let is_truncated = response.is_truncated;
         let mut page = StorePage::decode(response)?;
@@ -248,7 +248,7 @@ impl StorePage {
                 modified,
                 version: ObjectVersion {
                     stamp: WriteStamp::listed(modified),
-                    storage_class: super::s3_storage::class_from_name(&item.storage_class),
+                    storage_class: super::storage::class_from_name(&item.storage_class),
                     ..version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None)
                 },
                 write_id: None,
@@ -280,20 +280,20 @@ impl StorePage {
 
 /// Returns the body of the response to `request`, and its time on the store's clock.
 async fn fetch_page(
-    shared: &Shared,
+    bucket: &Bucket,
     request: S3Request<'_>,
 ) -> Result<(Vec<u8>, Option<Timestamp>), Fault> {
     let fetch = async {
-        let response = shared.client.send(request).await?;
+        let response = bucket.client.send(request).await?;
         let store_time = response_time(response.headers());
         Ok((read_body(response.into_body()).await?, store_time))
     };
     with_timeout(PAGE_TIMEOUT, fetch).await
 }
 
-fn out_of_order(shared: &Shared, prefix: &str) -> UfsError {
+fn out_of_order(bucket: &Bucket, prefix: &str) -> UfsError {
     UfsError::Unsupported {
-        at: shared.location(&UfsKey::new(prefix)),
+        at: bucket.location(&UfsKey::new(prefix)),
         what: "listing in byte order",
         instead: "run `arustio fs update-mount` on the mount to test the store's order again",
     }
@@ -301,18 +301,18 @@ fn out_of_order(shared: &Shared, prefix: &str) -> UfsError {
 
 /// Lists the incomplete multipart uploads whose key starts with `prefix`.
 pub(super) fn uploads(
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     prefix: UfsKey,
 ) -> BoxStream<'static, Result<UploadEntry>> {
-    let start = Some((shared, prefix, None));
+    let start = Some((bucket, prefix, None));
     try_unfold(start, |state| async {
-        let Some((shared, prefix, marker)) = state else {
+        let Some((bucket, prefix, marker)) = state else {
             return Ok(None);
         };
-        let context = shared.context(&prefix, false, PreconditionFailure::Stale);
-        let page = uploads_page(&shared, &prefix, marker).await;
+        let context = bucket.context(&prefix, false, PreconditionFailure::Stale);
+        let page = uploads_page(&bucket, &prefix, marker).await;
         let (found, marker) = page.map_err(|fault| context.into_error(fault))?;
-        let next_state = marker.map(|marker| (shared, prefix, Some(marker)));
+        let next_state = marker.map(|marker| (bucket, prefix, Some(marker)));
         let found = futures::stream::iter(found.into_iter().map(Ok));
         Ok::<_, UfsError>(Some((found, next_state)))
     })
@@ -333,7 +333,7 @@ fn age(now: Option<Timestamp>, initiated: &str) -> Duration {
 }
 
 async fn uploads_page(
-    shared: &Shared,
+    bucket: &Bucket,
     prefix: &UfsKey,
     marker: Option<Marker>,
 ) -> Result<(Vec<UploadEntry>, Option<Marker>), Fault> {
@@ -351,7 +351,7 @@ async fn uploads_page(
         query: &query,
         ..S3Request::default()
     };
-    let (body, now) = fetch_page(shared, request).await?;
+    let (body, now) = fetch_page(bucket, request).await?;
     let uploads: ListUploadsResponse = parse(&body)?;
     let encoding = uploads.encoding_type.as_deref();
     let mut found = Vec::new();

@@ -15,24 +15,27 @@ use arustio_types::headers::{
     CONTENT_METADATA, KeptEncoding, STANDARD_HEADERS, is_link_mode, is_store_directive,
 };
 use arustio_types::{Encryption, ObjectHeaders, ObjectVersion, UfsKey};
-use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
-use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use lru::LruCache;
 use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use tokio::time::Instant;
 
-use super::fault::PreconditionFailure;
-use super::messages::{QUERY_ENCODE_SET, READ_DEADLINE, with_timeout};
-use super::s3::{MODE_HEADER, Shared, WRITE_ID_HEADER};
-use super::s3_metadata::{METADATA_PREFIX, from_http, to_http, to_text};
-use super::s3_requests::S3Request;
-use super::s3_storage::{attributes, class_in};
-use super::s3_xml::{TaggingResponse, parse, tagging_document};
-use crate::error::{Result, UfsError};
-use crate::write::{ObjectTags, Payload, StorageOptions, Written};
+use super::storage::{StorageDefaults, attributes, class_in};
+use crate::error::{KeyLocation, Result};
+use crate::http::messages::QUERY_ENCODE_SET;
+use crate::http::metadata::{METADATA_PREFIX, from_http, to_http, to_text};
+use crate::write::{ObjectTags, StorageOptions, Written};
 
+/// The user metadata header that holds the ID of the write that created an object. A retry compares
+/// the ID to detect that an earlier attempt already succeeded (guarantee W2).
+pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
+/// The user metadata header in which s3fs stores a file's `st_mode`, in decimal. Using the same
+/// header lets Arustio and s3fs recognize each other's symbolic links.
+pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
+/// The `st_mode` of a symbolic link (0o120777), in decimal.
+pub(super) const LINK_MODE: &str = "41471";
 /// A header that an edit or a copy carries over, although it is not one of the [`ObjectHeaders`].
 const REDIRECT_HEADER: &str = "x-amz-website-redirect-location";
 const TAGS_HEADER: &str = "x-amz-tagging";
@@ -68,6 +71,20 @@ impl WriteHeaders {
         }
     }
 
+    /// Returns only a content type, which is guessed from the file extension of `key`.
+    pub(super) fn guessed(key: &UfsKey) -> Self {
+        let content_type = guess_content_type(key).map(|value| (CONTENT_TYPE, value));
+        Self::new(content_type.into_iter().collect())
+    }
+
+    /// Returns the headers that an edit keeps from the `HEAD` response of the edited version.
+    pub(super) fn of_edit(response: &HeaderMap) -> Self {
+        Self {
+            previous_encryption: attributes(response).encryption,
+            ..Self::new(kept_by_edit(response))
+        }
+    }
+
     /// Replaces the tags, unless `tags` is `None`.
     pub(super) fn with_tags(mut self, tags: Option<&ObjectTags>) -> Self {
         let Some(tags) = tags else {
@@ -86,7 +103,7 @@ impl WriteHeaders {
     }
 
     /// Removes the `Content-Encoding`, unless `kept` allows it.
-    fn with_encoding(mut self, kept: KeptEncoding) -> Self {
+    pub(super) fn with_encoding(mut self, kept: KeptEncoding) -> Self {
         let encoding = self.headers.get(CONTENT_ENCODING);
         if encoding.is_some_and(|it| !kept.allows(&to_text(it.as_bytes()))) {
             self.headers.remove(CONTENT_ENCODING);
@@ -98,16 +115,16 @@ impl WriteHeaders {
     /// version, or else those of the mount.
     pub(super) fn with_storage(
         mut self,
-        shared: &Shared,
-        key: &UfsKey,
+        defaults: &StorageDefaults,
+        at: KeyLocation,
         options: &StorageOptions,
     ) -> Result<Self> {
         let options = StorageOptions {
             keep_kms_key: true,
             ..options.clone()
         };
-        let options = (shared.storage).for_copy(&options, self.previous_encryption.as_ref());
-        let storage = shared.storage.headers(shared.location(key), &options)?;
+        let options = defaults.for_copy(&options, self.previous_encryption.as_ref());
+        let storage = defaults.headers(at, &options)?;
         self.headers.extend(storage);
         Ok(self)
     }
@@ -121,47 +138,6 @@ impl WriteHeaders {
         Written {
             headers: Some(Arc::new(headers)),
             ..Written::acknowledged(version)
-        }
-    }
-
-    /// Returns the headers to write with the object `key`: the `explicit` ones, or else those of the
-    /// object's version `keep_from`, or else only a content type guessed from the file extension.
-    ///
-    /// Fails with `Conflict` if the version `keep_from` no longer exists and its headers are not
-    /// cached.
-    pub(super) async fn for_write(
-        shared: &Shared,
-        key: &UfsKey,
-        explicit: Option<&ObjectHeaders>,
-        keep_from: Option<&ObjectVersion>,
-        encoding: KeptEncoding,
-    ) -> Result<Self> {
-        if let Some(headers) = explicit {
-            return Ok(Self::new(to_http(headers)));
-        }
-        let Some(version) = keep_from else {
-            let content_type = guess_content_type(key).map(|value| (CONTENT_TYPE, value));
-            return Ok(Self::new(content_type.into_iter().collect()));
-        };
-        if let Some(cached) = shared.header_cache.get(key, version) {
-            return Ok(cached.with_encoding(encoding));
-        }
-        let conflict = || UfsError::Conflict {
-            at: shared.location(key),
-        };
-        let found = shared.head_with_headers(key).await?;
-        let found = found.filter(|(entry, _)| entry.version == *version);
-        let (_, response) = found.ok_or_else(conflict)?;
-        let headers = Self {
-            previous_encryption: attributes(&response).encryption,
-            ..Self::new(kept_by_edit(&response)).with_encoding(encoding)
-        };
-        if tag_count(&response) == 0 {
-            return Ok(headers);
-        }
-        match read_tags(shared, key).await {
-            Err(UfsError::Stale { .. }) => Err(conflict()),
-            tags => Ok(headers.with_tags(Some(&tags?))),
         }
     }
 }
@@ -217,54 +193,6 @@ fn requested_tag_count(request: &HeaderMap) -> u32 {
     let tags = request.get(TAGS_HEADER);
     let count = tags.map_or(0, |tags| tags.as_bytes().split(|b| *b == b'&').count());
     u32::try_from(count).unwrap_or(u32::MAX)
-}
-
-/// Replaces the tags of `key`. Fails with `Stale` if the object is gone. An empty set is written
-/// too, because deleting it would need another permission.
-pub(super) async fn write_tags(
-    shared: &Shared,
-    key: &UfsKey,
-    tags: &ObjectTags,
-    deadline: Duration,
-) -> Result<()> {
-    let body = Payload::from(Bytes::from(tagging_document(tags)));
-    let request = S3Request {
-        method: Method::PUT,
-        key: Some(key),
-        query: &[("tagging", "")],
-        headers: vec![("content-md5", super::checksum::content_md5(&body))],
-        body,
-        ..S3Request::default()
-    };
-    let sent = with_timeout(deadline, shared.client.send(request)).await;
-    shared.header_cache.remove(key);
-    let context = shared.context(key, true, PreconditionFailure::Stale);
-    match sent.map_err(|fault| context.into_error(fault)) {
-        Err(UfsError::NotFound { at }) => Err(UfsError::Stale { at }),
-        sent => sent.map(drop),
-    }
-}
-
-/// Returns the tags of `key`. Fails with `Stale` if the object is gone.
-pub(super) async fn read_tags(shared: &Shared, key: &UfsKey) -> Result<ObjectTags> {
-    let request = S3Request {
-        method: Method::GET,
-        key: Some(key),
-        query: &[("tagging", "")],
-        ..S3Request::default()
-    };
-    let response = with_timeout(READ_DEADLINE, async {
-        parse::<TaggingResponse>(&shared.client.request(request).await?)
-    });
-    let context = shared.context(key, false, PreconditionFailure::Stale);
-    let response = response
-        .await
-        .map_err(|fault| match context.into_error(fault) {
-            UfsError::NotFound { at } => UfsError::Stale { at },
-            error => error,
-        })?;
-    let tags = response.tag_set.tag.into_iter();
-    Ok(tags.map(|tag| (tag.key, tag.value)).collect())
 }
 
 /// A cache of the headers of objects that this client wrote recently. An append rewrites the object
@@ -332,7 +260,7 @@ impl HeaderCache {
         }
     }
 
-    fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<WriteHeaders> {
+    pub(super) fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<WriteHeaders> {
         let entries = self.0.lock();
         let entry = entries.peek(key)?;
         let is_fresh = entry.headers.known_since.elapsed() < MAX_CACHE_AGE;
@@ -350,7 +278,6 @@ fn kept_by_edit_with_tags(request: &HeaderMap) -> HeaderMap {
 
 #[cfg(test)]
 mod tests {
-    use super::super::s3::LINK_MODE;
     use super::*;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {

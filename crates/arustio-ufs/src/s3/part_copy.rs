@@ -9,17 +9,17 @@ use std::time::Duration;
 use arustio_types::{Source, StorageAttributes, Timestamp, UfsKey};
 use http::Method;
 
-use super::fault::{Fault, PreconditionFailure};
-use super::http::read_body;
-use super::messages::{parse_http_date, quoted_etag, version_from_etag, with_timeout};
-use super::s3::Shared;
-use super::s3_features::Feature;
-use super::s3_requests::S3Request;
-use super::s3_storage::attributes;
-use super::s3_xml::{ETagResponse, parse};
+use super::client::Bucket;
+use super::features::Feature;
+use super::request::S3Request;
+use super::storage::attributes;
+use super::xml::{ETagResponse, parse};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::client::read_body;
+use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::messages::{parse_http_date, quoted_etag, version_from_etag, with_timeout};
 use crate::resume::PartInfo;
 use crate::upload::{PartCopy, UploadId, part_copy_unsupported};
 
@@ -36,17 +36,17 @@ pub(super) struct CopiedPart {
 }
 
 /// Returns whether the store rejects a part copy whose source has another version.
-pub(super) fn enforces_source_version(shared: &Shared) -> bool {
-    shared.capabilities().copy_source_if == Support::Atomic
-        && !shared.unsupported.contains(Feature::PartSource)
+pub(super) fn enforces_source_version(bucket: &Bucket) -> bool {
+    bucket.capabilities().copy_source_if == Support::Atomic
+        && !bucket.unsupported.contains(Feature::PartSource)
 }
 
 /// Fails with `Stale` unless the store still has `source`.
-pub(super) async fn verify_source(shared: &Shared, source: &Source) -> Result<()> {
-    match shared.head(&source.key).await? {
+pub(super) async fn verify_source(bucket: &Bucket, source: &Source) -> Result<()> {
+    match bucket.head(&source.key).await? {
         Some(found) if found.version == source.version => Ok(()),
         _ => Err(UfsError::Stale {
-            at: shared.location(&source.key),
+            at: bucket.location(&source.key),
         }),
     }
 }
@@ -54,17 +54,17 @@ pub(super) async fn verify_source(shared: &Shared, source: &Source) -> Result<()
 /// Copies a part of a detached upload. Its completion does not know the source and cannot verify it,
 /// so this fails with `Unsupported` unless the store enforces the version.
 pub(super) async fn copy_detached_part(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     upload: &UploadId,
     part: &PartCopy,
 ) -> Result<PartInfo> {
-    if !enforces_source_version(shared) {
-        return Err(part_copy_unsupported(shared.location(key)));
+    if !enforces_source_version(bucket) {
+        return Err(part_copy_unsupported(bucket.location(key)));
     }
     let range = (!part.is_whole).then(|| part.range.clone());
     let copied = send_part_copy(
-        shared,
+        bucket,
         key,
         upload,
         part.number,
@@ -74,8 +74,8 @@ pub(super) async fn copy_detached_part(
     );
     let copied = copied.await?;
     // The response may just have shown that the store lacks the precondition.
-    if !enforces_source_version(shared) {
-        verify_source(shared, &part.source).await?;
+    if !enforces_source_version(bucket) {
+        verify_source(bucket, &part.source).await?;
     }
     Ok(PartInfo {
         number: part.number,
@@ -89,7 +89,7 @@ pub(super) async fn copy_detached_part(
 /// Copies `range` of `source`, or all of it, into part `number` of the upload to `key`. Fails with
 /// `Unsupported` if the store cannot copy parts.
 pub(super) async fn send_part_copy(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     upload: &UploadId,
     number: u32,
@@ -101,9 +101,9 @@ pub(super) async fn send_part_copy(
     let number = number.to_string();
     let range = range.map(|range| format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
     loop {
-        let sent_feature = shared.unsupported.if_supported(Some(Feature::PartSource));
+        let sent_feature = bucket.unsupported.if_supported(Some(Feature::PartSource));
         let condition = sent_feature.map(|_| quoted_etag(&source.version));
-        let mut headers = vec![("x-amz-copy-source", shared.client.copy_source(&source.key))];
+        let mut headers = vec![("x-amz-copy-source", bucket.client.copy_source(&source.key))];
         headers.extend(condition.map(|etag| ("x-amz-copy-source-if-match", etag)));
         headers.extend(
             range
@@ -117,20 +117,20 @@ pub(super) async fn send_part_copy(
             headers,
             ..S3Request::default()
         };
-        let remaining = timer.check(shared.location(key))?;
-        match with_timeout(remaining, send(shared, request)).await {
+        let remaining = timer.check(bucket.location(key))?;
+        match with_timeout(remaining, send(bucket, request)).await {
             Ok(part) => return Ok(part),
             Err(fault)
-                if shared
+                if bucket
                     .unsupported
                     .record_if_unsupported(sent_feature, &fault) => {}
-            Err(fault) => return Err(to_error(shared, key, &source.key, fault)),
+            Err(fault) => return Err(to_error(bucket, key, &source.key, fault)),
         }
     }
 }
 
-async fn send(shared: &Shared, request: S3Request<'_>) -> Result<CopiedPart, Fault> {
-    let response = with_timeout(RESPONSE_TIMEOUT, shared.client.send(request)).await?;
+async fn send(bucket: &Bucket, request: S3Request<'_>) -> Result<CopiedPart, Fault> {
+    let response = with_timeout(RESPONSE_TIMEOUT, bucket.client.send(request)).await?;
     let date = response.headers().get("date");
     let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
     let (response, body) = response.into_parts();
@@ -150,14 +150,14 @@ async fn send(shared: &Shared, request: S3Request<'_>) -> Result<CopiedPart, Fau
     }
 }
 
-fn to_error(shared: &Shared, key: &UfsKey, source: &UfsKey, fault: Fault) -> UfsError {
+fn to_error(bucket: &Bucket, key: &UfsKey, source: &UfsKey, fault: Fault) -> UfsError {
     if matches!(&fault, Fault::Rejected(response) if response.code == "NoSuchUpload") {
-        let at = shared.location(key);
+        let at = bucket.location(key);
         return UfsError::UploadGone { at };
     }
     // A part has no precondition of its own, so a failed precondition is about the source. A late
     // request stores the same bytes, so it is never in doubt.
-    let context = shared.context(source, false, PreconditionFailure::Stale);
+    let context = bucket.context(source, false, PreconditionFailure::Stale);
     match context.into_error(fault) {
         // The range is invalid only for a shorter version of the source.
         UfsError::NotFound { at } | UfsError::InvalidRange { at, .. } => UfsError::Stale { at },

@@ -13,9 +13,9 @@ use object_store::client::HttpRequest;
 use percent_encoding::utf8_percent_encode;
 use ring::{digest, hmac};
 
-use super::messages::{QUERY_ENCODE_SET, quoted_etag};
-use super::s3_settings::S3Settings;
-use super::s3_storage::CHECKSUM_MODE_HEADER;
+use super::settings::S3Settings;
+use super::storage::CHECKSUM_MODE_HEADER;
+use crate::http::messages::{QUERY_ENCODE_SET, quoted_etag};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 

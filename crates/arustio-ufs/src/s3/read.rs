@@ -1,36 +1,140 @@
-//! Reads the noncurrent versions of objects in a versioned bucket (R8).
+//! Reads objects, including the noncurrent versions in a versioned bucket (R8).
 //!
 //! A listing of objects has no version IDs, so a reader may know only the ETag. The ID is then
 //! looked up with `ListObjectVersions`.
 
-use arustio_types::{Classify as _, ErrorKind, ObjectVersion, UfsKey};
-use http::Method;
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
+use futures::StreamExt as _;
+use http::{HeaderMap, Method};
+use object_store::client::HttpResponse;
 
-use super::fault::PreconditionFailure;
-use super::messages::{READ_DEADLINE, version_from_etag, with_timeout};
-use super::s3::Shared;
-use super::s3_requests::S3Request;
-use super::s3_xml::{ListVersionsResponse, decode_listed_key, parse};
+use super::client::Bucket;
+use super::request::S3Request;
+use super::storage::CHECKSUM_MODE_HEADER;
+use super::xml::{ListVersionsResponse, decode_listed_key, parse};
 use crate::error::{Result, UfsError};
-use crate::ufs::{ReadBody, UfsReadOptions};
+use crate::http::fault::{Fault, PreconditionFailure, RequestContext};
+use crate::http::messages::{
+    READ_DEADLINE, expected_range, is_requested_range, quoted_etag, range_or_suffix_header,
+    requested_version_id, version_from_etag, with_timeout,
+};
+use crate::ufs::{ReadBody, UfsReadOptions, resolve_range};
+
+/// Starts reading an object or a range of it, and also returns the response headers.
+pub(super) async fn read(
+    bucket: &Bucket,
+    key: &UfsKey,
+    options: &UfsReadOptions,
+) -> Result<(ReadBody, HeaderMap)> {
+    let mut context = bucket.context(key, false, PreconditionFailure::Stale);
+    let etag = options.required.as_ref().map(quoted_etag);
+    let range = range_or_suffix_header(options);
+    context.range = options.range.as_ref().map(|range| (range.start, range.end));
+    let etag = etag.map(|etag| ("if-match", etag));
+    let has_checksums = bucket.capabilities().trailing_checksums;
+    let with_checksum = has_checksums && options.is_whole;
+    let range = if with_checksum {
+        Some((CHECKSUM_MODE_HEADER, "ENABLED".to_owned()))
+    } else {
+        range.map(|range| ("range", range))
+    };
+    let query = requested_version_id(options).map(|id| ("versionId", id));
+    let request = S3Request {
+        method: Method::GET,
+        key: Some(key),
+        query: query.as_slice(),
+        headers: etag.into_iter().chain(range).collect(),
+        ..S3Request::default()
+    };
+    let response = send_read(bucket, key, request, options, &context).await?;
+    let (parts, body) = response.into_parts();
+    let entry = bucket.entry_from_headers(key, &parts.headers, has_checksums && !with_checksum)?;
+    let range = expected_range(options, &parts.headers, entry.size);
+    let range = resolve_range(bucket.location(key), range, entry.size)?;
+    if with_checksum && range != (0..entry.size) {
+        // The caller reads an earlier version, which is the start of this object (R8).
+        drop(body);
+        let options = UfsReadOptions {
+            is_whole: false,
+            ..options.clone()
+        };
+        return Box::pin(read(bucket, key, &options)).await;
+    }
+    if !is_requested_range(&parts.headers, &range, entry.size) {
+        return Err(
+            bucket.invalid_response(key, "the returned range differs from the requested one")
+        );
+    }
+    let body = body.bytes_stream().map(move |chunk| {
+        chunk.map_err(|error| context.clone().into_error(Fault::from_error(&error)))
+    });
+    let body = body.boxed();
+    Ok((ReadBody { entry, range, body }, parts.headers))
+}
+
+/// Sends the `GET` of a read, with a presigned URL if this client has no credentials.
+///
+/// Only the store's clock determines when a URL expires, so a rejected URL is renewed once.
+async fn send_read(
+    bucket: &Bucket,
+    key: &UfsKey,
+    request: S3Request<'_>,
+    options: &UfsReadOptions,
+    context: &RequestContext,
+) -> Result<HttpResponse> {
+    let to_error = |fault| context.clone().into_error(fault);
+    let Some(((signer, prefix), version)) =
+        bucket.read_signer.as_ref().zip(options.required.as_ref())
+    else {
+        let response = with_timeout(READ_DEADLINE, bucket.client.send(request)).await;
+        return response.map_err(to_error);
+    };
+    let mut source = Source {
+        key: UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default()),
+        version: version.clone(),
+    };
+    source.version.version_id = requested_version_id(options).map(str::to_owned);
+    let mut rejected = None;
+    loop {
+        let is_retry = rejected.is_some();
+        let signed = signer.sign(source.clone(), rejected).await;
+        let signed = signed.map_err(|rejection| UfsError::NotAuthorized {
+            at: bucket.location(key),
+            kind: rejection.kind,
+            what: rejection.message,
+        })?;
+        let sent = bucket.client.send_presigned(request.clone(), &signed.url);
+        let response = with_timeout(READ_DEADLINE, sent).await.map_err(to_error);
+        let may_have_expired = |error: &UfsError| {
+            matches!(
+                error.kind(),
+                ErrorKind::PermissionDenied | ErrorKind::Unauthenticated
+            )
+        };
+        if is_retry || !response.as_ref().is_err_and(may_have_expired) {
+            return response;
+        }
+        rejected = Some(signed);
+    }
+}
 
 /// Starts reading the required version of `key` by its version ID. Fails with `Stale` if the store
 /// does not have that version or does not let these credentials read it.
 pub(super) async fn read_noncurrent(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     mut options: UfsReadOptions,
 ) -> Result<ReadBody> {
     let stale = || UfsError::Stale {
-        at: shared.location(key),
+        at: bucket.location(key),
     };
     let read = async {
         let required = options.required.as_mut().ok_or_else(stale)?;
         if required.version_id.is_none() {
-            let found = find_version_id(shared, key, required).await?;
+            let found = find_version_id(bucket, key, required).await?;
             required.version_id = Some(found.ok_or_else(stale)?);
         }
-        shared.read(key, &options).await
+        read(bucket, key, &options).await
     };
     match read.await {
         Ok((read, _)) => Ok(read),
@@ -51,16 +155,16 @@ pub(super) async fn read_noncurrent(
 /// Returns the ID of the newest version of `key` that has the ETag of `wanted`. Searches one page,
 /// which holds the key's 1,000 newest versions.
 async fn find_version_id(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     wanted: &ObjectVersion,
 ) -> Result<Option<String>> {
     // A presigned URL allows no listing.
-    if shared.read_signer.is_some() {
+    if bucket.read_signer.is_some() {
         return Ok(None);
     }
     // This spares an unversioned bucket a request that its credentials often may not send.
-    let current = shared.head(key).await?;
+    let current = bucket.head(key).await?;
     if current.is_some_and(|current| current.version.version_id.is_none()) {
         return Ok(None);
     }
@@ -74,9 +178,9 @@ async fn find_version_id(
         ..S3Request::default()
     };
     let listed = with_timeout(READ_DEADLINE, async {
-        parse::<ListVersionsResponse>(&shared.client.request(request).await?)
+        parse::<ListVersionsResponse>(&bucket.client.request(request).await?)
     });
-    let context = shared.context(key, false, PreconditionFailure::Stale);
+    let context = bucket.context(key, false, PreconditionFailure::Stale);
     let listed = listed.await.map_err(|fault| context.into_error(fault))?;
     let encoding = listed.encoding_type.as_deref();
     let found = listed.version.into_iter().find(|item| {

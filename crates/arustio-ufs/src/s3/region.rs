@@ -2,16 +2,16 @@
 
 use arustio_types::UfsKey;
 
-use super::fault::{Fault, RequestContext};
-use super::messages::{READ_DEADLINE, with_timeout};
-use super::s3_requests::{BucketClient, S3Request};
+use super::request::{S3Request, SigningClient};
 use crate::endpoint::checked_region;
 use crate::error::Result;
+use crate::http::fault::{Fault, RequestContext};
+use crate::http::messages::{READ_DEADLINE, with_timeout};
 
 /// Returns the bucket's region, or `None` if the store does not object to the client's. Lists
 /// `prefix`, because every mount has that permission.
 pub(super) async fn discover(
-    client: &BucketClient,
+    client: &SigningClient,
     prefix: &UfsKey,
     context: RequestContext,
 ) -> Result<Option<String>> {

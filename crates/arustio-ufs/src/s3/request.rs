@@ -19,16 +19,16 @@ use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::utf8_percent_encode;
 
-use super::fault::Fault;
-use super::http::{AcceptGzip, read_body};
-use super::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key};
-use super::s3_credentials::CredentialChain;
-use super::s3_digests;
-use super::s3_presign::{requires_checksum_mode, sign_for_trailer};
-use super::s3_settings::S3Settings;
-use super::s3_storage::CHECKSUM_MODE_HEADER;
-use super::s3_vendor::decompresses_gzip;
-use super::transfer::StreamedBody;
+use super::credentials::CredentialChain;
+use super::digests;
+use super::presign::{requires_checksum_mode, sign_for_trailer};
+use super::settings::S3Settings;
+use super::storage::CHECKSUM_MODE_HEADER;
+use super::vendor::decompresses_gzip;
+use crate::http::client::{AcceptGzip, read_body};
+use crate::http::fault::Fault;
+use crate::http::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key};
+use crate::http::transfer::StreamedBody;
 use crate::ufs::Payload;
 
 /// An HTTP header as a pair of name and value.
@@ -36,7 +36,7 @@ pub(super) type Header = (&'static str, String);
 
 /// Sends signed requests to one bucket.
 #[derive(Debug)]
-pub(super) struct BucketClient {
+pub(super) struct SigningClient {
     http: HttpClient,
     credential_chain: CredentialChain,
     bucket: String,
@@ -66,7 +66,7 @@ pub(super) struct S3Request<'a> {
     pub(super) unsigned_body: bool,
 }
 
-impl BucketClient {
+impl SigningClient {
     /// Creates a client for the bucket described by `settings`.
     pub(super) fn new(
         http: HttpClient,
@@ -90,7 +90,7 @@ impl BucketClient {
     /// Signs and sends a request. Returns as soon as the response headers have arrived. If the
     /// store rejects credentials that can be renewed, the request is sent once more.
     pub(super) async fn send(&self, s3_request: S3Request<'_>) -> Result<HttpResponse, Fault> {
-        let digest = (!s3_request.unsigned_body).then(|| s3_digests::sha256(&s3_request.body));
+        let digest = (!s3_request.unsigned_body).then(|| digests::sha256(&s3_request.body));
         let digest = digest.as_ref().map(AsRef::as_ref);
         let mut may_renew = true;
         loop {

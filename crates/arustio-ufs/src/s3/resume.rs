@@ -12,17 +12,17 @@ use futures::TryStreamExt as _;
 use http::Method;
 use parking_lot::Mutex;
 
-use super::checksum::StreamedMd5;
-use super::fault::{Fault, PreconditionFailure, corrupted_part};
-use super::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
-use super::s3::{Shared, version_from_headers};
-use super::s3_requests::S3Request;
-use super::s3_storage::attributes;
-use super::s3_trailer;
-use super::s3_upload::{complete, describe};
-use super::s3_xml::{ListPartsResponse, complete_document, parse, parse_listing_time};
-use super::transfer::StreamedBody;
+use super::client::{Bucket, version_from_headers};
+use super::request::S3Request;
+use super::storage::attributes;
+use super::trailer;
+use super::upload::{complete, describe};
+use super::xml::{ListPartsResponse, complete_document, parse, parse_listing_time};
 use crate::error::{Result, UfsError};
+use crate::http::checksum::StreamedMd5;
+use crate::http::fault::{Fault, PreconditionFailure, corrupted_part};
+use crate::http::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
+use crate::http::transfer::StreamedBody;
 use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::ufs::{Payload, Written};
 use crate::upload::{CompleteOptions, UploadId};
@@ -34,7 +34,7 @@ const MAX_LISTED_PARTS: usize = 20_000;
 /// A handle to a detached S3 multipart upload.
 #[derive(Debug)]
 pub(super) struct ResumedS3Upload {
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     key: UfsKey,
     id: UploadId,
     write_id: WriteId,
@@ -44,13 +44,13 @@ pub(super) struct ResumedS3Upload {
 
 impl ResumedS3Upload {
     pub(super) fn new(
-        shared: &Arc<Shared>,
+        bucket: &Arc<Bucket>,
         key: &UfsKey,
         id: &UploadId,
         write_id: WriteId,
     ) -> Self {
         Self {
-            shared: Arc::clone(shared),
+            bucket: Arc::clone(bucket),
             key: key.clone(),
             id: id.clone(),
             write_id,
@@ -60,7 +60,7 @@ impl ResumedS3Upload {
 
     fn error(&self, fault: Fault, mutates: bool) -> UfsError {
         let on_failure = PreconditionFailure::Conflict;
-        let context = self.shared.context(&self.key, mutates, on_failure);
+        let context = self.bucket.context(&self.key, mutates, on_failure);
         context.into_error(fault)
     }
 
@@ -76,10 +76,10 @@ impl ResumedS3Upload {
             ],
             ..S3Request::default()
         };
-        let body = with_timeout(READ_DEADLINE, self.shared.client.request(request)).await?;
+        let body = with_timeout(READ_DEADLINE, self.bucket.client.request(request)).await?;
         let page: ListPartsResponse = parse(&body)?;
         let has_more = page.is_truncated && !page.part.is_empty();
-        let max_parts = self.shared.capabilities().max_parts;
+        let max_parts = self.bucket.capabilities().max_parts;
         for part in page.part {
             // SeaweedFS lists a part once for each time that it was sent, in no particular order.
             let previous = parts.last().map_or(1, |part| part.number);
@@ -119,21 +119,21 @@ impl ResumedUpload for ResumedS3Upload {
         let whole = whole.or_else(|| (size == 0).then(Payload::default));
         let algorithm = body.checksum_algorithm;
         let trailer = algorithm.unwrap_or(ChecksumAlgorithm::Crc32c);
-        let (mut chunks, failure) = body.into_chunks(self.shared.location(&self.key));
-        let capabilities = self.shared.capabilities();
+        let (mut chunks, failure) = body.into_chunks(self.bucket.location(&self.key));
+        let capabilities = self.bucket.capabilities();
         // On Amazon S3, Object Lock requires a checksum, and can be enabled after the probe.
-        let is_amazon = self.shared.description.endpoint.is_none();
+        let is_amazon = self.bucket.description.endpoint.is_none();
         let needs_trailer = algorithm.is_some() || is_amazon || !capabilities.md5_part_etags;
         let mut headers = Vec::new();
         let mut length = size;
         let mut md5 = None;
         if let Some(data) = whole {
-            headers.push(("content-md5", self.shared.hasher.content_md5(&data).await));
-            headers.extend(algorithm.map(|it| (it.header(), s3_trailer::checksum(it, &data))));
+            headers.push(("content-md5", self.bucket.hasher.content_md5(&data).await));
+            headers.extend(algorithm.map(|it| (it.header(), trailer::checksum(it, &data))));
         } else if capabilities.trailing_checksums && needs_trailer {
-            headers.extend(s3_trailer::headers(trailer, size));
-            length = s3_trailer::encoded_length(trailer, size);
-            chunks = s3_trailer::encode(trailer, size, chunks);
+            headers.extend(trailer::headers(trailer, size));
+            length = trailer::encoded_length(trailer, size);
+            chunks = trailer::encode(trailer, size, chunks);
         } else if capabilities.md5_part_etags {
             chunks = md5.insert(StreamedMd5::default()).observe(chunks);
         }
@@ -146,7 +146,7 @@ impl ResumedUpload for ResumedS3Upload {
             unsigned_body: size > 0,
             ..S3Request::default()
         };
-        let client = &self.shared.client;
+        let client = &self.bucket.client;
         let sent = if size == 0 {
             // The headers alone would store an empty part.
             chunks.try_next().await?;
@@ -166,11 +166,11 @@ impl ResumedUpload for ResumedS3Upload {
         if let Some(md5) = md5.filter(|_| encryption.is_none_or(|it| it == "AES256"))
             && !hex::encode(md5.value()).eq_ignore_ascii_case(version.identity.as_str())
         {
-            return Err(corrupted_part(self.shared.location(&self.key)));
+            return Err(corrupted_part(self.bucket.location(&self.key)));
         }
         if length != size && !response.headers().contains_key(trailer.header()) {
             return Err(UfsError::Unsupported {
-                at: self.shared.location(&self.key),
+                at: self.bucket.location(&self.key),
                 what: "a checksum that follows the data",
                 instead: "run `arustio fs update-mount` on the mount to test the store again",
             });
@@ -209,7 +209,7 @@ impl ResumedUpload for ResumedS3Upload {
         stored: &[PartInfo],
     ) -> Result<u64> {
         // The store checks the ETags again at completion, so the size cannot change.
-        let size = selected_size(&self.shared.location(&self.key), stored, parts)?;
+        let size = selected_size(&self.bucket.location(&self.key), stored, parts)?;
         let quoted = parts.iter().map(|(_, etag)| format!("\"{etag}\""));
         let quoted: Vec<_> = quoted.collect();
         let listed = parts.iter().zip(&quoted).map(|((number, etag), quoted)| {
@@ -226,9 +226,9 @@ impl ResumedUpload for ResumedS3Upload {
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let document = self.document.lock().clone();
-        let document = document.ok_or_else(|| nothing_selected(self.shared.location(&self.key)))?;
+        let document = document.ok_or_else(|| nothing_selected(self.bucket.location(&self.key)))?;
         let (version, _) = complete(
-            &self.shared,
+            &self.bucket,
             &self.key,
             &self.id,
             &document,
@@ -238,6 +238,6 @@ impl ResumedUpload for ResumedS3Upload {
         .await?;
         // Neither this handle nor the response has the storage class and the tags.
         let written = Written::acknowledged(version);
-        describe(&self.shared, &self.key, self.write_id, written, true).await
+        describe(&self.bucket, &self.key, self.write_id, written, true).await
     }
 }

@@ -4,12 +4,12 @@ use arustio_types::UfsKey;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::fault::PreconditionFailure;
-use super::messages::{READ_DEADLINE, with_timeout};
-use super::s3::Shared;
-use super::s3_requests::S3Request;
-use super::s3_xml::parse;
+use super::client::Bucket;
+use super::request::S3Request;
+use super::xml::parse;
 use crate::error::{Result, UfsError};
+use crate::http::fault::PreconditionFailure;
+use crate::http::messages::{READ_DEADLINE, with_timeout};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -24,13 +24,13 @@ struct Rule {
 }
 
 /// Returns whether Object Lock retains every new object of the bucket.
-pub(super) async fn has_default_retention(shared: &Shared) -> Result<bool> {
+pub(super) async fn has_default_retention(bucket: &Bucket) -> Result<bool> {
     let request = S3Request {
         query: &[("object-lock", "")],
         ..S3Request::default()
     };
-    let body = with_timeout(READ_DEADLINE, shared.client.request(request)).await;
-    let context = shared.context(&UfsKey::new(""), false, PreconditionFailure::Stale);
+    let body = with_timeout(READ_DEADLINE, bucket.client.request(request)).await;
+    let context = bucket.context(&UfsKey::new(""), false, PreconditionFailure::Stale);
     match body.map_err(|fault| context.into_error(fault)) {
         // A store that does not know the request can respond with any document.
         Ok(body) => Ok(parse::<ObjectLockConfiguration>(&body)

@@ -7,10 +7,10 @@ use arustio_types::meta::credential::SecretOptions;
 use object_store::aws::AwsCredential;
 
 use super::ca_bundle::{CA_BUNDLE_OPTION, mount_roots, parse_roots};
-use super::http::ClientSetup;
 use crate::config::UfsOptions;
 use crate::endpoint::{checked_endpoint, checked_region};
 use crate::error::ConfigError;
+use crate::http::client::ClientSetup;
 use crate::provider::{Environment, OpenRequest};
 
 /// The region used if none is configured.
@@ -549,8 +549,7 @@ mod tests {
     #[test]
     fn the_storage_class_is_validated_and_sent_with_new_objects() {
         let class = |name| settings(&[("storage_class", name)], &[]);
-        let defaults =
-            crate::object::s3_storage::StorageDefaults::new(&class("standard_ia").unwrap());
+        let defaults = crate::s3::storage::StorageDefaults::new(&class("standard_ia").unwrap());
         let at = crate::error::KeyLocation::new(&"s3://b".into(), &arustio_types::UfsKey::new("k"));
         let headers = defaults
             .headers(at, &crate::StorageOptions::default())

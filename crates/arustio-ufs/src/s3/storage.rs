@@ -8,7 +8,7 @@ use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::{Encryption, ObjectChecksum, StorageAttributes};
 use http::{HeaderMap, HeaderValue};
 
-use super::s3_settings::S3Settings;
+use super::settings::S3Settings;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::write::StorageOptions;
 

@@ -4,8 +4,8 @@ use arustio_types::Timestamp;
 use arustio_types::meta::credential::SecretOptions;
 use serde::Deserialize;
 
-use super::fault::{ErrorResponse, Fault, sanitize_message};
-use super::s3_xml::{ErrorBody, parse_listing_time};
+use super::xml::{ErrorBody, parse_listing_time};
+use crate::http::fault::{ErrorResponse, Fault, sanitize_message};
 use crate::presign::{CREDENTIAL_LIFETIME, TemporaryCredential};
 
 #[derive(Deserialize)]

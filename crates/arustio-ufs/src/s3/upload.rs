@@ -13,19 +13,19 @@ use bytes::Bytes;
 use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 
-use super::fault::{Fault, PreconditionFailure};
-use super::http::read_body;
-use super::messages::{quoted_etag, version_from_etag, with_timeout};
-use super::s3::{Shared, WRITE_ID_HEADER};
-use super::s3_features::Feature;
-use super::s3_headers::WriteHeaders;
-use super::s3_part_copy::{enforces_source_version, send_part_copy, verify_source};
-use super::s3_requests::{Header, S3Request};
-use super::s3_storage::ALGORITHM_HEADER;
-use super::s3_write::{map_not_found_to_conflict, precondition_failure, precondition_header};
-use super::s3_xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
+use super::client::Bucket;
+use super::features::Feature;
+use super::metadata::{WRITE_ID_HEADER, WriteHeaders};
+use super::part_copy::{enforces_source_version, send_part_copy, verify_source};
+use super::request::{Header, S3Request};
+use super::storage::ALGORITHM_HEADER;
+use super::write::{map_not_found_to_conflict, precondition_failure, precondition_header};
+use super::xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::client::read_body;
+use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
 use crate::ufs::{ConditionCheck, Payload, StorageOptions, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
@@ -35,7 +35,7 @@ const ABORT_DEADLINE: Duration = Duration::from_secs(10);
 /// An S3 multipart upload in progress.
 #[derive(Debug)]
 pub(super) struct S3Upload {
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     key: UfsKey,
     id: UploadId,
     write_id: WriteId,
@@ -51,14 +51,15 @@ pub(super) struct S3Upload {
 impl S3Upload {
     /// Starts a multipart upload. The completed object will have `write_id` and `object_headers`.
     pub(super) async fn begin(
-        shared: &Arc<Shared>,
+        bucket: &Arc<Bucket>,
         key: &UfsKey,
         write_id: WriteId,
         object_headers: WriteHeaders,
         storage: &StorageOptions,
         deadline: Duration,
     ) -> Result<Self> {
-        let object_headers = object_headers.with_storage(shared, key, storage)?;
+        let object_headers =
+            object_headers.with_storage(&bucket.storage, bucket.location(key), storage)?;
         let mut checksum = Vec::new();
         if let Some(algorithm) = storage.checksum_algorithm {
             checksum.push((ALGORITHM_HEADER, algorithm.name().to_owned()));
@@ -77,13 +78,13 @@ impl S3Upload {
             ..S3Request::default()
         };
         let started = with_timeout(deadline, async {
-            let (response, body) = shared.client.send(request).await?.into_parts();
+            let (response, body) = bucket.client.send(request).await?.into_parts();
             let started = parse::<CreateUploadResponse>(&read_body(body).await?)?;
             Ok((started, response.headers))
         });
-        let context = shared.context(key, true, PreconditionFailure::Conflict);
+        let context = bucket.context(key, true, PreconditionFailure::Conflict);
         let lacks_algorithm = || UfsError::Unsupported {
-            at: shared.location(key),
+            at: bucket.location(key),
             what: "this checksum of a multipart upload",
             instead: "start the upload without it",
         };
@@ -94,7 +95,7 @@ impl S3Upload {
             started => started?,
         };
         let upload = Self {
-            shared: Arc::clone(shared),
+            bucket: Arc::clone(bucket),
             key: key.clone(),
             id: UploadId::new(&started.upload_id),
             write_id,
@@ -127,7 +128,7 @@ impl S3Upload {
         deadline: Duration,
     ) -> Result<bool> {
         let copied = send_part_copy(
-            &self.shared,
+            &self.bucket,
             &self.key,
             &self.id,
             number,
@@ -149,7 +150,7 @@ impl S3Upload {
         let count = u32::try_from(part_etags.len()).unwrap_or(u32::MAX);
         if part_etags.keys().copied().ne(1..=count) {
             let what = "a part is missing".to_owned();
-            let at = self.shared.location(&self.key);
+            let at = self.bucket.location(&self.key);
             return Err(UfsError::InvalidArgument { at, what });
         }
         Ok(complete_document(
@@ -174,9 +175,9 @@ impl Upload for S3Upload {
             body: payload,
             ..S3Request::default()
         };
-        let sent = self.shared.put(request, deadline).await;
+        let sent = self.bucket.put(request, deadline).await;
         let context = self
-            .shared
+            .bucket
             .context(&self.key, true, PreconditionFailure::Conflict);
         self.record_part(
             number,
@@ -194,7 +195,7 @@ impl Upload for S3Upload {
     ) -> Result<bool> {
         // Unless the store enforces the precondition on the source, the part could come from
         // another version.
-        if !enforces_source_version(&self.shared) {
+        if !enforces_source_version(&self.bucket) {
             return Ok(false);
         }
         let source = Source {
@@ -203,7 +204,7 @@ impl Upload for S3Upload {
         };
         match self.copy_from(number, &source, Some(range), deadline).await {
             Err(UfsError::PermissionDenied { .. } | UfsError::Archived { .. }) => Ok(false),
-            copied => Ok(copied? && enforces_source_version(&self.shared)),
+            copied => Ok(copied? && enforces_source_version(&self.bucket)),
         }
     }
 
@@ -231,9 +232,9 @@ impl Upload for S3Upload {
                 .await?;
         }
         if let Some(source) = &self.copy_of
-            && !enforces_source_version(&self.shared)
+            && !enforces_source_version(&self.bucket)
         {
-            verify_source(&self.shared, source).await?;
+            verify_source(&self.bucket, source).await?;
         }
         let document = self.completion_document()?;
         let options = CompleteOptions {
@@ -243,7 +244,7 @@ impl Upload for S3Upload {
         // Do not abort on drop while the completion may be creating the object.
         let set_in_doubt = |in_doubt: bool| self.abort_on_drop.store(!in_doubt, Ordering::SeqCst);
         let (version, response) = complete(
-            &self.shared,
+            &self.bucket,
             &self.key,
             &self.id,
             &document,
@@ -252,9 +253,9 @@ impl Upload for S3Upload {
         )
         .await?;
         let written = self.headers.written(version, &response);
-        let needs_head = omits_encryption(&self.shared, &self.headers, &response);
-        let written = describe(&self.shared, &self.key, self.write_id, written, needs_head).await?;
-        self.shared
+        let needs_head = omits_encryption(&self.bucket, &self.headers, &response);
+        let written = describe(&self.bucket, &self.key, self.write_id, written, needs_head).await?;
+        self.bucket
             .header_cache
             .insert(&self.key, &written.version, &self.headers);
         Ok(written)
@@ -262,7 +263,7 @@ impl Upload for S3Upload {
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
         self.abort_on_drop.store(false, Ordering::SeqCst);
-        abort(&self.shared, &self.key, &self.id, options.deadline).await
+        abort(&self.bucket, &self.key, &self.id, options.deadline).await
     }
 }
 
@@ -276,11 +277,11 @@ impl Drop for S3Upload {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
-        let shared = Arc::clone(&self.shared);
+        let bucket = Arc::clone(&self.bucket);
         let key = self.key.clone();
         let id = self.id.clone();
         runtime.spawn(async move {
-            if let Err(error) = abort(&shared, &key, &id, ABORT_DEADLINE).await {
+            if let Err(error) = abort(&bucket, &key, &id, ABORT_DEADLINE).await {
                 tracing::warn!(%error, "failed to abort a dropped upload");
             }
         });
@@ -291,7 +292,7 @@ impl Drop for S3Upload {
 /// each request, and with `false` once that request is known to have failed. Returns the new version
 /// and the response headers.
 pub(super) async fn complete(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     id: &UploadId,
     document: &str,
@@ -301,25 +302,25 @@ pub(super) async fn complete(
     let deadline_timer = DeadlineTimer::new(options.deadline);
     let mode = &options.mode;
     loop {
-        let support = shared.capabilities().complete_if;
-        shared
+        let support = bucket.capabilities().complete_if;
+        bucket
             .check_precondition(key, mode, support, options.condition_check)
             .await?;
-        let sent_feature = shared
+        let sent_feature = bucket
             .unsupported
             .if_supported(Feature::for_completion(mode));
         let condition =
-            precondition_header(&shared.capabilities(), mode).filter(|_| sent_feature.is_some());
-        let remaining = deadline_timer.check(shared.location(key))?;
+            precondition_header(&bucket.capabilities(), mode).filter(|_| sent_feature.is_some());
+        let remaining = deadline_timer.check(bucket.location(key))?;
         set_in_doubt(true);
         let fault =
-            match send_completion(shared, key, id, document.to_owned(), condition, remaining).await
+            match send_completion(bucket, key, id, document.to_owned(), condition, remaining).await
             {
                 Ok(written) => return Ok(written),
                 Err(fault) => fault,
             };
         if options.condition_check == ConditionCheck::WithFallback
-            && shared
+            && bucket
                 .unsupported
                 .record_if_unsupported(sent_feature, &fault)
         {
@@ -327,7 +328,7 @@ pub(super) async fn complete(
             continue;
         }
         let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
-        let context = shared.context(key, true, precondition_failure(mode));
+        let context = bucket.context(key, true, precondition_failure(mode));
         let error = match context.into_error(fault) {
             error if no_upload => error,
             error => map_not_found_to_conflict(error, mode),
@@ -340,19 +341,19 @@ pub(super) async fn complete(
 /// Returns whether an object can be encrypted although the `response` to its completion or copy does
 /// not show that, as on MinIO.
 pub(super) fn omits_encryption(
-    shared: &Shared,
+    bucket: &Bucket,
     request: &WriteHeaders,
     response: &HeaderMap,
 ) -> bool {
     let is_likely = request.headers.contains_key(Encryption::HEADERS[0])
-        || shared.client.has_seen_encryption.load(Ordering::Relaxed);
+        || bucket.client.has_seen_encryption.load(Ordering::Relaxed);
     is_likely && !response.contains_key(Encryption::HEADERS[0])
 }
 
 /// Returns the result of a completion or a copy, from a `HEAD` if `needs_head` is set or if the ETag is
 /// empty, as with Ceph RGW. Only the latter fails if another writer has replaced the object already.
 pub(super) async fn describe(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     write_id: WriteId,
     written: Written,
@@ -362,7 +363,7 @@ pub(super) async fn describe(
     if has_etag && !needs_head {
         return Ok(written);
     }
-    let reason = match shared.head(key).await {
+    let reason = match bucket.head(key).await {
         Ok(Some(entry)) if entry.write_id == Some(write_id) => {
             return Ok(Written {
                 headers: entry.headers,
@@ -374,14 +375,14 @@ pub(super) async fn describe(
         Err(error) => error.to_string(),
     };
     Err(UfsError::Unavailable {
-        at: shared.location(key),
+        at: bucket.location(key),
         cause: format!("cannot read the ETag of the completed upload: {reason}"),
         in_doubt: true,
     })
 }
 
 async fn send_completion(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     id: &UploadId,
     document: String,
@@ -397,7 +398,7 @@ async fn send_completion(
         ..S3Request::default()
     };
     with_timeout(deadline, async {
-        let (response, body) = shared.client.send(request).await?.into_parts();
+        let (response, body) = bucket.client.send(request).await?.into_parts();
         let done: ETagResponse = parse(&read_body(body).await?)?;
         let version_id = response.headers.get("x-amz-version-id");
         let version = version_from_etag(&done.e_tag, version_id.and_then(|id| id.to_str().ok()));
@@ -408,7 +409,7 @@ async fn send_completion(
 
 /// Aborts a multipart upload. Succeeds if the upload does not exist.
 pub(super) async fn abort(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     id: &UploadId,
     deadline: Duration,
@@ -419,9 +420,9 @@ pub(super) async fn abort(
         query: &[("uploadId", id.as_str())],
         ..S3Request::default()
     };
-    match with_timeout(deadline, shared.client.send(request)).await {
+    match with_timeout(deadline, bucket.client.send(request)).await {
         Ok(_) => Ok(()),
-        Err(fault) => match shared
+        Err(fault) => match bucket
             .context(key, true, PreconditionFailure::Conflict)
             .into_error(fault)
         {

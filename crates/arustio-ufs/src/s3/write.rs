@@ -7,19 +7,22 @@
 //! Any directory marker counts as the required one. With SSE-KMS, MinIO reports different ETags for a
 //! marker in listings and in other responses.
 
-use arustio_types::{ObjectVersion, UfsKey};
+use arustio_types::headers::KeptEncoding;
+use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
 use http::Method;
 
-use super::fault::{Fault, PreconditionFailure};
-use super::messages::{quoted_etag, with_timeout};
-use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER};
-use super::s3_features::Feature;
-use super::s3_headers::WriteHeaders;
-use super::s3_list::is_marker_listed;
-use super::s3_requests::{Header, S3Request};
+use super::client::Bucket;
+use super::features::Feature;
+use super::list::is_marker_listed;
+use super::metadata::{LINK_MODE, MODE_HEADER, WRITE_ID_HEADER, WriteHeaders, tag_count};
+use super::request::{Header, S3Request};
+use super::tags::read_tags;
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
+use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::messages::{quoted_etag, with_timeout};
+use crate::http::metadata::to_http;
 use crate::ufs::{
     ConditionCheck, Deleted, EntryKind, Payload, UfsDeleteOptions, UfsWriteOptions, WriteMode,
     Written,
@@ -27,7 +30,7 @@ use crate::ufs::{
 
 /// Writes a whole object with one PUT, storing `object_headers` with it.
 pub(super) async fn write(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     payload: Payload,
     options: &UfsWriteOptions,
@@ -35,15 +38,16 @@ pub(super) async fn write(
 ) -> Result<Written> {
     let deadline_timer = DeadlineTimer::new(options.deadline);
     let object_headers = object_headers.clone();
-    let object_headers = &object_headers.with_storage(shared, key, &options.storage)?;
+    let object_headers =
+        &object_headers.with_storage(&bucket.storage, bucket.location(key), &options.storage)?;
     let unconditional = WriteMode::Replace;
     let mut mode = &options.mode;
-    let mut capabilities = shared.capabilities();
+    let mut capabilities = bucket.capabilities();
     loop {
-        shared
+        bucket
             .check_write_precondition(key, mode, options.condition_check)
             .await?;
-        let sent_feature = shared.unsupported.if_supported(Feature::for_write(mode));
+        let sent_feature = bucket.unsupported.if_supported(Feature::for_write(mode));
         let mut headers = vec![(WRITE_ID_HEADER, options.write_id.to_string())];
         headers.extend(precondition_header(&capabilities, mode).filter(|_| sent_feature.is_some()));
         headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
@@ -57,12 +61,12 @@ pub(super) async fn write(
             body: payload.clone(),
             ..S3Request::default()
         };
-        let fault = match shared
-            .put(request, deadline_timer.check(shared.location(key))?)
+        let fault = match bucket
+            .put(request, deadline_timer.check(bucket.location(key))?)
             .await
         {
             Ok((version, response)) => {
-                shared.header_cache.insert(key, &version, object_headers);
+                bucket.header_cache.insert(key, &version, object_headers);
                 return Ok(object_headers.written(version, &response));
             }
             Err(fault) => fault,
@@ -74,7 +78,7 @@ pub(super) async fn write(
             && options.condition_check == ConditionCheck::WithFallback
             && capabilities.sorts_listings
             && key.as_str().ends_with('/')
-            && !is_marker_listed(shared, key).await?
+            && !is_marker_listed(bucket, key).await?
         {
             mode = &unconditional;
             continue;
@@ -91,20 +95,57 @@ pub(super) async fn write(
             continue;
         }
         if options.condition_check == ConditionCheck::StoreOnly
-            || !shared
+            || !bucket
                 .unsupported
                 .record_if_unsupported(sent_feature, &fault)
         {
-            let context = shared.context(key, true, precondition_failure(mode));
+            let context = bucket.context(key, true, precondition_failure(mode));
             return Err(map_not_found_to_conflict(context.into_error(fault), mode));
         }
+    }
+}
+
+/// Returns the headers to write with the object `key`: the `explicit` ones, or else those of the
+/// object's version `keep_from`, or else only a content type guessed from the file extension.
+///
+/// Fails with `Conflict` if the version `keep_from` no longer exists and its headers are not
+/// cached.
+pub(super) async fn headers_for_write(
+    bucket: &Bucket,
+    key: &UfsKey,
+    explicit: Option<&ObjectHeaders>,
+    keep_from: Option<&ObjectVersion>,
+    encoding: KeptEncoding,
+) -> Result<WriteHeaders> {
+    if let Some(headers) = explicit {
+        return Ok(WriteHeaders::new(to_http(headers)));
+    }
+    let Some(version) = keep_from else {
+        return Ok(WriteHeaders::guessed(key));
+    };
+    if let Some(cached) = bucket.header_cache.get(key, version) {
+        return Ok(cached.with_encoding(encoding));
+    }
+    let conflict = || UfsError::Conflict {
+        at: bucket.location(key),
+    };
+    let found = bucket.head_with_headers(key).await?;
+    let found = found.filter(|(entry, _)| entry.version == *version);
+    let (_, response) = found.ok_or_else(conflict)?;
+    let headers = WriteHeaders::of_edit(&response).with_encoding(encoding);
+    if tag_count(&response) == 0 {
+        return Ok(headers);
+    }
+    match read_tags(bucket, key).await {
+        Err(UfsError::Stale { .. }) => Err(conflict()),
+        tags => Ok(headers.with_tags(Some(&tags?))),
     }
 }
 
 /// Deletes an object. If `options` requires a version and the object has another one, or is a
 /// rewrite of it, fails with `Conflict`.
 pub(super) async fn delete(
-    shared: &Shared,
+    bucket: &Bucket,
     key: &UfsKey,
     options: &UfsDeleteOptions,
 ) -> Result<Deleted> {
@@ -114,49 +155,49 @@ pub(super) async fn delete(
     loop {
         if let Some(version) = required
             && use_fallback
-            && (shared.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
+            && (bucket.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
         {
-            match shared.head(key).await? {
+            match bucket.head(key).await? {
                 None => return Ok(Deleted::default()),
                 Some(entry) if entry.kind == EntryKind::Marker => required = None,
                 Some(entry) if !is_required(key, &entry.version, version) => {
                     return Err(UfsError::Conflict {
-                        at: shared.location(key),
+                        at: bucket.location(key),
                     });
                 }
                 Some(_) => {}
             }
         }
         let sent_feature = required.map(|_| Feature::Delete);
-        let sent_feature = shared.unsupported.if_supported(sent_feature);
+        let sent_feature = bucket.unsupported.if_supported(sent_feature);
         let condition = required.filter(|_| sent_feature.is_some());
-        let condition = condition.map(|version| if_match(&shared.capabilities(), version));
+        let condition = condition.map(|version| if_match(&bucket.capabilities(), version));
         let request = S3Request {
             method: Method::DELETE,
             key: Some(key),
             headers: condition.into_iter().collect(),
             ..S3Request::default()
         };
-        let remaining = deadline_timer.check(shared.location(key))?;
-        let fault = match with_timeout(remaining, shared.client.send(request)).await {
+        let remaining = deadline_timer.check(bucket.location(key))?;
+        let fault = match with_timeout(remaining, bucket.client.send(request)).await {
             Ok(_) => return Ok(Deleted::default()),
             Err(fault) => fault,
         };
         if use_fallback
-            && shared
+            && bucket
                 .unsupported
                 .record_if_unsupported(sent_feature, &fault)
         {
             continue;
         }
-        return match shared
+        return match bucket
             .context(key, true, PreconditionFailure::Conflict)
             .into_error(fault)
         {
             UfsError::NotFound { .. } => Ok(Deleted::default()),
             // Some stores fail the precondition if the object does not exist, which counts as
             // success here.
-            UfsError::Conflict { at } => match shared.head(key).await? {
+            UfsError::Conflict { at } => match bucket.head(key).await? {
                 None => Ok(Deleted::default()),
                 Some(entry) if entry.kind == EntryKind::Marker && required.is_some() => {
                     required = None;

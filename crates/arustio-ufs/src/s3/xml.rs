@@ -9,7 +9,7 @@ use chrono::DateTime;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::fault::{ErrorResponse, Fault, sanitize_message};
+use crate::http::fault::{ErrorResponse, Fault, sanitize_message};
 
 /// The `<Error>` document in the body of an error response, and of some responses with status 200.
 #[derive(Debug, Default, Deserialize)]

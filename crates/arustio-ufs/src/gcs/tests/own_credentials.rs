@@ -9,8 +9,8 @@ use object_store::client::{
 use serde_json::Value;
 
 use super::*;
-use crate::object::fault::{ErrorResponse, Fault};
-use crate::object::gcs::credentials::{Credentials, GOOGLE_ENDPOINT};
+use crate::gcs::credentials::{Credentials, GOOGLE_ENDPOINT};
+use crate::http::fault::{ErrorResponse, Fault};
 
 const FIRST: (u16, &str) = (200, r#"{"access_token":"first","expires_in":3600}"#);
 const SECOND: (u16, &str) = (200, r#"{"access_token":"second","expires_in":3600}"#);

@@ -150,7 +150,7 @@ async fn the_probe_checks_the_completion_if_the_store_rejects_the_start() {
         let scratch = Scratch::new(&*store, 1, DEADLINE);
         let source = Source {
             key: UfsKey::new("source"),
-            version: crate::object::messages::version_from_etag("1", None),
+            version: crate::http::messages::version_from_etag("1", None),
         };
         let found = scratch
             .test_condition(ConditionTest::CreateByUpload, false, &source)

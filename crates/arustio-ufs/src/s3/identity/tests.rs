@@ -9,14 +9,15 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
-use crate::object::{S3Issuer, S3Ufs};
 use crate::provider::OpenRequest;
+use crate::s3::S3Issuer;
+use crate::s3::client::Bucket;
 
 const OUTPUT: &str = r#"{"Version": 1, "AccessKeyId": "PROCESS", "SecretAccessKey": "hush",
     "Expiration": "2999-01-01T00:00:00+00:00"}"#;
 
 /// Opens a store whose AWS configuration is `config`, with `DIR` replaced by the directory.
-fn open(config: &str, sts: &str) -> (tempfile::TempDir, S3Ufs) {
+fn open(config: &str, sts: &str) -> (tempfile::TempDir, Bucket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
     std::fs::write(dir.path().join("output"), OUTPUT).unwrap();
@@ -28,7 +29,7 @@ fn open(config: &str, sts: &str) -> (tempfile::TempDir, S3Ufs) {
     ];
     let environment = Environment::from_vars(vars.map(|(name, value)| (name.into(), value)));
     let request = OpenRequest::parse("s3://bucket", [], environment).unwrap();
-    (dir, S3Ufs::open(&request).unwrap())
+    (dir, Bucket::open(&request).unwrap())
 }
 
 #[tokio::test]
@@ -36,7 +37,7 @@ async fn credential_process_is_run_once() {
     let config = "[default]\ncredential_process = cat DIR/output && rm DIR/output";
     let (_dir, store) = open(config, "");
     for _ in 0..2 {
-        let credentials = store.shared.client.credentials().await.unwrap();
+        let credentials = store.client.credentials().await.unwrap();
         assert_eq!(credentials.key_id, "PROCESS");
     }
 }
@@ -61,7 +62,7 @@ async fn a_role_is_assumed_with_the_credentials_of_its_source_profile() {
     let config = "[default]\nrole_arn = reader\nsource_profile = base\nexternal_id = x\n\
                   [profile base]\ncredential_process = cat DIR/output";
     let (_dir, store) = open(config, &sts);
-    let credentials = store.shared.client.credentials().await.unwrap();
+    let credentials = store.client.credentials().await.unwrap();
     assert_eq!(credentials.key_id, "ROLE");
     let request = server.await.unwrap();
     assert!(request.contains("Credential=PROCESS/") && request.contains("RoleArn=reader"));
@@ -131,8 +132,8 @@ async fn a_missing_profile_does_not_select_the_identity_of_the_machine() {
     ];
     let environment = Environment::from_vars(vars.map(|(name, value)| (name.into(), value.into())));
     let request = OpenRequest::parse("s3://bucket", [], environment).unwrap();
-    let store = S3Ufs::open(&request).unwrap();
-    let fault = store.shared.client.credentials().await.unwrap_err();
+    let store = Bucket::open(&request).unwrap();
+    let fault = store.client.credentials().await.unwrap_err();
     assert!(
         fault.describe().contains("typo: it does not exist"),
         "{fault:?}"
@@ -161,13 +162,7 @@ async fn a_broken_profile_is_reported_without_its_output() {
     ] {
         let (dir, store) = open(&format!("[default]\n{settings}"), "");
         symlink("/bin/false", dir.path().join("aws")).unwrap();
-        let message = store
-            .shared
-            .client
-            .credentials()
-            .await
-            .unwrap_err()
-            .describe();
+        let message = store.client.credentials().await.unwrap_err().describe();
         assert!(
             message.contains(expected) && !message.contains("hush"),
             "{message}"

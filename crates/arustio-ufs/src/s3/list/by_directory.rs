@@ -18,7 +18,7 @@ use futures::stream::{BoxStream, try_unfold};
 use super::{PAGE_SIZE, PageRequest, StorePage, out_of_order};
 use crate::error::Result;
 use crate::key::just_before;
-use crate::object::s3::Shared;
+use crate::s3::client::Bucket;
 use crate::ufs::{ListPage, ObjectEntry, UfsListOptions};
 
 /// Maximum number of directories that one listing requests concurrently.
@@ -52,7 +52,7 @@ impl Cursor {
 }
 
 struct DirectoryListing {
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     options: UfsListOptions,
     /// The deepest directory that contains the whole prefix.
     root: String,
@@ -68,7 +68,7 @@ struct DirectoryListing {
 
 /// Returns a stream of the pages of the listing described by `options`.
 pub(super) fn pages(
-    shared: Arc<Shared>,
+    bucket: Arc<Bucket>,
     options: UfsListOptions,
 ) -> BoxStream<'static, Result<ListPage>> {
     let prefix = options.prefix.as_str();
@@ -77,7 +77,7 @@ pub(super) fn pages(
     let start = start.or_else(|| just_before(prefix).filter(|_| prefix != root));
     let start = start.map_or_else(|| root.clone(), |key| key.as_str().to_owned());
     let mut listing = DirectoryListing {
-        shared,
+        bucket,
         root,
         cursors: BTreeSet::new(),
         sought_dirs: BTreeSet::new(),
@@ -214,14 +214,14 @@ impl DirectoryListing {
                 self.remaining.clamp(MIN_REQUESTED_KEYS, PAGE_SIZE)
             },
         };
-        let response = request.send(&self.shared).await?;
+        let response = request.send(&self.bucket).await?;
         let is_subdir = |key: &UfsKey| key.as_str().ends_with('/') && key.as_str() != cursor.dir;
         if response.keys().all(|key| key >= cursor.from.as_str())
             && response.page.common_prefixes.iter().all(is_subdir)
         {
             Ok(response)
         } else {
-            Err(out_of_order(&self.shared, &cursor.dir))
+            Err(out_of_order(&self.bucket, &cursor.dir))
         }
     }
 

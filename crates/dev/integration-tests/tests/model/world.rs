@@ -18,8 +18,9 @@ use arustio_testkit::s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{SECRET, TestServer, client_config, p};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockSize, ByteSize, SystemClock};
+use arustio_ufs::memory::MemoryProvider;
 use arustio_ufs::memory::MemoryUfs;
-use arustio_ufs::registry::{Environment, MemoryProvider, OpenRequest, UfsRegistry};
+use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 

@@ -9,8 +9,8 @@ use arustio_types::{
     Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, SystemClock, Timestamp, UfsKey,
     WallClock as _, WriteId,
 };
-use arustio_ufs::object::AzureProvider;
-use arustio_ufs::read_signer::ReadSigner;
+use arustio_ufs::azure::AzureProvider;
+use arustio_ufs::presign::ReadSigner;
 use arustio_ufs::registry::{Environment, OpenRequest, UfsProvider as _, UfsRegistry};
 use arustio_ufs::testing::UfsExt as _;
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
