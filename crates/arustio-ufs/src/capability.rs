@@ -76,8 +76,6 @@ pub struct Capabilities {
     /// Whether the store can save a write ID in an object's metadata and return it from `head`. A
     /// write ID is a random value that identifies one write attempt.
     pub write_id: bool,
-    /// Whether incomplete multipart uploads can be listed by key prefix, not only by exact key.
-    pub list_uploads_by_prefix: bool,
     /// `true` if a listing page costs the same no matter how deeply its keys are nested. One
     /// recursive listing of a tree then needs fewer requests than listing each directory
     /// separately.
@@ -127,7 +125,6 @@ impl Capabilities {
             tags: false,
             identity: IdentityKind::Unique,
             write_id: true,
-            list_uploads_by_prefix: true,
             lists_trees: false,
             sorts_listings: false,
             lists_deleted_prefixes: false,

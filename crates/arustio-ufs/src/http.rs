@@ -17,6 +17,7 @@ pub(crate) mod messages;
 #[cfg(any(feature = "azure", feature = "s3"))]
 pub(crate) mod metadata;
 pub(crate) mod proxy;
+pub(crate) mod read;
 mod request_metrics;
 mod resolver;
 pub(crate) mod retry_after;

@@ -20,7 +20,7 @@ use crate::uri::{Scheme, UfsUri};
 /// The mount option that holds the result of [`UfsProvider::resolve_commit`].
 pub const COMMIT_OPTION: &str = MountSpec::COMMIT_OPTION;
 
-/// A factory for the stores of one or more URI schemes.
+/// A factory for the stores of one type.
 ///
 /// # Contract
 /// May be called from any thread. `open` validates options and builds clients. It sends no request
@@ -28,9 +28,6 @@ pub const COMMIT_OPTION: &str = MountSpec::COMMIT_OPTION;
 /// which has a deadline. The returned store is rooted at the URI's authority; the caller applies
 /// the key prefix.
 pub trait UfsProvider: Send + Sync + fmt::Debug {
-    /// Returns the URI schemes that this provider handles.
-    fn schemes(&self) -> &[Scheme];
-
     /// Opens the store described by `request`. Fails if its options are invalid.
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>>;
 

@@ -52,24 +52,24 @@ impl UfsRegistry {
         let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
         let memory = Arc::new(MemoryProvider::new(seed, Arc::clone(&clock)));
         let local = Arc::new(LocalProvider::new(clock));
-        let registry = Self::new(seed).with(memory).with(local);
+        let registry = Self::new(seed)
+            .with(Scheme::Mem, memory)
+            .with(Scheme::File, local);
         #[cfg(feature = "gcs")]
-        let registry = registry.with(Arc::new(crate::gcs::GcsProvider));
+        let registry = registry.with(Scheme::Gcs, Arc::new(crate::gcs::GcsProvider));
         #[cfg(feature = "azure")]
-        let registry = registry.with(Arc::new(crate::azure::AzureProvider));
+        let registry = registry.with(Scheme::Azure, Arc::new(crate::azure::AzureProvider));
         #[cfg(feature = "hf")]
-        let registry = registry.with(Arc::new(crate::hub::HubProvider));
+        let registry = registry.with(Scheme::HuggingFace, Arc::new(crate::hub::HubProvider));
         #[cfg(feature = "s3")]
-        let registry = registry.with(Arc::new(crate::s3::S3Provider));
+        let registry = registry.with(Scheme::S3, Arc::new(crate::s3::S3Provider));
         registry
     }
 
-    /// Registers `provider` for its schemes, replacing any previous provider for them.
+    /// Registers `provider` for `scheme`, replacing any previous one.
     #[must_use]
-    pub fn with(mut self, provider: Arc<dyn UfsProvider>) -> Self {
-        for scheme in provider.schemes() {
-            self.providers.insert(*scheme, Arc::clone(&provider));
-        }
+    pub fn with(mut self, scheme: Scheme, provider: Arc<dyn UfsProvider>) -> Self {
+        self.providers.insert(scheme, provider);
         self
     }
 

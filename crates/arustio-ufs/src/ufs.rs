@@ -46,6 +46,8 @@ pub const MAX_DELETES_PER_BATCH: usize = 1000;
 /// whose own copy ignores one, by reading and writing the object. Even on a slow link, that is faster
 /// than the two extra round trips of a multipart copy.
 pub const MAX_REWRITE_BYTES: u64 = 256 << 10;
+/// Maximum number of keys in a page that is listed from memory.
+const PAGE_SIZE: usize = 1000;
 /// Maximum number of concurrent batches in one [`delete_many`] call.
 const DELETE_BATCH_CONCURRENCY: usize = 4;
 /// Maximum number of concurrent single-object deletes per batch, when [`delete_many`] cannot use
@@ -186,8 +188,10 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     async fn delete_batch(
         &self,
         requests: &[DeleteRequest],
-        deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>>;
+        _deadline: Duration,
+    ) -> Result<Vec<Result<Deleted>>> {
+        batch_delete_unsupported(self.describe(), requests)
+    }
 
     /// Copies an object within the store, in one step that has to meet the deadline. Fails with
     /// [`UfsError::Stale`] if the source no longer has `source_version`. Copy a large object as
@@ -208,9 +212,15 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     async fn rename(
         &self,
         source: &UfsKey,
-        target: &UfsKey,
-        options: UfsRenameOptions,
-    ) -> Result<Written>;
+        _target: &UfsKey,
+        _options: UfsRenameOptions,
+    ) -> Result<Written> {
+        Err(UfsError::Unsupported {
+            at: self.describe().location(source),
+            what: "atomic rename",
+            instead: "copy the object and delete the source",
+        })
+    }
 }
 
 /// The scheme, root URI and endpoint of a store, used in messages and to distinguish mounts.
@@ -258,6 +268,24 @@ pub struct ObjectEntry {
     /// Whether the object changed so recently that another change might not produce a new version.
     /// Such an object may be read but must not be cached (guarantee U8).
     pub recently_modified: bool,
+}
+
+impl ObjectEntry {
+    /// Creates an entry with only the fields that every listing has.
+    pub fn new(key: UfsKey, size: u64, modified: Timestamp, version: ObjectVersion) -> Self {
+        Self {
+            kind: EntryKind::of(&key, size),
+            key,
+            size,
+            modified,
+            version,
+            write_id: None,
+            link: false,
+            target: None,
+            headers: None,
+            recently_modified: false,
+        }
+    }
 }
 
 /// Distinguishes regular objects from directory markers.
@@ -619,9 +647,7 @@ impl UfsListOptions {
             ..Self::all(prefix)
         }
     }
-}
 
-impl UfsListOptions {
     /// Returns the common prefix that `key` is grouped into, or `None` if it is listed
     /// individually. `key` must start with the listing's prefix.
     pub(crate) fn common_prefix(&self, key: &UfsKey) -> Option<UfsKey> {
@@ -633,16 +659,40 @@ impl UfsListOptions {
         Some(UfsKey::new(&key.as_str()[..=start + slash]))
     }
 
-    /// Selects from `objects` the page of this listing that follows `after`, with at most `limit`
-    /// keys. Returns the objects on it, and the page without their entries, which the caller adds.
-    pub(crate) fn select_page<'a, T>(
+    /// Lists by calling `first_page` with the options for the rest of the listing, until it is
+    /// complete or has reached its limit.
+    pub(crate) fn paginate<F>(
+        self,
+        first_page: impl Fn(Self) -> F + Send + 'static,
+    ) -> BoxStream<'static, Result<ListPage>>
+    where
+        F: Future<Output = Result<ListPage>> + Send + 'static,
+    {
+        stream::try_unfold(Some(self), move |rest| {
+            let started = rest.map(|rest| (first_page(rest.clone()), rest));
+            async move {
+                let Some((page, mut rest)) = started else {
+                    return Ok(None);
+                };
+                let page = page.await?;
+                rest.limit = rest.limit.map(|it| it.saturating_sub(page.key_count()));
+                rest.start_after.clone_from(&page.next);
+                let has_more = page.next.is_some() && rest.limit != Some(0);
+                Ok(Some((page, has_more.then_some(rest))))
+            }
+        })
+        .boxed()
+    }
+
+    /// Returns the first page of this listing of `objects`.
+    pub(crate) fn first_page<T>(
         &self,
-        objects: &'a BTreeMap<UfsKey, T>,
-        after: Option<&UfsKey>,
-        limit: usize,
-    ) -> (Vec<(&'a UfsKey, &'a T)>, ListPage) {
+        objects: &BTreeMap<UfsKey, T>,
+        to_entry: impl Fn(&UfsKey, &T) -> ObjectEntry,
+    ) -> ListPage {
+        let after = self.start_after.as_ref();
+        let limit = self.limit.unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE);
         let prefix = self.prefix.as_str();
-        let mut found = Vec::<(&UfsKey, &T)>::new();
         let mut page = ListPage::default();
         let mut from = match after {
             Some(after) if after.as_str() >= prefix => Bound::Excluded(after.clone()),
@@ -660,17 +710,16 @@ impl UfsListOptions {
                     continue;
                 }
             }
-            if found.len() + page.common_prefixes.len() == limit {
-                let last_object = found.last().map(|(key, _)| *key);
-                page.next = last_object.max(page.common_prefixes.last()).cloned();
+            if page.key_count() == limit {
+                page.next = page.last_key();
                 break;
             }
             match common_prefix {
                 Some(common) => page.common_prefixes.push(common),
-                None => found.push((key, object)),
+                None => page.entries.push(to_entry(key, object)),
             }
         }
-        (found, page)
+        page
     }
 }
 

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use arustio_types::{ChecksumAlgorithm, Encryption, ObjectChecksum, ObjectHeaders, ObjectVersion};
 use bytes::Bytes;
 
+use crate::error::{KeyLocation, Result, UfsError};
+
 /// The tags of an object, by key.
 pub type ObjectTags = BTreeMap<String, String>;
 
@@ -88,6 +90,17 @@ pub enum WriteMode {
     Replace,
     /// Write only if the existing object has this version.
     ReplaceIf(ObjectVersion),
+}
+
+impl WriteMode {
+    /// Fails unless this precondition holds for the object `at`, whose version is `found`.
+    pub(crate) fn check(&self, at: KeyLocation, found: Option<&ObjectVersion>) -> Result<()> {
+        match self {
+            Self::CreateOnly if found.is_some() => Err(UfsError::AlreadyExists { at }),
+            Self::ReplaceIf(version) if found != Some(version) => Err(UfsError::Conflict { at }),
+            Self::CreateOnly | Self::Replace | Self::ReplaceIf(_) => Ok(()),
+        }
+    }
 }
 
 /// Whether the client checks a precondition itself when the store is not known to enforce it.

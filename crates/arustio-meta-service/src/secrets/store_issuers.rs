@@ -20,7 +20,6 @@ use arustio_types::meta::store_access::{IssuedCredential, PresignedRead, WriteAc
 use arustio_types::{Classify, ErrorKind, MountId, Source, SystemClock, Timestamp, WallClock as _};
 use arustio_ufs::presign::{AccessIssuer, TemporaryCredential};
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
-use arustio_ufs::s3::S3Issuer;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -217,12 +216,8 @@ impl StoreIssuers {
             return Ok(Arc::clone(issuer));
         }
         let request = mount.open_request(&self.allowed_stores, &self.environment)?;
-        let store = if request.uri.scheme() == Scheme::S3 {
-            S3Issuer::open(&request).map(|s3| Some(Arc::new(s3) as Arc<dyn AccessIssuer>))
-        } else {
-            // The seed is irrelevant, because this registry opens no store.
-            UfsRegistry::with_all(0).issuer(&request)
-        };
+// The seed is irrelevant, because this registry opens no store.
+let store = UfsRegistry::with_all(0).issuer(&request);
         let Some(store) = store.map_err(rejection)? else {
             let message = "this kind of store has no signatures or temporary credentials";
             let path = &mount.entry.spec.path;

@@ -10,24 +10,14 @@ use arustio_types::UfsKey;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use ring::rand::{SystemRandom, generate};
 
 use super::client::{BlobRequest, Container};
 use super::metadata::Attributes;
 use crate::error::{Result, UfsError};
+use crate::http::messages::random_id;
 use crate::ufs::{WriteMode, Written};
 
 impl Container {
-    /// Returns 16 random bytes, for an ID that must not collide with another client's.
-    pub(super) fn random_id(&self, key: &UfsKey) -> Result<[u8; 16]> {
-        let random = generate(&SystemRandom::new()).map_err(|_| UfsError::Unavailable {
-            at: self.location(key),
-            cause: "the system's random number generator failed".to_owned(),
-            in_doubt: false,
-        })?;
-        Ok(random.expose())
-    }
-
     /// Sends the `PUT` in `request` as Put Block, and returns the block's ID.
     pub(super) async fn stage(&self, mut request: BlobRequest, limit: Duration) -> Result<String> {
         let id = self.assign_block_id(&mut request)?;
@@ -39,7 +29,7 @@ impl Container {
     pub(super) fn assign_block_id(&self, request: &mut BlobRequest) -> Result<String> {
         // All uncommitted blocks of a blob must have IDs of the same length, even those that a dead
         // writer has left. The Python, Java and .NET SDKs use 48 bytes.
-        let id = BASE64_STANDARD.encode(self.random_id(&request.key)?.repeat(3));
+        let id = BASE64_STANDARD.encode(random_id(self.location(&request.key))?.repeat(3));
         request.query = vec![("comp", "block".to_owned()), ("blockid", id.clone())];
         Ok(id)
     }

@@ -23,7 +23,7 @@ use crate::capability::{Capabilities, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::http::checksum::BodyHasher;
-use crate::http::client::client;
+use crate::http::client::{ClientSetup, client};
 use crate::http::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
 use crate::http::messages::{
     PATH_ENCODE_SET, QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, parse_http_date, quoted_etag,
@@ -54,7 +54,7 @@ pub(super) struct Container {
     pub(super) hasher: BodyHasher,
     pub(super) anonymous: bool,
     pub(super) read_signer: Option<ReadSigner>,
-    route: Arc<BucketRoute>,
+    pub(super) route: Arc<BucketRoute>,
     pub(super) credentials: AzureCredentials,
     pub(super) capabilities: Capabilities,
     pub(super) settings: AzureSettings,
@@ -119,17 +119,17 @@ impl Container {
     pub(super) fn open(request: &OpenRequest) -> Result<Self, ConfigError> {
         let settings = AzureSettings::new(request)?;
         let metrics = Arc::clone(&request.metrics);
-        let http = client(settings.authority(), metrics, AZURE_DIALECT);
-        let http = http.map_err(|error| ConfigError::InvalidOption {
-            key: "endpoint",
-            reason: format!("failed to create the HTTP client: {error}"),
-        })?;
+        let http = client(
+            settings.authority(),
+            metrics,
+            AZURE_DIALECT,
+            ClientSetup::default(),
+        )?;
         let anonymous = request.options.flag("anonymous")?.unwrap_or(false);
         let is_hierarchical = request.options.flag(HIERARCHY_OPTION)?.unwrap_or(false);
         let assumed = Capabilities {
             atomic_rename: false,
             large_copy: LargeCopy::OnlyParts,
-            list_uploads_by_prefix: false,
             lists_trees: !is_hierarchical,
             max_write: 5000 << 20,
             max_part: 4000 << 20,
@@ -137,6 +137,7 @@ impl Container {
             ..Capabilities::full()
         };
         let measured = request.measured.as_ref();
+        let root = Arc::from(format!("az://{}", request.uri.authority()));
         Ok(Self {
             capabilities: measured.map_or(assumed, |measured| assumed.with_mount(measured)),
             credentials: AzureCredentials::new(request, &settings, &http),
@@ -145,6 +146,7 @@ impl Container {
             anonymous,
             read_signer: request.read_signer.clone().filter(|_| !anonymous),
             route: Arc::new(BucketRoute {
+                root: Arc::clone(&root),
                 endpoint: settings.endpoint.clone(),
                 bucket: settings.container.clone(),
                 region: String::new(),
@@ -152,7 +154,7 @@ impl Container {
             }),
             description: UfsDescription {
                 scheme: "az",
-                root: Arc::from(format!("az://{}", request.uri.authority())),
+                root,
                 endpoint: (!settings.is_azure).then(|| settings.endpoint.clone()),
             },
             prefix: request.uri.key_prefix(),
@@ -192,7 +194,7 @@ impl Container {
 
     /// Sends `request`, and returns when the response headers have arrived.
     pub(super) async fn send(&self, request: BlobRequest, limit: Duration) -> Result<HttpResponse> {
-        let mut context = self.context(&request.key);
+        let mut context = self.route.read_context(&request.key);
         if matches!(request.method, Method::PUT | Method::DELETE) {
             let creates = request
                 .headers
@@ -215,17 +217,7 @@ impl Container {
 
     /// Converts a failure that changed nothing in the store to an error about `key`.
     pub(super) fn error(&self, key: &UfsKey, fault: Fault) -> UfsError {
-        self.map_fault(self.context(key), fault)
-    }
-
-    pub(super) fn context(&self, key: &UfsKey) -> RequestContext {
-        RequestContext {
-            at: self.location(key),
-            route: Arc::clone(&self.route),
-            mutates: false,
-            on_precondition_failure: PreconditionFailure::Stale,
-            range: None,
-        }
+        self.map_fault(self.route.read_context(key), fault)
     }
 
     fn map_fault(&self, context: RequestContext, fault: Fault) -> UfsError {
@@ -476,19 +468,15 @@ impl Container {
             let what = "the content length or the ETag is missing".to_owned();
             return Err(self.error(key, Fault::InvalidResponse(what)));
         };
+        let modified = text("last-modified")
+            .and_then(parse_http_date)
+            .unwrap_or_default();
+        let version = version_from_etag(etag, text(VERSION_ID_HEADER));
         Ok(ObjectEntry {
-            key: key.clone(),
-            kind: EntryKind::of(key, size),
-            size,
-            modified: text("last-modified")
-                .and_then(parse_http_date)
-                .unwrap_or_default(),
-            version: version_from_etag(etag, text(VERSION_ID_HEADER)),
             write_id: text(WRITE_ID_HEADER).and_then(|id| id.parse().ok()),
             link: text(LINK_HEADER) == Some("true"),
             headers: Some(Arc::new(metadata::from_http(headers))),
-            target: None,
-            recently_modified: false,
+            ..ObjectEntry::new(key.clone(), size, modified, version)
         })
     }
 
@@ -546,13 +534,8 @@ impl Container {
         if *mode == WriteMode::Replace {
             return Ok(());
         }
-        let at = self.location(key);
-        match (mode, self.head(key).await?) {
-            (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
-            (WriteMode::ReplaceIf(version), Some(found)) if found.version == *version => Ok(()),
-            (WriteMode::ReplaceIf(_), _) => Err(UfsError::Conflict { at }),
-            (WriteMode::CreateOnly | WriteMode::Replace, _) => Ok(()),
-        }
+        let found = self.head(key).await?.map(|entry| entry.version);
+        mode.check(self.location(key), found.as_ref())
     }
 
     /// Deletes the object `key`, which for a directory marker includes its directory blob. Succeeds if

@@ -16,7 +16,8 @@ use super::client::{BlobRequest, Container, MAX_BLOCKS};
 use super::issuer::SasSigner;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::messages::{QUERY_ENCODE_SET, quoted_etag, range_header};
+use crate::http::messages::{QUERY_ENCODE_SET, quoted_etag};
+use crate::http::read::range_header;
 use crate::ufs::{Payload, UfsReadOptions};
 
 /// Maximum number of blocks that one copy transfers concurrently.

@@ -89,13 +89,8 @@ impl Container {
                 });
             }
         }
-        match mode {
-            WriteMode::CreateOnly => Err(UfsError::AlreadyExists { at }),
-            WriteMode::ReplaceIf(version) if *version != written.version => {
-                Err(UfsError::Conflict { at })
-            }
-            WriteMode::ReplaceIf(_) | WriteMode::Replace => Ok(written),
-        }
+        mode.check(at, Some(&written.version))?;
+        Ok(written)
     }
 
     /// Deletes the directory of the marker `key` if it exists and is empty.

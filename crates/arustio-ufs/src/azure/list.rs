@@ -28,7 +28,7 @@ use crate::http::fault::{Fault, sanitize_message};
 use crate::http::messages::{
     READ_DEADLINE, parse_http_date, response_time, version_from_etag, with_timeout,
 };
-use crate::ufs::{EntryKind, ListPage, ObjectEntry, Skipped, UfsListOptions};
+use crate::ufs::{ListPage, ObjectEntry, Skipped, UfsListOptions};
 
 /// Maximum number of entries per request.
 const MAX_PAGE_ENTRIES: usize = 1000;
@@ -123,18 +123,9 @@ impl Item {
         if is_directory && size == 0 && !key.as_str().ends_with('/') {
             key = UfsKey::new(&format!("{key}/"));
         }
-        Ok(ObjectEntry {
-            kind: EntryKind::of(&key, size),
-            key,
-            size,
-            modified: parse_http_date(&self.properties.modified).unwrap_or_default(),
-            version: version_from_etag(etag, None),
-            write_id: None,
-            link: false,
-            headers: None,
-            target: None,
-            recently_modified: false,
-        })
+        let modified = parse_http_date(&self.properties.modified).unwrap_or_default();
+        let version = version_from_etag(etag, None);
+        Ok(ObjectEntry::new(key, size, modified, version))
     }
 }
 

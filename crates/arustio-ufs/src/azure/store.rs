@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::headers::KeptEncoding;
 use arustio_types::{ObjectHeaders, ObjectVersion, Source, UfsKey, WriteId};
@@ -28,22 +27,17 @@ use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
+    UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, UploadEntry,
+    WriteMode, Written,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
 /// The provider for `az://`, `abfs://`, `abfss://`, `wasb://` and `wasbs://` URIs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AzureProvider;
 
 impl UfsProvider for AzureProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::Azure]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         Ok(Arc::new(AzureUfs {
             container: Arc::new(Container::open(request)?),
@@ -286,18 +280,6 @@ impl UnderFileSystem for AzureUfs {
         Ok(Deleted::default())
     }
 
-    async fn delete_batch(
-        &self,
-        _requests: &[DeleteRequest],
-        _deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>> {
-        Err(UfsError::Unsupported {
-            at: self.container.location(&UfsKey::default()),
-            what: "batch delete",
-            instead: "delete the objects individually",
-        })
-    }
-
     /// Copies block by block. Copy Blob is asynchronous: it can expose an incomplete target, and
     /// can take effect after the deadline. Callers copy large blobs with an upload instead.
     async fn copy(
@@ -363,19 +345,6 @@ impl UnderFileSystem for AzureUfs {
                 in_doubt: false,
             },
             error => error,
-        })
-    }
-
-    async fn rename(
-        &self,
-        source: &UfsKey,
-        _target: &UfsKey,
-        _options: UfsRenameOptions,
-    ) -> Result<Written> {
-        Err(UfsError::Unsupported {
-            at: self.container.location(source),
-            what: "atomic rename",
-            instead: "copy the object and delete the source",
         })
     }
 }

@@ -24,7 +24,7 @@ use super::list;
 use super::metadata::Attributes;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::messages::{READ_DEADLINE, parse_http_date};
+use crate::http::messages::{READ_DEADLINE, parse_http_date, random_id};
 use crate::layer::StoreRetryConfig;
 use crate::resume::{PartInfo, invalid_part};
 use crate::ufs::{ObjectEntry, Payload, UfsListOptions, UploadEntry, Written};
@@ -227,7 +227,7 @@ impl BlockUpload {
         attributes: &Attributes,
         deadline: Duration,
     ) -> Result<Self> {
-        let id = UploadId::new(&hex::encode(container.random_id(key)?));
+        let id = UploadId::new(&hex::encode(random_id(container.location(key))?));
         let stored = StoredUpload::new(container, key, &id);
         let mut request = BlobRequest::put(&stored.record, Payload::default()).whole_blob();
         request.headers.extend(attributes.to_http());

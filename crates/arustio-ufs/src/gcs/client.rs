@@ -13,7 +13,6 @@ use http::{HeaderMap, Method, Uri};
 use object_store::PutPayload;
 use object_store::client::{HttpClient, HttpRequestBody, HttpResponse};
 use percent_encoding::utf8_percent_encode;
-use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -26,11 +25,13 @@ use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::endpoint::checked_endpoint;
 use crate::error::{ConfigError, Result, UfsError};
-use crate::http::client::{client, read_body};
+use crate::http::client::{ClientSetup, client, read_body};
 use crate::http::fault::{
-    BucketRoute, Fault, PreconditionFailure, RequestContext, sanitize_message,
+    BucketRoute, Fault, PreconditionFailure, precondition_failure, sanitize_message,
 };
-use crate::http::messages::{QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, with_timeout};
+use crate::http::messages::{
+    QUERY_ENCODE_SET, READ_DEADLINE, invalid_key, random_id, with_timeout,
+};
 use crate::http::proxy::find_proxy;
 use crate::http::transfer::StreamedBody;
 use crate::presign::ReadSigner;
@@ -99,11 +100,12 @@ impl Bucket {
     pub(super) fn open(request: &OpenRequest) -> Result<Self> {
         let endpoint = endpoint(request)?;
         let authority = endpoint.split_once("://").map_or("", |(_, rest)| rest);
-        let http = client(authority, Arc::clone(&request.metrics), GCS_DIALECT);
-        let http = http.map_err(|error| ConfigError::InvalidOption {
-            key: "endpoint",
-            reason: format!("failed to create the HTTP client: {error}"),
-        })?;
+        let http = client(
+            authority,
+            Arc::clone(&request.metrics),
+            GCS_DIALECT,
+            ClientSetup::default(),
+        )?;
         let is_google = endpoint == GOOGLE_ENDPOINT;
         let mut capabilities = assumed_capabilities(if is_google {
             Support::Atomic
@@ -115,6 +117,7 @@ impl Bucket {
         }
         let anonymous = request.options.flag("anonymous")?.unwrap_or(false);
         let bucket = request.uri.authority().to_owned();
+        let root = Arc::from(format!("gs://{bucket}"));
         Ok(Self {
             credentials: Credentials::new(request, &endpoint, http.clone()),
             http,
@@ -125,10 +128,11 @@ impl Bucket {
             capabilities,
             description: UfsDescription {
                 scheme: "gs",
-                root: Arc::from(format!("gs://{bucket}")),
+                root: Arc::clone(&root),
                 endpoint: (!is_google).then(|| endpoint.clone()),
             },
             route: Arc::new(BucketRoute {
+                root,
                 proxy: find_proxy(&endpoint, &request.environment),
                 endpoint,
                 bucket,
@@ -137,26 +141,9 @@ impl Bucket {
         })
     }
 
-    /// Returns the context that converts the faults of a request for `key` to errors.
-    pub(super) fn context(
-        &self,
-        key: &UfsKey,
-        mutates: bool,
-        on_precondition_failure: PreconditionFailure,
-    ) -> RequestContext {
-        RequestContext {
-            at: self.description.location(key),
-            route: Arc::clone(&self.route),
-            mutates,
-            on_precondition_failure,
-            range: None,
-        }
-    }
-
     /// Converts the fault of a request that changes nothing.
     pub(super) fn read_error(&self, key: &UfsKey, fault: Fault) -> UfsError {
-        let context = self.context(key, false, PreconditionFailure::Stale);
-        context.into_error(fault)
+        self.route.read_context(key).into_error(fault)
     }
 
     /// Returns the error for a `key` that does not have the required version.
@@ -271,7 +258,7 @@ impl Bucket {
         let deadline = timer.check(self.description.location(key))?;
         match with_timeout(deadline, self.fetch(call)).await {
             Ok((parsed, _)) => Ok(parsed),
-            Err(fault) => Err(self.context(key, true, on_failure).into_error(fault)),
+            Err(fault) => Err(self.route.context(key, true, on_failure).into_error(fault)),
         }
     }
 
@@ -325,7 +312,9 @@ impl Bucket {
         call.body.push(head.into());
         call.body.extend_from_slice(payload.chunks());
         call.body.push(format!("\r\n--{boundary}--\r\n").into());
-        let inserted = self.mutate(key, call, failure_of(mode), timer).await;
+        let inserted = self
+            .mutate(key, call, precondition_failure(mode), timer)
+            .await;
         inserted.map_err(|error| self.map_missing_bucket(error))
     }
 
@@ -341,7 +330,7 @@ impl Bucket {
         call.query = precondition(mode);
         let deadline = timer.check(self.description.location(key))?;
         let sent = with_timeout(deadline, self.send(call)).await;
-        let context = self.context(key, true, PreconditionFailure::Conflict);
+        let context = self.route.context(key, true, PreconditionFailure::Conflict);
         match sent.map_err(|fault| context.into_error(fault)) {
             Ok(_) | Err(UfsError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
@@ -364,13 +353,7 @@ impl Bucket {
         }
         let found = self.get(key, key.as_str()).await?;
         let at = self.description.location(key);
-        match (mode, found.map(|object| object.version())) {
-            (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
-            (WriteMode::ReplaceIf(required), found) if found.as_ref() != Some(required) => {
-                Err(UfsError::Conflict { at })
-            }
-            _ => Ok(()),
-        }
+        mode.check(at, found.map(|object| object.version()).as_ref())
     }
 
     /// Returns the attributes of a new object: `explicit`, or those of the version `keep_from`, or
@@ -411,14 +394,7 @@ impl Bucket {
 
     /// Returns 128 unpredictable bits in hexadecimal.
     pub(super) fn random_id(&self, key: &UfsKey) -> Result<String> {
-        let mut bytes = [0; 16];
-        let filled = SystemRandom::new().fill(&mut bytes);
-        filled.map_err(|_| UfsError::Unavailable {
-            at: self.description.location(key),
-            cause: "the operating system returned no random numbers".to_owned(),
-            in_doubt: false,
-        })?;
-        Ok(hex::encode(bytes))
+        random_id(self.description.location(key)).map(hex::encode)
     }
 }
 
@@ -457,14 +433,6 @@ pub(super) fn precondition(mode: &WriteMode) -> Vec<(&'static str, String)> {
         WriteMode::CreateOnly => vec![("ifGenerationMatch", "0".to_owned())],
         WriteMode::Replace => Vec::new(),
         WriteMode::ReplaceIf(version) => vec![("ifGenerationMatch", generation(version))],
-    }
-}
-
-/// Returns the error to report if the store rejects `mode`.
-pub(super) fn failure_of(mode: &WriteMode) -> PreconditionFailure {
-    match mode {
-        WriteMode::CreateOnly => PreconditionFailure::Exists,
-        WriteMode::Replace | WriteMode::ReplaceIf(_) => PreconditionFailure::Conflict,
     }
 }
 

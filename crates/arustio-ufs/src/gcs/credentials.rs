@@ -4,6 +4,7 @@
 //! three fields that signing needs are passed on, and `token_uri` and every other field are dropped.
 //! This process's own credentials are used only for Google's endpoint.
 
+use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,6 @@ use async_trait::async_trait;
 
 use super::client::{Bucket, generation};
 use crate::error::{Result, UfsError};
-use crate::http::fault::PreconditionFailure;
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::presign::{AccessIssuer, TemporaryCredential};
 
@@ -25,7 +24,7 @@ impl AccessIssuer for Bucket {
         // A `GET` without a key would list the bucket.
         self.check_name(&key, source.key.as_str())?;
         if source.version.version_id.is_some() {
-            let at = self.context(&key, false, PreconditionFailure::Stale).at;
+            let at = self.route.read_context(&key).at;
             return Err(UfsError::Stale { at });
         }
         let generation = generation(&source.version);

@@ -10,7 +10,7 @@ use http::HeaderMap;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::ufs::{EntryKind, ObjectEntry, Written};
+use crate::ufs::{ObjectEntry, Written};
 
 /// The metadata key of the ID of the write that created an object (guarantee W2).
 const WRITE_ID_KEY: &str = "arustio-write-id";
@@ -161,16 +161,8 @@ impl Object {
     pub(super) fn entry(&self) -> ObjectEntry {
         let key = UfsKey::new(&self.name);
         ObjectEntry {
-            kind: EntryKind::of(&key, self.size),
-            key,
-            size: self.size,
-            modified: self.created,
-            version: self.version(),
             write_id: self.attributes.write_id(),
-            link: false,
-            headers: None,
-            target: None,
-            recently_modified: false,
+            ..ObjectEntry::new(key, self.size, self.created, self.version())
         }
     }
 

@@ -28,13 +28,13 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::checksum::Crc32c;
-use super::client::{Bucket, Call, STAGING_DIRECTORY, encode, failure_of, precondition};
+use super::client::{Bucket, Call, STAGING_DIRECTORY, encode, precondition};
 use super::list::Listing;
 use super::metadata::{Attributes, Object};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::http::fault::{PreconditionFailure, corrupted_part};
+use crate::http::fault::{PreconditionFailure, corrupted_part, precondition_failure};
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::http::transfer::StreamedBody;
 use crate::resume::{
@@ -199,7 +199,9 @@ impl ComposedUpload {
         let body = json!({ "sourceObjects": sources, "destination": attributes });
         let mut call = Call::json(Method::POST, path, &body);
         call.query = precondition(mode);
-        let composed = self.bucket.mutate(&self.key, call, failure_of(mode), timer);
+        let composed = self
+            .bucket
+            .mutate(&self.key, call, precondition_failure(mode), timer);
         match composed.await {
             Err(UfsError::NotFound { at }) => {
                 self.record().await?;
@@ -338,7 +340,9 @@ impl ResumedUpload for ComposedUpload {
             bucket.fetch(call).await
         };
         let (part, _) = sent.map_err(|fault| {
-            let context = bucket.context(&self.key, true, PreconditionFailure::Conflict);
+            let context = bucket
+                .route
+                .context(&self.key, true, PreconditionFailure::Conflict);
             let cause = failure.get().cloned();
             cause.unwrap_or_else(|| bucket.map_missing_bucket(context.into_error(fault)))
         })?;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
@@ -14,7 +13,7 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::client::{Bucket, Call, encode, endpoint, failure_of, generation, precondition};
+use super::client::{Bucket, Call, encode, endpoint, generation, precondition};
 use super::metadata::{Attributes, Object};
 use super::resume::ComposedUpload;
 use super::upload::ResumableUpload;
@@ -22,28 +21,22 @@ use super::{list, read, resume};
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, Result, UfsError};
-use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::fault::{Fault, PreconditionFailure, precondition_failure};
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody,
-    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
-    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
-    batch_delete_unsupported,
+    ConditionCheck, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions,
+    UnderFileSystem, UploadEntry, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
 /// The provider for `gs://` and `gcs://` URIs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GcsProvider;
 
 impl UfsProvider for GcsProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::Gcs]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let bucket = Arc::new(Bucket::open(request)?);
         let rewrites = Mutex::new(LruCache::new(MAX_INTERRUPTED_COPIES));
@@ -107,12 +100,7 @@ impl UnderFileSystem for GcsUfs {
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        match read::read(&self.bucket, key, &options).await {
-            Err(UfsError::NotFound { at }) if options.required.is_some() => {
-                Err(UfsError::Stale { at })
-            }
-            other => other,
-        }
+        read::read(&self.bucket, key, &options).await
     }
 
     async fn write(
@@ -209,14 +197,6 @@ impl UnderFileSystem for GcsUfs {
         Ok(Deleted::default())
     }
 
-    async fn delete_batch(
-        &self,
-        requests: &[DeleteRequest],
-        _deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>> {
-        batch_delete_unsupported(self.describe(), requests)
-    }
-
     async fn copy(
         &self,
         source: &UfsKey,
@@ -260,7 +240,9 @@ impl UnderFileSystem for GcsUfs {
             call.query.push(("ifSourceGenerationMatch", required));
             call.query
                 .extend(token.clone().map(|token| ("rewriteToken", token)));
-            let sent = bucket.mutate(target, call, failure_of(mode), timer).await;
+            let sent = bucket
+                .mutate(target, call, precondition_failure(mode), timer)
+                .await;
             let step: RewriteResponse = match sent {
                 Ok(step) => step,
                 Err(UfsError::NotFound { .. }) => return Err(stale()),
@@ -282,23 +264,12 @@ impl UnderFileSystem for GcsUfs {
                 (None, None) => {
                     let what = "the response to a copy has neither an object nor a token";
                     let fault = Fault::InvalidResponse(what.to_owned());
-                    let context = bucket.context(target, true, PreconditionFailure::Conflict);
+                    let context = bucket
+                        .route
+                        .context(target, true, PreconditionFailure::Conflict);
                     return Err(context.into_error(fault));
                 }
             };
         }
-    }
-
-    async fn rename(
-        &self,
-        source: &UfsKey,
-        _target: &UfsKey,
-        _options: UfsRenameOptions,
-    ) -> Result<Written> {
-        Err(UfsError::Unsupported {
-            at: self.bucket.description.location(source),
-            what: "atomic rename",
-            instead: "copy the object and delete the source",
-        })
     }
 }

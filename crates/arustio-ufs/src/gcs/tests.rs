@@ -3,39 +3,30 @@
 mod own_credentials;
 mod uploads;
 
-use std::collections::VecDeque;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, Timestamp, UfsKey, WriteId};
 use async_trait::async_trait;
-use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
-use object_store::client::{
-    HttpClient, HttpError, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
-};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::client::Bucket;
-use super::credentials::{Credentials, GOOGLE_ENDPOINT};
 use super::store::GcsProvider;
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
-use crate::http::fault::{ErrorResponse, Fault};
 use crate::presign::ReadSigner;
-use crate::provider::OpenRequest;
+use crate::provider::{OpenRequest, UfsProvider as _};
 use crate::registry::{Environment, UfsRegistry};
-use crate::resume::PartBody;
 use crate::ufs::{
     ConditionCheck, ObjectEntry, UfsCopyOptions, UfsReadOptions, UfsWriteOptions, WriteMode,
     Written,
 };
-use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
+use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 const OBJECT: &str = r#"{"name":"data/a","generation":"7","size":"3"}"#;
 const DEADLINE: Duration = Duration::from_secs(60);

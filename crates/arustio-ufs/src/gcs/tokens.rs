@@ -14,7 +14,7 @@ use percent_encoding::utf8_percent_encode;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, GrantCredential as _, ProvideCredential};
 use reqsign_google::{
-    CredentialAccessBoundaryGrant, CredentialAccessBoundaryPermissions,
+    Credential, CredentialAccessBoundaryGrant, CredentialAccessBoundaryPermissions,
     ServerSideCredentialAccessBoundaryGranter, ServiceAccount,
     ServiceAccountImpersonationCredentialProvider, ServiceAccountImpersonationGrant,
     ServiceAccountTokenCredentialProvider, StaticCredentialProvider, Token,

@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::checksum::Crc32c;
-use super::client::{Bucket, Call, failure_of, path_of, precondition};
+use super::client::{Bucket, Call, path_of, precondition};
 use super::metadata::Object;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::http::fault::{BAD_DIGEST, Fault};
+use crate::http::fault::{BAD_DIGEST, Fault, precondition_failure};
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::ufs::{Payload, WriteMode, Written};
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
@@ -98,7 +98,7 @@ impl ResumableUpload {
         };
         let id = UploadId::new(&bucket.random_id(key)?);
         // A session whose URL was lost can have no effect, so this request is never in doubt.
-        let context = bucket.context(key, false, failure_of(mode));
+        let context = bucket.route.context(key, false, precondition_failure(mode));
         let path = with_timeout(timer.check(context.at.clone())?, start).await;
         let path = path.map_err(|fault| bucket.map_missing_bucket(context.into_error(fault)))?;
         let session = Session {
@@ -306,8 +306,8 @@ impl Session {
             let at = self.location();
             return UfsError::Failed { at, what };
         }
-        let on_failure = failure_of(&self.mode);
-        let context = self.bucket.context(&self.key, publishes, on_failure);
+        let on_failure = precondition_failure(&self.mode);
+        let context = self.bucket.route.context(&self.key, publishes, on_failure);
         context.into_error(fault)
     }
 

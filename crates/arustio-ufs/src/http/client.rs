@@ -27,7 +27,7 @@ use super::tls_verifier::LazyVerifier;
 use super::transfer::{
     IdleTimeoutBody, StreamedBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error,
 };
-use crate::error::Result;
+use crate::error::{ConfigError, Result};
 use crate::layer::{Operation, UfsMetrics};
 
 /// Maximum size of a response body that is buffered in memory, in bytes.
@@ -77,7 +77,7 @@ pub(crate) struct ClientSetup {
 
 /// An error from building the HTTP client.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ClientBuildError {
+enum ClientBuildError {
     #[error("failed to set up TLS: {0}")]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
@@ -86,23 +86,17 @@ pub(crate) enum ClientBuildError {
 
 /// Builds an HTTP client that converts error responses from `authority`, the store's host and port,
 /// to [`ErrorResponse`], and counts the requests to it in `metrics`.
-#[cfg(any(feature = "azure", feature = "gcs"))]
 pub(crate) fn client(
     authority: &str,
     metrics: Arc<UfsMetrics>,
     dialect: Dialect,
-) -> Result<HttpClient, ClientBuildError> {
-    client_with(authority, metrics, dialect, ClientSetup::default())
-}
-
-/// Builds a client like `client`, with the settings in `setup`.
-pub(crate) fn client_with(
-    authority: &str,
-    metrics: Arc<UfsMetrics>,
-    dialect: Dialect,
     setup: ClientSetup,
-) -> Result<HttpClient, ClientBuildError> {
-    client_with_timeouts(authority, metrics, dialect, setup, TRANSFER_TIMEOUTS)
+) -> Result<HttpClient, ConfigError> {
+    let built = client_with_timeouts(authority, metrics, dialect, setup, TRANSFER_TIMEOUTS);
+    built.map_err(|error| ConfigError::InvalidOption {
+        key: "endpoint",
+        reason: format!("failed to create the HTTP client: {error}"),
+    })
 }
 
 fn client_with_timeouts(

@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use reqsign_core::crypto::CryptoProvider;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, Env, Error, FileRead, HttpSend, ProvideCredentialDyn};
-use reqsign_google::Credential;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use ring::{digest, hmac};

@@ -9,13 +9,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::ErrorKind;
 use arustio_types::error::root_cause;
+use arustio_types::{ErrorKind, UfsKey};
 use http::{HeaderMap, HeaderValue};
 use object_store::client::{HttpError, HttpErrorKind};
 
 use super::transfer::stall_duration;
 use crate::error::{KeyLocation, UfsError};
+use crate::ufs::WriteMode;
 
 /// Maximum number of characters from a store's response that are quoted in an error message.
 const MAX_MESSAGE_CHARS: usize = 300;
@@ -202,9 +203,19 @@ pub(crate) enum PreconditionFailure {
     Conflict,
 }
 
+/// Returns the kind of error to report if the precondition of a write with `mode` fails.
+pub(crate) fn precondition_failure(mode: &WriteMode) -> PreconditionFailure {
+    match mode {
+        WriteMode::CreateOnly => PreconditionFailure::Exists,
+        WriteMode::Replace | WriteMode::ReplaceIf(_) => PreconditionFailure::Conflict,
+    }
+}
+
 /// The destination of all requests to a bucket, for use in error messages.
 #[derive(Debug)]
 pub(crate) struct BucketRoute {
+    /// The URI of the bucket.
+    pub(crate) root: Arc<str>,
     /// The store's scheme, host and port.
     pub(crate) endpoint: String,
     /// The bucket's name.
@@ -228,8 +239,6 @@ pub(crate) struct RequestContext {
     pub(crate) mutates: bool,
     /// The error to report if the request's precondition fails.
     pub(crate) on_precondition_failure: PreconditionFailure,
-    /// The requested byte range as `(start, end)`, if the request is a range read.
-    pub(crate) range: Option<(u64, u64)>,
 }
 
 impl RequestContext {
@@ -316,15 +325,13 @@ impl RequestContext {
                 right: response_error.permission,
                 detail,
             },
-            (_, 416) => {
-                let (start, end) = self.range.unwrap_or_default();
-                UfsError::InvalidRange {
-                    at,
-                    start,
-                    end,
-                    size: response_error.size.unwrap_or_default(),
-                }
-            }
+            // `verified_read` fills in the requested range.
+            (_, 416) => UfsError::InvalidRange {
+                at,
+                start: 0,
+                end: 0,
+                size: response_error.size.unwrap_or_default(),
+            },
             ("XMinioStorageFull" | "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded", _)
             | (_, 507) => UfsError::NoSpace { at, detail },
             ("SlowDown" | "RequestLimitExceeded" | "TooManyRequests", _) | (_, 429 | 503) => {
@@ -402,6 +409,26 @@ impl RequestContext {
 }
 
 impl BucketRoute {
+    /// Returns the context that converts the faults of a request for `key` to errors.
+    pub(crate) fn context(
+        self: &Arc<Self>,
+        key: &UfsKey,
+        mutates: bool,
+        on_precondition_failure: PreconditionFailure,
+    ) -> RequestContext {
+        RequestContext {
+            at: KeyLocation::new(&self.root, key),
+            route: Arc::clone(self),
+            mutates,
+            on_precondition_failure,
+        }
+    }
+
+    /// Returns the context of a request for `key` that changes nothing.
+    pub(crate) fn read_context(self: &Arc<Self>, key: &UfsKey) -> RequestContext {
+        self.context(key, false, PreconditionFailure::Stale)
+    }
+
     fn unreachable(&self, at: KeyLocation, what: String) -> UfsError {
         let endpoint = self.endpoint.clone();
         match self.proxy.clone() {

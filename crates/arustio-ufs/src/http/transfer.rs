@@ -3,6 +3,7 @@
 //! A slow link is not an error: a transfer may take any time while it makes progress, and fails
 //! only if it stalls. The caller sets any limit on a request's total duration.
 
+use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};

@@ -12,7 +12,6 @@ use std::time::Duration;
 use arustio_types::ErrorKind;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use hyper_util::client::proxy::matcher::Matcher;
 use object_store::client::{HttpClient, HttpResponse};
@@ -22,15 +21,13 @@ use super::scope::{AddressScope, ForbiddenAddress};
 use super::throttle::Throttle;
 use crate::endpoint::checked_endpoint;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
-use crate::http::client::{ClientSetup, Dialect, client_with, read_body};
+use crate::http::client::{ClientSetup, Dialect, client, read_body};
 use crate::http::fault::{
-    BucketRoute, ErrorResponse, Fault, PreconditionFailure, RequestContext, request_id,
-    sanitize_message,
+    BucketRoute, ErrorResponse, Fault, RequestContext, request_id, sanitize_message,
 };
-use crate::http::messages::{
-    READ_DEADLINE, enforce_body_length, is_requested_range, range_header, total_size, with_timeout,
-};
+use crate::http::messages::{READ_DEADLINE, total_size, with_timeout};
 use crate::http::proxy::find_proxy;
+use crate::http::read::{is_requested_range, range_header, stream_range};
 use crate::http::retry_after::retry_after;
 use crate::layer::Operation;
 use crate::provider::Environment;
@@ -78,14 +75,11 @@ impl HubClient {
         token: Option<&str>,
         environment: &Environment,
     ) -> Result<Self> {
-        let failed = |what: String| UfsError::Failed {
-            at: at.clone(),
-            what,
-        };
         let authorization = token.map(|token| HeaderValue::try_from(format!("Bearer {token}")));
-        let mut authorization = authorization
-            .transpose()
-            .map_err(|_| failed("the token contains invalid characters".to_owned()))?;
+        let mut authorization = authorization.transpose().map_err(|_| UfsError::Failed {
+            at,
+            what: "the token contains invalid characters".to_owned(),
+        })?;
         if let Some(value) = &mut authorization {
             value.set_sensitive(true);
         }
@@ -95,11 +89,10 @@ impl HubClient {
                 roots: Vec::new(),
                 resolver: Some(Arc::new(scope)),
             };
-            let client = client_with("", Arc::default(), HUB_DIALECT, setup);
-            client.map_err(|error| failed(error.to_string()))
+            client("", Arc::default(), HUB_DIALECT, setup)
         });
         Ok(Self {
-            clients: clients.collect::<Result<_>>()?,
+            clients: clients.collect::<Result<_, _>>()?,
             proxies: Matcher::from_system(),
             throttle: Throttle::default(),
             home: home.clone(),
@@ -269,25 +262,19 @@ impl HubClient {
             return Err(invalid_response(&at, what));
         }
         let context = self.context(&at, &self.home);
-        let body = response.into_body().bytes_stream();
-        let body = body.map_err(move |error| context.clone().into_error(Fault::from_error(&error)));
-        Ok(enforce_body_length(at, range, body.boxed()))
+        Ok(stream_range(context, &range, response.into_body()))
     }
 
     fn context(&self, at: &KeyLocation, url: &Url) -> RequestContext {
         let endpoint = url.origin().ascii_serialization();
-        RequestContext {
-            at: at.clone(),
-            route: Arc::new(BucketRoute {
-                proxy: find_proxy(&endpoint, &self.environment),
-                endpoint,
-                bucket: String::new(),
-                region: String::new(),
-            }),
-            mutates: false,
-            on_precondition_failure: PreconditionFailure::Stale,
-            range: None,
-        }
+        let route = Arc::new(BucketRoute {
+            root: Arc::clone(&at.ufs),
+            proxy: find_proxy(&endpoint, &self.environment),
+            endpoint,
+            bucket: String::new(),
+            region: String::new(),
+        });
+        route.read_context(&at.key)
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use chrono::DateTime;
@@ -19,13 +20,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
 use super::client::{HubClient, Target, append, header_text, invalid_response};
-use super::settings::{is_valid_path, parse_repository, select_token};
+use super::settings::{endpoint, is_valid_path, parse_repository, select_token};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::layer::StoreRetryConfig;
-use crate::provider::{COMMIT_OPTION, OpenRequest, UfsProvider};
+use crate::provider::{COMMIT_OPTION, OpenRequest};
 use crate::ufs::{
-    EntryKind, ListPage, ObjectEntry, ReadBody, UfsDescription, UfsListOptions, UfsReadOptions,
-    resolve_range,
+    ListPage, ObjectEntry, ReadBody, UfsDescription, UfsListOptions, UfsReadOptions, resolve_range,
 };
 use crate::uri::Scheme;
 
@@ -34,8 +34,6 @@ use crate::uri::Scheme;
 const MAX_FILES: usize = 250_000;
 /// Maximum number of pages in a file list. The Hub returns 1,000 entries per page.
 const MAX_TREE_PAGES: usize = 1000;
-/// Maximum number of entries in a page of a listing.
-const LIST_PAGE_SIZE: usize = 1000;
 /// Maximum number of files whose redirect target is cached. A signed URL has about 1 KiB.
 const MAX_CACHED_REDIRECTS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
@@ -137,7 +135,10 @@ impl Repository {
             Some(_) => None,
             None => self.head(key).await?,
         };
-        let modified = listed.as_ref().map(|file| file.modified);
+        let modified = listed
+            .as_ref()
+            .map(|file| file.modified)
+            .unwrap_or_default();
         let version = options.required.clone().or(listed.map(|file| file.version));
         let version = version.filter(|_| is_valid_path(key.as_str()));
         let missing = || match options.required {
@@ -146,7 +147,7 @@ impl Repository {
         };
         let version = version.ok_or_else(missing)?;
         let (commit, size) = decode_version(&version).ok_or_else(missing)?;
-        let entry = file_entry(key, size, modified, version.clone());
+        let entry = ObjectEntry::new(key.clone(), size, modified, version.clone());
         let range = resolve_range(at.clone(), options.range, entry.size)?;
         let partial = (range != (0..entry.size)).then_some(&range);
         let path = [commit].into_iter();
@@ -176,13 +177,9 @@ impl Repository {
         Ok(ReadBody { entry, range, body })
     }
 
-    /// Returns the first page of the listing `options`, with at most `limit` entries.
-    pub(super) async fn page(&self, options: &UfsListOptions, limit: usize) -> Result<ListPage> {
-        let files = self.snapshot().await?;
-        let after = options.start_after.as_ref();
-        let (found, mut page) = options.select_page(files, after, limit.min(LIST_PAGE_SIZE));
-        page.entries = found.into_iter().map(|(_, file)| file.clone()).collect();
-        Ok(page)
+    /// Returns the first page of the listing `options`.
+    pub(super) async fn page(self: Arc<Self>, options: UfsListOptions) -> Result<ListPage> {
+        Ok(options.first_page(self.snapshot().await?, |_, file| file.clone()))
     }
 
     fn root(&self) -> KeyLocation {
@@ -279,6 +276,7 @@ impl Repository {
         let at = self.root();
         let revision = self.revision().await?;
         let modified = revision.last_modified.as_deref().and_then(parse_date);
+        let modified = modified.unwrap_or_default();
         let commit = revision.sha;
         let mut files = BTreeMap::new();
         let mut url = append(&self.api_url, ["tree", &commit]);
@@ -294,7 +292,10 @@ impl Repository {
                 }
                 let key = UfsKey::new(&file.path);
                 let version = encode_version(file, &commit);
-                files.insert(key.clone(), file_entry(&key, file.size, modified, version));
+                files.insert(
+                    key.clone(),
+                    ObjectEntry::new(key, file.size, modified, version),
+                );
             }
             match next {
                 _ if files.len() > MAX_FILES => break,
@@ -340,25 +341,4 @@ fn next_link(headers: &HeaderMap) -> Option<&str> {
         let (url, parameters) = link.split_once('>')?;
         parameters.contains("rel=\"next\"").then_some(url)
     })
-}
-
-/// Returns the entry of a regular file.
-fn file_entry(
-    key: &UfsKey,
-    size: u64,
-    modified: Option<Timestamp>,
-    version: ObjectVersion,
-) -> ObjectEntry {
-    ObjectEntry {
-        key: key.clone(),
-        kind: EntryKind::Object,
-        size,
-        modified: modified.unwrap_or(Timestamp::from_millis(0)),
-        version,
-        write_id: None,
-        link: false,
-        headers: None,
-        target: None,
-        recently_modified: false,
-    }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::{UfsKey, WriteId};
 use async_trait::async_trait;
@@ -18,22 +17,17 @@ use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
+    Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
+    UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, UploadEntry,
+    Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
 /// The provider for `hf://[datasets/]OWNER/REPO[@REVISION]` URIs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HubProvider;
 
 impl UfsProvider for HubProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::HuggingFace]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         Ok(Arc::new(HubUfs(Arc::new(Repository::open(request)?))))
     }
@@ -92,20 +86,8 @@ impl UnderFileSystem for HubUfs {
     }
 
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
-        let remaining = options.limit.map_or(usize::MAX, |limit| limit.max(1));
-        let start = Some((Arc::clone(&self.0), options, remaining));
-        stream::try_unfold(start, |cursor| async {
-            let Some((source, mut options, remaining)) = cursor else {
-                return Ok(None);
-            };
-            let page = source.page(&options, remaining).await?;
-            let remaining = remaining - page.key_count();
-            options.start_after.clone_from(&page.next);
-            let has_more = page.next.is_some() && remaining > 0;
-            let cursor = has_more.then_some((source, options, remaining));
-            Ok(Some((page, cursor)))
-        })
-        .boxed()
+        let repository = Arc::clone(&self.0);
+        options.paginate(move |rest| Arc::clone(&repository).page(rest))
     }
 
     fn list_uploads(&self, _: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
@@ -134,16 +116,8 @@ impl UnderFileSystem for HubUfs {
         self.reject(key)
     }
 
-    async fn delete_batch(&self, _: &[DeleteRequest], _: Duration) -> Result<Vec<Result<Deleted>>> {
-        self.reject(&UfsKey::default())
-    }
-
     async fn copy(&self, _: &UfsKey, target: &UfsKey, _: UfsCopyOptions) -> Result<Written> {
         self.reject(target)
-    }
-
-    async fn rename(&self, source: &UfsKey, _: &UfsKey, _: UfsRenameOptions) -> Result<Written> {
-        self.reject(source)
     }
 }
 

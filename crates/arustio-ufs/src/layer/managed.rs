@@ -80,11 +80,6 @@ impl ManagedUfs {
         self
     }
 
-    /// Returns the request and byte counters of this store.
-    pub fn metrics(&self) -> &Arc<UfsMetrics> {
-        &self.metrics.metrics
-    }
-
     /// Runs a read-only request under the concurrency limit, retrying transient failures.
     async fn retry_read<T, R>(
         &self,

@@ -16,10 +16,8 @@ use futures::stream::{BoxStream, try_unfold};
 use rustix::fs::{Access, AtFlags, FileType};
 use rustix::io::Errno;
 
-use super::blocking;
-use super::commit::STAGING_ROOT;
-use super::permissions::TRANSIENT_PREFIX;
-use super::tree::Tree;
+use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
+use super::tree::{Tree, blocking};
 use crate::error::Result;
 use crate::smallest::SmallestItems;
 use crate::ufs::{ListPage, Skipped, UfsListOptions};

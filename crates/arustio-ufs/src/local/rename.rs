@@ -10,9 +10,9 @@ use arustio_types::UfsKey;
 use rustix::fs::{Access, AtFlags};
 use rustix::io::Errno;
 
-use super::commit::{lock_commits, rename_noreplace};
+use super::commit::lock_commits;
 use super::permissions::{create_parents_like, keep_permissions_in_rename};
-use super::tree::{LocalPath, Tree};
+use super::tree::{LocalPath, Tree, rename_noreplace};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{UfsRenameOptions, WriteMode, Written};

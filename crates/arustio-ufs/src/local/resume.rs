@@ -15,9 +15,8 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
-use super::blocking;
 use super::commit::{StagedObject, names_in};
-use super::tree::Tree;
+use super::tree::{Tree, blocking};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::resume::{

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use rustix::fs::AtFlags;
 
-use super::commit::STAGING_ROOT;
+use super::reserved::STAGING_ROOT;
 use crate::error::ConfigError;
 
 /// The file in [`STAGING_ROOT`] with which an administrator marks a directory as shared.

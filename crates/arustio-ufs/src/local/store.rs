@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::{UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
@@ -20,12 +19,11 @@ use crate::error::{Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
+    Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
+    UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
+    UnderFileSystem, UploadEntry, Written,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
 /// The provider for `file://` and `local://` URIs.
 #[derive(Debug)]
@@ -42,10 +40,6 @@ impl LocalProvider {
 }
 
 impl UfsProvider for LocalProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::File]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let root = PathBuf::from(format!("/{}", request.uri.path()));
         let is_shared = request.options.flag("shared")?.unwrap_or(false);
@@ -57,7 +51,7 @@ impl UfsProvider for LocalProvider {
 /// A store backed by a directory on this machine.
 #[derive(Debug, Clone)]
 pub struct LocalUfs {
-    tree: Arc<Tree>,
+    pub(super) tree: Arc<Tree>,
     description: UfsDescription,
 }
 
@@ -220,14 +214,6 @@ impl UnderFileSystem for LocalUfs {
             delete::delete(tree, &key, options.required.as_ref(), deadline_timer)
         })
         .await
-    }
-
-    async fn delete_batch(
-        &self,
-        requests: &[DeleteRequest],
-        _deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>> {
-        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(

@@ -2,10 +2,9 @@
 
 mod existing_data;
 
-use std::fs::Permissions;
-use std::os::unix::fs::{PermissionsExt as _, chown, symlink};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +12,16 @@ use arustio_types::{
     Classify, ErrorKind, ManualClock, ObjectVersion, SystemClock, Timestamp, UfsKey, WriteId,
 };
 use bytes::Bytes;
-use futures::TryStreamExt;
-use rustix::fs::XattrFlags;
+use futures::{StreamExt, TryStreamExt};
 
+use super::permissions;
 use super::store::LocalUfs;
 use crate::error::Result;
 use crate::testing::UfsExt;
 use crate::testing::conformance::{self, StoreUnderTest};
 use crate::ufs::{
     ObjectEntry, UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions,
-    UfsRenameOptions, UfsWriteOptions, WriteMode, Written,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem as _, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions};
 

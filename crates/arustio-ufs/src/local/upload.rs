@@ -17,9 +17,8 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::blocking;
 use super::commit::StagedObject;
-use super::tree::Tree;
+use super::tree::{Tree, blocking};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{Payload, Written};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 
-use super::{MemoryStore, PendingUpload, State};
+use super::state::{MemoryStore, PendingUpload, State};
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::ufs::{Payload, Written};

@@ -7,9 +7,9 @@ use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::error::{KeyLocation, Result, UfsError};
+use crate::error::{KeyLocation, Result};
 use crate::resume::PartInfo;
-use crate::ufs::{EntryKind, ListPage, ObjectEntry, Payload, UfsListOptions, WriteMode, Written};
+use crate::ufs::{ListPage, ObjectEntry, Payload, UfsListOptions, WriteMode, Written};
 use crate::upload::UploadId;
 
 /// The contents of one `mem://` store, shared by all handles opened with the same name.
@@ -57,16 +57,6 @@ impl MemoryStore {
         })
     }
 
-    /// Returns the number of objects in the store.
-    pub fn len(&self) -> usize {
-        self.state.lock().objects.len()
-    }
-
-    /// Returns whether the store has no objects.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     pub(super) fn version(&self, object: &Object) -> ObjectVersion {
         ObjectVersion::new(&format!("{:016x}-{}", self.generation, object.identity))
     }
@@ -74,16 +64,9 @@ impl MemoryStore {
     pub(super) fn entry(&self, key: &UfsKey, object: &Object) -> ObjectEntry {
         let size = object.bytes.len() as u64;
         ObjectEntry {
-            key: key.clone(),
-            kind: EntryKind::of(key, size),
-            size,
-            modified: object.modified,
-            version: self.version(object),
             write_id: Some(object.write_id),
             link: object.link,
-            headers: None,
-            target: None,
-            recently_modified: false,
+            ..ObjectEntry::new(key.clone(), size, object.modified, self.version(object))
         }
     }
 
@@ -96,14 +79,7 @@ impl MemoryStore {
         mode: &WriteMode,
     ) -> Result<()> {
         let found = state.objects.get(key);
-        match (mode, found) {
-            (WriteMode::Replace, _) | (WriteMode::CreateOnly, None) => Ok(()),
-            (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
-            (WriteMode::ReplaceIf(version), Some(object)) if self.version(object) == *version => {
-                Ok(())
-            }
-            (WriteMode::ReplaceIf(_), _) => Err(UfsError::Conflict { at }),
-        }
+        mode.check(at, found.map(|object| self.version(object)).as_ref())
     }
 
     pub(super) fn put(
@@ -127,18 +103,9 @@ impl MemoryStore {
         Written::acknowledged(version)
     }
 
-    /// Returns the listing page that starts after `after`, with at most `limit` entries and common
-    /// prefixes.
-    pub(super) fn page(
-        &self,
-        options: &UfsListOptions,
-        after: Option<&UfsKey>,
-        limit: usize,
-    ) -> ListPage {
+    /// Returns the first page of the listing `options`.
+    pub(super) fn page(&self, options: &UfsListOptions) -> ListPage {
         let state = self.state.lock();
-        let (found, mut page) = options.select_page(&state.objects, after, limit);
-        let entries = found.into_iter();
-        page.entries = entries.map(|(key, it)| self.entry(key, it)).collect();
-        page
+        options.first_page(&state.objects, |key, object| self.entry(key, object))
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
@@ -21,16 +20,12 @@ use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::ResumedUpload;
 use crate::ufs::{
-    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
-    resolve_range,
+    Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
+    UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
+    UnderFileSystem, UploadEntry, Written, resolve_range,
 };
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
-/// Maximum number of entries and common prefixes per listing page.
-const PAGE_SIZE: usize = 1000;
 /// Maximum size of one chunk of a response body, in bytes.
 const CHUNK_SIZE: usize = 1 << 20;
 
@@ -65,10 +60,6 @@ impl MemoryProvider {
 }
 
 impl UfsProvider for MemoryProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::Mem]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let name = request.uri.authority();
         Ok(Arc::new(MemoryUfs::new(name, self.store(name))))
@@ -238,18 +229,7 @@ impl UnderFileSystem for MemoryUfs {
 
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
         let store = Arc::clone(&self.store);
-        let remaining = options.limit.map_or(usize::MAX, |limit| limit.max(1));
-        let start = Some((options.start_after.clone(), remaining));
-        futures::stream::unfold(start, move |cursor| {
-            let page = cursor.map(|(after, remaining)| {
-                let page = store.page(&options, after.as_ref(), remaining.min(PAGE_SIZE));
-                let remaining = remaining - page.key_count();
-                let next = page.next.clone().filter(|_| remaining > 0);
-                (Ok(page), next.map(|name| (Some(name), remaining)))
-            });
-            futures::future::ready(page)
-        })
-        .boxed()
+        options.paginate(move |rest| std::future::ready(Ok(store.page(&rest))))
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
@@ -265,14 +245,6 @@ impl UnderFileSystem for MemoryUfs {
                 Ok(Deleted::default())
             }
         }
-    }
-
-    async fn delete_batch(
-        &self,
-        requests: &[DeleteRequest],
-        _deadline: Duration,
-    ) -> Result<Vec<Result<Deleted>>> {
-        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(

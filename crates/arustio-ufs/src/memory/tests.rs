@@ -9,7 +9,7 @@ use futures::TryStreamExt;
 use super::state::MemoryStore;
 use super::store::MemoryUfs;
 use crate::testing::conformance::{self, StoreUnderTest};
-use crate::ufs::{ListPage, UfsListOptions, UfsWriteOptions, WriteMode};
+use crate::ufs::{ListPage, UfsListOptions, UfsWriteOptions, UnderFileSystem as _, WriteMode};
 use crate::upload::UfsUploadOptions;
 
 fn store() -> Arc<MemoryStore> {
@@ -58,5 +58,5 @@ async fn dropping_an_upload_aborts_it() {
         .await
         .unwrap();
     assert!(remaining.is_empty());
-    assert!(store.is_empty());
+    assert!(store.state.lock().objects.is_empty());
 }

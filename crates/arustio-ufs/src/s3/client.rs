@@ -13,24 +13,23 @@ use super::dialect::S3_DIALECT;
 use super::digests::DigestPolicy;
 use super::features::UnsupportedFeatures;
 use super::metadata::{HeaderCache, MODE_HEADER, WRITE_ID_HEADER, tag_count};
-use super::region;
 use super::request::{S3Request, SigningClient};
 use super::settings::{S3Settings, client_setup};
 use super::storage::{CHECKSUM_MODE_HEADER, StorageDefaults, attributes, class_in};
 use super::vendor::requires_equal_parts;
 use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
-use crate::error::{ConfigError, KeyLocation, Result, UfsError};
+use crate::error::{KeyLocation, Result, UfsError};
 use crate::http::checksum::BodyHasher;
-use crate::http::client::client_with;
-use crate::http::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
+use crate::http::client::client;
+use crate::http::fault::{BucketRoute, Fault};
 use crate::http::messages::{
     READ_DEADLINE, parse_http_date, total_size, version_from_etag, with_timeout,
 };
 use crate::http::metadata::from_http;
 use crate::http::proxy::find_proxy;
 use crate::presign::ReadSigner;
-use crate::provider::{OpenRequest, UfsProvider};
-use crate::ufs::{ConditionCheck, EntryKind, ObjectEntry, UfsDescription, WriteMode};
+use crate::provider::OpenRequest;
+use crate::ufs::{ConditionCheck, ObjectEntry, UfsDescription, WriteMode};
 
 /// Maximum size of a single PUT, in bytes.
 const MAX_PUT_BYTES: u64 = 5 << 30;
@@ -50,7 +49,7 @@ pub(super) struct Bucket {
     pub(super) header_cache: HeaderCache,
     pub(super) storage: StorageDefaults,
     pub(super) description: UfsDescription,
-    route: Arc<BucketRoute>,
+    pub(super) route: Arc<BucketRoute>,
     /// The source of presigned URLs, and the mount's key prefix, if reads need them.
     pub(super) read_signer: Option<(ReadSigner, String)>,
 }
@@ -62,11 +61,7 @@ impl Bucket {
         let settings = S3Settings::new(request)?;
         let connect = |authority: &str| {
             let metrics = Arc::clone(&request.metrics);
-            let http = client_with(authority, metrics, S3_DIALECT, client_setup(request)?);
-            http.map_err(|error| ConfigError::InvalidOption {
-                key: "endpoint",
-                reason: format!("failed to create the HTTP client: {error}"),
-            })
+            client(authority, metrics, S3_DIALECT, client_setup(request)?)
         };
         let http = connect(&settings.authority())?;
         // STS can have the store's address, but its responses are not those of a store.
@@ -82,6 +77,7 @@ impl Bucket {
             UnsupportedFeatures::write_preconditions()
         };
         let read_signer = request.read_signer.clone().filter(|_| !settings.anonymous);
+        let root = Arc::from(format!("s3://{}", settings.bucket));
         Ok(Self {
             read_signer: read_signer.map(|signer| (signer, request.uri.key_prefix())),
             client: SigningClient::new(http, keyring, &settings),
@@ -93,10 +89,11 @@ impl Bucket {
             storage: StorageDefaults::new(&settings),
             description: UfsDescription {
                 scheme: "s3",
-                root: Arc::from(format!("s3://{}", settings.bucket)),
+                root: Arc::clone(&root),
                 endpoint: settings.is_third_party.then(|| settings.endpoint.clone()),
             },
             route: Arc::new(BucketRoute {
+                root,
                 proxy,
                 endpoint: settings.endpoint,
                 bucket: settings.bucket,
@@ -113,21 +110,6 @@ impl Bucket {
 
     pub(super) fn location(&self, key: &UfsKey) -> KeyLocation {
         self.description.location(key)
-    }
-
-    pub(super) fn context(
-        &self,
-        key: &UfsKey,
-        mutates: bool,
-        on_precondition_failure: PreconditionFailure,
-    ) -> RequestContext {
-        RequestContext {
-            at: self.location(key),
-            route: Arc::clone(&self.route),
-            mutates,
-            on_precondition_failure,
-            range: None,
-        }
     }
 
     /// Sends a `HEAD` for `key` and returns the object's metadata and the response headers, or
@@ -161,10 +143,7 @@ impl Bucket {
                 let entry = self.entry_from_headers(key, response.headers(), false)?;
                 Ok(Some((entry, response.headers().clone())))
             }
-            Err(fault) => match self
-                .context(key, false, PreconditionFailure::Stale)
-                .into_error(fault)
-            {
+            Err(fault) => match self.route.read_context(key).into_error(fault) {
                 UfsError::NotFound { .. } => Ok(None),
                 error => Err(error),
             },
@@ -203,21 +182,16 @@ impl Bucket {
         let etag = text("etag").ok_or_else(|| self.invalid_response(key, "the ETag is missing"))?;
         let modified = text("last-modified").and_then(parse_http_date);
         let write_id = text(WRITE_ID_HEADER).and_then(|id| id.parse().ok());
+        let version = ObjectVersion {
+            stamp: WriteStamp::described(modified, write_id),
+            storage_class: class_in(headers),
+            ..version_from_etag(etag, text("x-amz-version-id"))
+        };
         Ok(ObjectEntry {
-            key: key.clone(),
-            kind: EntryKind::of(key, size),
-            size,
-            modified: modified.unwrap_or_default(),
-            version: ObjectVersion {
-                stamp: WriteStamp::described(modified, write_id),
-                storage_class: class_in(headers),
-                ..version_from_etag(etag, text("x-amz-version-id"))
-            },
             write_id,
             link: text(MODE_HEADER).is_some_and(is_link_mode),
             headers: Some(Arc::new(object_headers)),
-            target: None,
-            recently_modified: false,
+            ..ObjectEntry::new(key.clone(), size, modified.unwrap_or_default(), version)
         })
     }
 
@@ -237,17 +211,8 @@ impl Bucket {
         {
             return Ok(());
         }
-        let found = self.head(key).await?;
-        let at = self.location(key);
-        match (mode, found) {
-            (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
-            (WriteMode::ReplaceIf(version), found)
-                if found.as_ref().map(|entry| &entry.version) != Some(version) =>
-            {
-                Err(UfsError::Conflict { at })
-            }
-            (WriteMode::CreateOnly | WriteMode::Replace | WriteMode::ReplaceIf(_), _) => Ok(()),
-        }
+        let found = self.head(key).await?.map(|entry| entry.version);
+        mode.check(self.location(key), found.as_ref())
     }
 
     /// Checks the precondition of a single-request write with a `HEAD`, unless the store is known
@@ -327,7 +292,6 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         tags: true,
         identity: IdentityKind::Content,
         write_id: true,
-        list_uploads_by_prefix: !settings.is_third_party,
         lists_trees: true,
         sorts_listings: false,
         lists_deleted_prefixes: false,

@@ -19,21 +19,20 @@ use futures::TryStreamExt;
 use http::{HeaderMap, Method};
 
 use super::client::Bucket;
+use super::delete::delete;
 use super::metadata::{WRITE_ID_HEADER, WriteHeaders, kept_by_copy, tag_count};
 use super::read::read;
 use super::request::{Header, S3Request};
 use super::storage::{ALGORITHM_HEADER, attributes};
 use super::tags::read_tags;
 use super::upload::{describe, omits_encryption};
-use super::write::{
-    delete, map_not_found_to_conflict, precondition_failure, precondition_header, write,
-};
+use super::write::{map_not_found_to_conflict, precondition_header, write};
 use super::xml::{ETagResponse, parse};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
-use crate::http::fault::Fault;
+use crate::http::fault::{Fault, precondition_failure};
 use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
 use crate::http::metadata::{from_http, to_http};
 use crate::ufs::{
@@ -189,15 +188,8 @@ async fn fetch_source<'a>(
             let empty = found.is_empty.then(Payload::default);
             return Ok((found, empty));
         }
-        Err(UfsError::NotFound { at }) => return Err(UfsError::Stale { at }),
         Err(error) => return Err(error),
     };
-    // Verify the version, because the store may have ignored `If-Match`.
-    if read.entry.version != *required {
-        return Err(UfsError::Stale {
-            at: bucket.location(key),
-        });
-    }
     let source = SourceObject {
         key,
         is_empty: false,
@@ -207,9 +199,6 @@ async fn fetch_source<'a>(
     };
     let chunks: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(chunks);
-    if content.len() != read.range.end {
-        return Err(bucket.invalid_response(key, "the body was truncated"));
-    }
     let is_complete = content.len() == read.entry.size;
     Ok((source, is_complete.then_some(content)))
 }
@@ -330,6 +319,7 @@ impl CopyJob<'_> {
         }
         let context = self
             .bucket
+            .route
             .context(self.target, true, precondition_failure(mode));
         match context.into_error(fault) {
             UfsError::Archived { .. } => UfsError::Archived {

@@ -1,6 +1,9 @@
-//! Batch deletion with `DeleteObjects` (P3, P7, U7).
+//! Conditional deletes of single objects, and of batches with `DeleteObjects` (P3, P7, U7).
 //!
-//! Each key is sent with its required version. Not every store checks it, and no store detects a
+//! Any directory marker counts as the required one. With SSE-KMS, MinIO reports different ETags for a
+//! marker in listings and in other responses.
+//!
+//! A batch has each key with its required version. Not every store checks it, and no store detects a
 //! rewrite of the same bytes, so the key range is listed immediately beforehand. That takes one
 //! request per 1,000 objects instead of one `HEAD` each, which the caller can choose instead.
 
@@ -18,8 +21,9 @@ use super::client::Bucket;
 use super::features::Feature;
 use super::list::{self, PAGE_SIZE};
 use super::request::S3Request;
-use super::write::{has_stamp, is_required};
+use super::write::if_match;
 use super::xml::{DeleteObjectsResponse, delete_document, parse};
+use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::checksum::content_md5;
@@ -27,8 +31,8 @@ use crate::http::fault::PreconditionFailure;
 use crate::http::messages::{quoted_etag, with_timeout};
 use crate::key::{common_prefix, just_before};
 use crate::ufs::{
-    DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsListOptions, VersionCheck,
-    batch_delete_unsupported,
+    ConditionCheck, DeleteRequest, Deleted, EntryKind, ObjectEntry, UfsDeleteOptions,
+    UfsListOptions, VersionCheck, batch_delete_unsupported,
 };
 
 /// Maximum number of objects per `DeleteObjects` request. MinIO deletes a request's objects
@@ -42,6 +46,76 @@ const MAX_EXTRA_LIST_PAGES: usize = 2;
 /// the batch's deadline.
 const HEAD_CONCURRENCY: usize = 32;
 
+/// Deletes an object. If `options` requires a version and the object has another one, or is a
+/// rewrite of it, fails with `Conflict`. A rewrite has the same ETag, so only a `HEAD` detects it.
+pub(super) async fn delete(
+    bucket: &Bucket,
+    key: &UfsKey,
+    options: &UfsDeleteOptions,
+) -> Result<Deleted> {
+    let deadline_timer = DeadlineTimer::new(options.deadline);
+    let use_fallback = options.condition_check == ConditionCheck::WithFallback;
+    let mut required = options.required.as_ref();
+    loop {
+        if let Some(version) = required
+            && use_fallback
+            && (bucket.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
+        {
+            match bucket.head(key).await? {
+                None => return Ok(Deleted::default()),
+                Some(entry) if entry.kind == EntryKind::Marker => required = None,
+                Some(entry) if !is_required(key, &entry.version, version) => {
+                    return Err(UfsError::Conflict {
+                        at: bucket.location(key),
+                    });
+                }
+                Some(_) => {}
+            }
+        }
+        let sent_feature = required.map(|_| Feature::Delete);
+        let sent_feature = bucket.unsupported.if_supported(sent_feature);
+        let condition = required.filter(|_| sent_feature.is_some());
+        let condition = condition.map(|version| if_match(&bucket.capabilities(), version));
+        let request = S3Request {
+            method: Method::DELETE,
+            key: Some(key),
+            headers: condition.into_iter().collect(),
+            ..S3Request::default()
+        };
+        let remaining = deadline_timer.check(bucket.location(key))?;
+        let fault = match with_timeout(remaining, bucket.client.send(request)).await {
+            Ok(_) => return Ok(Deleted::default()),
+            Err(fault) => fault,
+        };
+        if use_fallback
+            && bucket
+                .unsupported
+                .record_if_unsupported(sent_feature, &fault)
+        {
+            continue;
+        }
+        return match bucket
+            .route
+            .context(key, true, PreconditionFailure::Conflict)
+            .into_error(fault)
+        {
+            UfsError::NotFound { .. } => Ok(Deleted::default()),
+            // Some stores fail the precondition if the object does not exist, which counts as
+            // success here.
+            UfsError::Conflict { at } => match bucket.head(key).await? {
+                None => Ok(Deleted::default()),
+                Some(entry) if entry.kind == EntryKind::Marker && required.is_some() => {
+                    required = None;
+                    continue;
+                }
+                Some(_) => Err(UfsError::Conflict { at }),
+            },
+            error => Err(error),
+        };
+    }
+}
+
+/// Deletes the objects that have their required versions, and returns one result per request.
 pub(super) async fn delete_batch(
     bucket: &Arc<Bucket>,
     requests: &[DeleteRequest],
@@ -144,6 +218,7 @@ async fn delete_objects(
     };
     let to_error = |key, fault| {
         bucket
+            .route
             .context(key, true, PreconditionFailure::Conflict)
             .into_error(fault)
     };
@@ -253,6 +328,17 @@ async fn head_unlisted_stamps(
         };
     }
     Ok(())
+}
+
+/// Returns whether a delete of `key` can distinguish `required` from a rewrite of the same bytes.
+/// The stamp of a directory marker is ignored, because a marker has no data and no sync updates it.
+fn has_stamp(key: &UfsKey, required: &ObjectVersion) -> bool {
+    !required.stamp.is_unknown() && !key.as_str().ends_with('/')
+}
+
+/// Returns whether the version `found` at `key` is the object that a delete requires (P3, P7).
+fn is_required(key: &UfsKey, found: &ObjectVersion, required: &ObjectVersion) -> bool {
+    found == required && !(has_stamp(key, required) && found.is_rewrite_of(required))
 }
 
 #[cfg(test)]

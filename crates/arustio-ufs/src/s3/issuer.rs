@@ -2,6 +2,7 @@
 //! presigned URLs for readers, and temporary credentials from STS for writers (ADR 0107).
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::store_access::PresignedRead;
@@ -13,21 +14,22 @@ use object_store::client::{HttpClient, HttpRequestBody};
 use percent_encoding::utf8_percent_encode;
 use ring::digest;
 
-use super::client::{Bucket, S3Ufs};
+use super::client::Bucket;
 use super::dialect::S3_DIALECT;
 use super::identity::AwsIdentity;
+use super::list;
 use super::policy::{PolicyScope, escape, session_policy};
 use super::presign::{PresignedObject, presigned_get};
 use super::settings::{S3Settings, aws_endpoint, client_setup};
 use super::sts::{is_permanent, parse_credential, parse_sts_error};
 use crate::endpoint::sts_endpoint;
-use crate::error::{ConfigError, Result, UfsError};
-use crate::http::client::{client_with, read_body};
-use crate::http::fault::{Fault, PreconditionFailure};
+use crate::error::{Result, UfsError};
+use crate::http::client::{client, read_body};
+use crate::http::fault::Fault;
 use crate::http::messages::{QUERY_ENCODE_SET, parse_http_date, with_timeout};
 use crate::presign::{AccessIssuer, CREDENTIAL_LIFETIME, TemporaryCredential};
 use crate::provider::OpenRequest;
-use crate::ufs::{UfsListOptions, UnderFileSystem as _};
+use crate::ufs::UfsListOptions;
 
 /// Timeout for one request to STS.
 const STS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +47,7 @@ pub struct S3Issuer {
     http: HttpClient,
 }
 
-#[async_trait::async_trait]
+#[async_trait]
 impl AccessIssuer for S3Issuer {
     async fn presign(
         &self,
@@ -73,12 +75,7 @@ impl S3Issuer {
     /// Fails if the options are invalid.
     pub fn open(request: &OpenRequest) -> Result<Self> {
         let setup = client_setup(request)?;
-        let http = client_with("", Default::default(), S3_DIALECT, setup).map_err(|error| {
-            ConfigError::InvalidOption {
-                key: "sts_endpoint",
-                reason: format!("failed to create the HTTP client: {error}"),
-            }
-        })?;
+        let http = client("", Default::default(), S3_DIALECT, setup)?;
         Ok(Self {
             request: request.clone(),
             settings: S3Settings::new(request)?,
@@ -102,7 +99,7 @@ impl S3Issuer {
         let bucket = &self.bucket;
         let key = UfsKey::new(&format!("{}{}", self.request.uri.key_prefix(), source.key));
         let to_error = |fault| {
-            let context = bucket.context(&key, false, PreconditionFailure::Stale);
+            let context = bucket.route.read_context(&key);
             context.into_error(fault)
         };
         let credential = bucket.client.credentials().await.map_err(to_error)?;
@@ -255,10 +252,14 @@ impl S3Issuer {
         let mut request = self.request.clone();
         request.secrets = None;
         request.options.secret = credential.secrets.clone();
-        let mut pages = S3Ufs::open(&request)?.list(UfsListOptions {
-            limit: Some(1),
-            ..UfsListOptions::all(&prefix)
-        });
+        let bucket = Arc::new(Bucket::open(&request)?);
+        let mut pages = list::pages(
+            bucket,
+            UfsListOptions {
+                limit: Some(1),
+                ..UfsListOptions::all(&prefix)
+            },
+        );
         match pages.next().await.transpose() {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(self.error(
                 ErrorKind::Unsupported,

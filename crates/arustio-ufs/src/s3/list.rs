@@ -25,9 +25,9 @@ use super::xml::{
 };
 use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
-use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::fault::Fault;
 use crate::http::messages::{response_time, version_from_etag, with_timeout};
-use crate::ufs::{EntryKind, ListPage, ObjectEntry, UfsListOptions, UploadEntry};
+use crate::ufs::{ListPage, ObjectEntry, UfsListOptions, UploadEntry};
 use crate::upload::UploadId;
 
 /// Number of keys requested per page, which is the maximum that stores return.
@@ -178,7 +178,7 @@ struct StorePage {
 
 impl PageRequest<'_> {
     async fn send(&self, bucket: &Bucket) -> Result<StorePage> {
-        let context = bucket.context(&UfsKey::new(self.prefix), false, PreconditionFailure::Stale);
+        let context = bucket.route.read_context(&UfsKey::new(self.prefix));
         let result = self.fetch(bucket).await;
         let response = result.map_err(|fault| match context.clone().into_error(fault) {
             // S3 lists an empty prefix with status 200, and a missing bucket has already become
@@ -242,22 +242,13 @@ impl StorePage {
         for item in &response.contents {
             let key = decode_listed_key(&item.key, encoding)?;
             let modified = parse_listing_time(&item.last_modified)?;
-            page.entries.push(ObjectEntry {
-                kind: EntryKind::of(&key, item.size),
-                size: item.size,
-                modified,
-                version: ObjectVersion {
-                    stamp: WriteStamp::listed(modified),
-                    storage_class: super::storage::class_from_name(&item.storage_class),
-                    ..version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None)
-                },
-                write_id: None,
-                link: false,
-                headers: None,
-                target: None,
-                recently_modified: false,
-                key,
-            });
+            let version = ObjectVersion {
+                stamp: WriteStamp::listed(modified),
+                storage_class: super::storage::class_from_name(&item.storage_class),
+                ..version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None)
+            };
+            page.entries
+                .push(ObjectEntry::new(key, item.size, modified, version));
         }
         for item in &response.common_prefixes {
             page.common_prefixes
@@ -309,7 +300,7 @@ pub(super) fn uploads(
         let Some((bucket, prefix, marker)) = state else {
             return Ok(None);
         };
-        let context = bucket.context(&prefix, false, PreconditionFailure::Stale);
+        let context = bucket.route.read_context(&prefix);
         let page = uploads_page(&bucket, &prefix, marker).await;
         let (found, marker) = page.map_err(|fault| context.into_error(fault))?;
         let next_state = marker.map(|marker| (bucket, prefix, Some(marker)));

@@ -14,7 +14,7 @@ use std::time::Duration;
 use arustio_types::headers::{
     CONTENT_METADATA, KeptEncoding, STANDARD_HEADERS, is_link_mode, is_store_directive,
 };
-use arustio_types::{Encryption, ObjectHeaders, ObjectVersion, UfsKey};
+use arustio_types::{Encryption, ObjectVersion, UfsKey};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use lru::LruCache;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::storage::{StorageDefaults, attributes, class_in};
 use crate::error::{KeyLocation, Result};
 use crate::http::messages::QUERY_ENCODE_SET;
-use crate::http::metadata::{METADATA_PREFIX, from_http, to_http, to_text};
+use crate::http::metadata::{METADATA_PREFIX, from_http, to_text};
 use crate::write::{ObjectTags, StorageOptions, Written};
 
 /// The user metadata header that holds the ID of the write that created an object. A retry compares
@@ -278,7 +278,10 @@ fn kept_by_edit_with_tags(request: &HeaderMap) -> HeaderMap {
 
 #[cfg(test)]
 mod tests {
+    use arustio_types::ObjectHeaders;
+
     use super::*;
+    use crate::http::metadata::to_http;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &'static str)| {

@@ -18,7 +18,7 @@ use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
-use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::fault::Fault;
 use crate::http::messages::{parse_http_date, quoted_etag, version_from_etag, with_timeout};
 use crate::resume::PartInfo;
 use crate::upload::{PartCopy, UploadId, part_copy_unsupported};
@@ -157,7 +157,7 @@ fn to_error(bucket: &Bucket, key: &UfsKey, source: &UfsKey, fault: Fault) -> Ufs
     }
     // A part has no precondition of its own, so a failed precondition is about the source. A late
     // request stores the same bytes, so it is never in doubt.
-    let context = bucket.context(source, false, PreconditionFailure::Stale);
+    let context = bucket.route.read_context(source);
     match context.into_error(fault) {
         // The range is invalid only for a shorter version of the source.
         UfsError::NotFound { at } | UfsError::InvalidRange { at, .. } => UfsError::Stale { at },

@@ -4,7 +4,6 @@
 //! looked up with `ListObjectVersions`.
 
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, Source, UfsKey};
-use futures::StreamExt as _;
 use http::{HeaderMap, Method};
 use object_store::client::HttpResponse;
 
@@ -13,10 +12,9 @@ use super::request::S3Request;
 use super::storage::CHECKSUM_MODE_HEADER;
 use super::xml::{ListVersionsResponse, decode_listed_key, parse};
 use crate::error::{Result, UfsError};
-use crate::http::fault::{Fault, PreconditionFailure, RequestContext};
-use crate::http::messages::{
-    READ_DEADLINE, expected_range, is_requested_range, quoted_etag, range_or_suffix_header,
-    requested_version_id, version_from_etag, with_timeout,
+use crate::http::messages::{READ_DEADLINE, quoted_etag, version_from_etag, with_timeout};
+use crate::http::read::{
+    get_presigned, range_or_suffix_header, requested_version_id, verified_read,
 };
 use crate::ufs::{ReadBody, UfsReadOptions, resolve_range};
 
@@ -26,96 +24,30 @@ pub(super) async fn read(
     key: &UfsKey,
     options: &UfsReadOptions,
 ) -> Result<(ReadBody, HeaderMap)> {
-    let mut context = bucket.context(key, false, PreconditionFailure::Stale);
-    let etag = options.required.as_ref().map(quoted_etag);
-    let range = range_or_suffix_header(options);
-    context.range = options.range.as_ref().map(|range| (range.start, range.end));
-    let etag = etag.map(|etag| ("if-match", etag));
     let has_checksums = bucket.capabilities().trailing_checksums;
     let with_checksum = has_checksums && options.is_whole;
-    let range = if with_checksum {
-        Some((CHECKSUM_MODE_HEADER, "ENABLED".to_owned()))
-    } else {
-        range.map(|range| ("range", range))
+    // S3 returns a checksum only without a range.
+    let mut sent = options.clone();
+    sent.range.take_if(|_| with_checksum);
+    let get = send_get(bucket, key, &sent, with_checksum);
+    let describe = |headers: &HeaderMap| {
+        bucket.entry_from_headers(key, headers, has_checksums && !with_checksum)
     };
-    let query = requested_version_id(options).map(|id| ("versionId", id));
-    let request = S3Request {
-        method: Method::GET,
-        key: Some(key),
-        query: query.as_slice(),
-        headers: etag.into_iter().chain(range).collect(),
-        ..S3Request::default()
-    };
-    let response = send_read(bucket, key, request, options, &context).await?;
-    let (parts, body) = response.into_parts();
-    let entry = bucket.entry_from_headers(key, &parts.headers, has_checksums && !with_checksum)?;
-    let range = expected_range(options, &parts.headers, entry.size);
-    let range = resolve_range(bucket.location(key), range, entry.size)?;
-    if with_checksum && range != (0..entry.size) {
+    let (found, headers) =
+        verified_read(bucket.route.read_context(key), &sent, get, describe).await?;
+    let size = found.entry.size;
+    if with_checksum
+        && resolve_range(bucket.location(key), options.range.clone(), size)? != (0..size)
+    {
         // The caller reads an earlier version, which is the start of this object (R8).
-        drop(body);
+        drop(found);
         let options = UfsReadOptions {
             is_whole: false,
             ..options.clone()
         };
         return Box::pin(read(bucket, key, &options)).await;
     }
-    if !is_requested_range(&parts.headers, &range, entry.size) {
-        return Err(
-            bucket.invalid_response(key, "the returned range differs from the requested one")
-        );
-    }
-    let body = body.bytes_stream().map(move |chunk| {
-        chunk.map_err(|error| context.clone().into_error(Fault::from_error(&error)))
-    });
-    let body = body.boxed();
-    Ok((ReadBody { entry, range, body }, parts.headers))
-}
-
-/// Sends the `GET` of a read, with a presigned URL if this client has no credentials.
-///
-/// Only the store's clock determines when a URL expires, so a rejected URL is renewed once.
-async fn send_read(
-    bucket: &Bucket,
-    key: &UfsKey,
-    request: S3Request<'_>,
-    options: &UfsReadOptions,
-    context: &RequestContext,
-) -> Result<HttpResponse> {
-    let to_error = |fault| context.clone().into_error(fault);
-    let Some(((signer, prefix), version)) =
-        bucket.read_signer.as_ref().zip(options.required.as_ref())
-    else {
-        let response = with_timeout(READ_DEADLINE, bucket.client.send(request)).await;
-        return response.map_err(to_error);
-    };
-    let mut source = Source {
-        key: UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default()),
-        version: version.clone(),
-    };
-    source.version.version_id = requested_version_id(options).map(str::to_owned);
-    let mut rejected = None;
-    loop {
-        let is_retry = rejected.is_some();
-        let signed = signer.sign(source.clone(), rejected).await;
-        let signed = signed.map_err(|rejection| UfsError::NotAuthorized {
-            at: bucket.location(key),
-            kind: rejection.kind,
-            what: rejection.message,
-        })?;
-        let sent = bucket.client.send_presigned(request.clone(), &signed.url);
-        let response = with_timeout(READ_DEADLINE, sent).await.map_err(to_error);
-        let may_have_expired = |error: &UfsError| {
-            matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied | ErrorKind::Unauthenticated
-            )
-        };
-        if is_retry || !response.as_ref().is_err_and(may_have_expired) {
-            return response;
-        }
-        rejected = Some(signed);
-    }
+    Ok((found, headers))
 }
 
 /// Starts reading the required version of `key` by its version ID. Fails with `Stale` if the store
@@ -138,6 +70,7 @@ pub(super) async fn read_noncurrent(
     };
     match read.await {
         Ok((read, _)) => Ok(read),
+        Err(UfsError::NotFound { .. }) => Err(stale()),
         // The permissions for earlier versions are optional, and not every store has the requests.
         Err(error)
             if matches!(
@@ -150,6 +83,45 @@ pub(super) async fn read_noncurrent(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Sends the `GET` of a read, with a presigned URL if this client has no credentials.
+async fn send_get(
+    bucket: &Bucket,
+    key: &UfsKey,
+    options: &UfsReadOptions,
+    with_checksum: bool,
+) -> Result<HttpResponse> {
+    let required = options.required.as_ref();
+    let etag = required.map(|version| ("if-match", quoted_etag(version)));
+    let range = if with_checksum {
+        Some((CHECKSUM_MODE_HEADER, "ENABLED".to_owned()))
+    } else {
+        range_or_suffix_header(options).map(|range| ("range", range))
+    };
+    let query = requested_version_id(options).map(|id| ("versionId", id));
+    let request = S3Request {
+        key: Some(key),
+        query: query.as_slice(),
+        headers: etag.into_iter().chain(range).collect(),
+        ..S3Request::default()
+    };
+    let to_error = |fault| bucket.route.read_context(key).into_error(fault);
+    let Some(((signer, prefix), version)) = bucket.read_signer.as_ref().zip(required) else {
+        let response = with_timeout(READ_DEADLINE, bucket.client.send(request)).await;
+        return response.map_err(to_error);
+    };
+    let mut source = Source {
+        key: UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default()),
+        version: version.clone(),
+    };
+    source.version.version_id = requested_version_id(options).map(str::to_owned);
+    let request = &request;
+    let get = |url: String| async move {
+        let sent = bucket.client.send_presigned(request.clone(), &url);
+        with_timeout(READ_DEADLINE, sent).await.map_err(to_error)
+    };
+    get_presigned(signer, bucket.location(key), source, get).await
 }
 
 /// Returns the ID of the newest version of `key` that has the ETag of `wanted`. Searches one page,
@@ -180,7 +152,7 @@ async fn find_version_id(
     let listed = with_timeout(READ_DEADLINE, async {
         parse::<ListVersionsResponse>(&bucket.client.request(request).await?)
     });
-    let context = bucket.context(key, false, PreconditionFailure::Stale);
+    let context = bucket.route.read_context(key);
     let listed = listed.await.map_err(|fault| context.into_error(fault))?;
     let encoding = listed.encoding_type.as_deref();
     let found = listed.version.into_iter().find(|item| {

@@ -60,7 +60,7 @@ impl ResumedS3Upload {
 
     fn error(&self, fault: Fault, mutates: bool) -> UfsError {
         let on_failure = PreconditionFailure::Conflict;
-        let context = self.bucket.context(&self.key, mutates, on_failure);
+        let context = self.bucket.route.context(&self.key, mutates, on_failure);
         context.into_error(fault)
     }
 

@@ -8,7 +8,6 @@ use super::client::Bucket;
 use super::request::S3Request;
 use super::xml::parse;
 use crate::error::{Result, UfsError};
-use crate::http::fault::PreconditionFailure;
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 
 #[derive(Deserialize)]
@@ -30,7 +29,7 @@ pub(super) async fn has_default_retention(bucket: &Bucket) -> Result<bool> {
         ..S3Request::default()
     };
     let body = with_timeout(READ_DEADLINE, bucket.client.request(request)).await;
-    let context = bucket.context(&UfsKey::new(""), false, PreconditionFailure::Stale);
+    let context = bucket.route.read_context(&UfsKey::new(""));
     match body.map_err(|fault| context.into_error(fault)) {
         // A store that does not know the request can respond with any document.
         Ok(body) => Ok(parse::<ObjectLockConfiguration>(&body)

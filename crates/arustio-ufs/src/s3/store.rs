@@ -1,7 +1,6 @@
 //! The provider and the [`UnderFileSystem`] implementation for S3.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use futures::stream::BoxStream;
 use http::HeaderMap;
 
 use super::client::Bucket;
+use super::issuer::S3Issuer;
 use super::metadata::WriteHeaders;
 use super::part_copy::copy_detached_part;
 use super::resume::ResumedS3Upload;
@@ -20,31 +20,25 @@ use super::settings::S3Settings;
 use super::tags::write_tags;
 use super::upload::S3Upload;
 use super::write::headers_for_write;
-use super::{copy, delete, list, read, region, write};
+use super::{copy, delete, list, read, region, upload, write};
 use crate::capability::Capabilities;
 use crate::deadline::DeadlineTimer;
-use crate::error::{ConfigError, Result, UfsError};
-use crate::http::fault::PreconditionFailure;
-use crate::http::messages::enforce_body_length;
+use crate::error::{ConfigError, Result};
+use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions,
+    UnderFileSystem, UploadEntry, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
-use crate::uri::Scheme;
 
 /// The provider for `s3://` and `s3a://` URIs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct S3Provider;
 
 impl UfsProvider for S3Provider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::S3]
-    }
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let bucket = Arc::new(Bucket::open(request)?);
         Ok(Arc::new(S3Ufs { bucket }))
@@ -57,7 +51,7 @@ impl UfsProvider for S3Provider {
         Box::pin(async move {
             let bucket = Bucket::open(request)?;
             let prefix = UfsKey::new(&request.uri.key_prefix());
-            let context = bucket.context(&prefix, false, PreconditionFailure::Stale);
+            let context = bucket.route.read_context(&prefix);
             let discover = || region::discover(&bucket.client, &prefix, context.clone());
             request.retry.run(discover).await
         })
@@ -68,6 +62,10 @@ impl UfsProvider for S3Provider {
             let bucket = Bucket::open(request)?;
             request.retry.run(|| has_default_retention(&bucket)).await
         })
+    }
+
+    fn issuer(&self, request: &OpenRequest) -> Result<Option<Arc<dyn AccessIssuer>>> {
+        Ok(Some(Arc::new(S3Issuer::open(request)?)))
     }
 
     fn location(&self, request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
@@ -88,7 +86,6 @@ struct S3Ufs {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for S3Ufs {
     fn describe(&self) -> &UfsDescription {
         &self.bucket.description
@@ -112,38 +109,10 @@ impl UnderFileSystem for S3Ufs {
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let bucket = &self.bucket;
-        if let Some(range) = options.range.clone().filter(Range::is_empty) {
-            return Err(UfsError::InvalidRange {
-                at: bucket.location(key),
-                start: range.start,
-                end: range.end,
-                size: 0,
-            });
+        if options.noncurrent {
+            return read::read_noncurrent(&self.bucket, key, options).await;
         }
-        let read = if options.noncurrent {
-            read::read_noncurrent(bucket, key, options.clone()).await
-        } else {
-            bucket.read(key, &options).await.map(|(read, _)| read)
-        };
-        let mut read = match read {
-            // The object was deleted, so the required version no longer exists.
-            Err(UfsError::NotFound { at }) if options.required.is_some() => {
-                return Err(UfsError::Stale { at });
-            }
-            other => other?,
-        };
-        // Verify the version, because the store may have ignored `If-Match` (R1).
-        if options
-            .required
-            .is_some_and(|version| version != read.entry.version)
-        {
-            return Err(UfsError::Stale {
-                at: bucket.location(key),
-            });
-        }
-        read.body = enforce_body_length(bucket.location(key), read.range.clone(), read.body);
-        Ok(read)
+        Ok(read::read(&self.bucket, key, &options).await?.0)
     }
 
     async fn write(
@@ -223,7 +192,7 @@ impl UnderFileSystem for S3Ufs {
         upload: &UploadId,
         options: AbortOptions,
     ) -> Result<()> {
-        super::upload::abort(&self.bucket, key, upload, options.deadline).await
+        upload::abort(&self.bucket, key, upload, options.deadline).await
     }
 
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
@@ -231,7 +200,7 @@ impl UnderFileSystem for S3Ufs {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        write::delete(&self.bucket, key, &options).await
+        delete::delete(&self.bucket, key, &options).await
     }
 
     async fn delete_batch(
@@ -249,18 +218,5 @@ impl UnderFileSystem for S3Ufs {
         options: UfsCopyOptions,
     ) -> Result<Written> {
         copy::copy(&self.bucket, source, target, options).await
-    }
-
-    async fn rename(
-        &self,
-        source: &UfsKey,
-        _target: &UfsKey,
-        _options: UfsRenameOptions,
-    ) -> Result<Written> {
-        Err(UfsError::Unsupported {
-            at: self.bucket.location(source),
-            what: "atomic rename",
-            instead: "copy the object and delete the source",
-        })
     }
 }

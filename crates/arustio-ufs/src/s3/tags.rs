@@ -26,7 +26,7 @@ pub(super) async fn read_tags(bucket: &Bucket, key: &UfsKey) -> Result<ObjectTag
     let response = with_timeout(READ_DEADLINE, async {
         parse::<TaggingResponse>(&bucket.client.request(request).await?)
     });
-    let context = bucket.context(key, false, PreconditionFailure::Stale);
+    let context = bucket.route.read_context(key);
     let response = response
         .await
         .map_err(|fault| match context.into_error(fault) {
@@ -56,7 +56,7 @@ pub(super) async fn write_tags(
     };
     let sent = with_timeout(deadline, bucket.client.send(request)).await;
     bucket.header_cache.remove(key);
-    let context = bucket.context(key, true, PreconditionFailure::Stale);
+    let context = bucket.route.context(key, true, PreconditionFailure::Stale);
     match sent.map_err(|fault| context.into_error(fault)) {
         Err(UfsError::NotFound { at }) => Err(UfsError::Stale { at }),
         sent => sent.map(drop),

@@ -19,12 +19,12 @@ use super::metadata::{WRITE_ID_HEADER, WriteHeaders};
 use super::part_copy::{enforces_source_version, send_part_copy, verify_source};
 use super::request::{Header, S3Request};
 use super::storage::ALGORITHM_HEADER;
-use super::write::{map_not_found_to_conflict, precondition_failure, precondition_header};
+use super::write::{map_not_found_to_conflict, precondition_header};
 use super::xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
-use crate::http::fault::{Fault, PreconditionFailure};
+use crate::http::fault::{Fault, PreconditionFailure, precondition_failure};
 use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
 use crate::ufs::{ConditionCheck, Payload, StorageOptions, Written};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
@@ -82,7 +82,9 @@ impl S3Upload {
             let started = parse::<CreateUploadResponse>(&read_body(body).await?)?;
             Ok((started, response.headers))
         });
-        let context = bucket.context(key, true, PreconditionFailure::Conflict);
+        let context = bucket
+            .route
+            .context(key, true, PreconditionFailure::Conflict);
         let lacks_algorithm = || UfsError::Unsupported {
             at: bucket.location(key),
             what: "this checksum of a multipart upload",
@@ -178,6 +180,7 @@ impl Upload for S3Upload {
         let sent = self.bucket.put(request, deadline).await;
         let context = self
             .bucket
+            .route
             .context(&self.key, true, PreconditionFailure::Conflict);
         self.record_part(
             number,
@@ -328,7 +331,7 @@ pub(super) async fn complete(
             continue;
         }
         let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
-        let context = bucket.context(key, true, precondition_failure(mode));
+        let context = bucket.route.context(key, true, precondition_failure(mode));
         let error = match context.into_error(fault) {
             error if no_upload => error,
             error => map_not_found_to_conflict(error, mode),
@@ -423,6 +426,7 @@ pub(super) async fn abort(
     match with_timeout(deadline, bucket.client.send(request)).await {
         Ok(_) => Ok(()),
         Err(fault) => match bucket
+            .route
             .context(key, true, PreconditionFailure::Conflict)
             .into_error(fault)
         {

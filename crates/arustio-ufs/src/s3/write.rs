@@ -1,15 +1,10 @@
-//! Conditional writes and deletes of single objects (W2, U7).
+//! Conditional writes of single objects (W2, U7).
 //!
 //! The precondition header is sent unless the store has rejected it as unsupported. If the store is
-//! not known to enforce it, it is also checked with a `HEAD` immediately before the request. A
-//! delete always needs that check for a rewrite of the same bytes, which has the same ETag (P7).
-//!
-//! Any directory marker counts as the required one. With SSE-KMS, MinIO reports different ETags for a
-//! marker in listings and in other responses.
+//! not known to enforce it, it is also checked with a `HEAD` immediately before the request.
 
 use arustio_types::headers::KeptEncoding;
 use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
-use http::Method;
 
 use super::client::Bucket;
 use super::features::Feature;
@@ -20,13 +15,10 @@ use super::tags::read_tags;
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::fault::{Fault, PreconditionFailure};
-use crate::http::messages::{quoted_etag, with_timeout};
+use crate::http::fault::{Fault, precondition_failure};
+use crate::http::messages::quoted_etag;
 use crate::http::metadata::to_http;
-use crate::ufs::{
-    ConditionCheck, Deleted, EntryKind, Payload, UfsDeleteOptions, UfsWriteOptions, WriteMode,
-    Written,
-};
+use crate::ufs::{ConditionCheck, Payload, UfsWriteOptions, WriteMode, Written};
 
 /// Writes a whole object with one PUT, storing `object_headers` with it.
 pub(super) async fn write(
@@ -99,7 +91,7 @@ pub(super) async fn write(
                 .unsupported
                 .record_if_unsupported(sent_feature, &fault)
         {
-            let context = bucket.context(key, true, precondition_failure(mode));
+            let context = bucket.route.context(key, true, precondition_failure(mode));
             return Err(map_not_found_to_conflict(context.into_error(fault), mode));
         }
     }
@@ -142,85 +134,6 @@ pub(super) async fn headers_for_write(
     }
 }
 
-/// Deletes an object. If `options` requires a version and the object has another one, or is a
-/// rewrite of it, fails with `Conflict`.
-pub(super) async fn delete(
-    bucket: &Bucket,
-    key: &UfsKey,
-    options: &UfsDeleteOptions,
-) -> Result<Deleted> {
-    let deadline_timer = DeadlineTimer::new(options.deadline);
-    let use_fallback = options.condition_check == ConditionCheck::WithFallback;
-    let mut required = options.required.as_ref();
-    loop {
-        if let Some(version) = required
-            && use_fallback
-            && (bucket.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
-        {
-            match bucket.head(key).await? {
-                None => return Ok(Deleted::default()),
-                Some(entry) if entry.kind == EntryKind::Marker => required = None,
-                Some(entry) if !is_required(key, &entry.version, version) => {
-                    return Err(UfsError::Conflict {
-                        at: bucket.location(key),
-                    });
-                }
-                Some(_) => {}
-            }
-        }
-        let sent_feature = required.map(|_| Feature::Delete);
-        let sent_feature = bucket.unsupported.if_supported(sent_feature);
-        let condition = required.filter(|_| sent_feature.is_some());
-        let condition = condition.map(|version| if_match(&bucket.capabilities(), version));
-        let request = S3Request {
-            method: Method::DELETE,
-            key: Some(key),
-            headers: condition.into_iter().collect(),
-            ..S3Request::default()
-        };
-        let remaining = deadline_timer.check(bucket.location(key))?;
-        let fault = match with_timeout(remaining, bucket.client.send(request)).await {
-            Ok(_) => return Ok(Deleted::default()),
-            Err(fault) => fault,
-        };
-        if use_fallback
-            && bucket
-                .unsupported
-                .record_if_unsupported(sent_feature, &fault)
-        {
-            continue;
-        }
-        return match bucket
-            .context(key, true, PreconditionFailure::Conflict)
-            .into_error(fault)
-        {
-            UfsError::NotFound { .. } => Ok(Deleted::default()),
-            // Some stores fail the precondition if the object does not exist, which counts as
-            // success here.
-            UfsError::Conflict { at } => match bucket.head(key).await? {
-                None => Ok(Deleted::default()),
-                Some(entry) if entry.kind == EntryKind::Marker && required.is_some() => {
-                    required = None;
-                    continue;
-                }
-                Some(_) => Err(UfsError::Conflict { at }),
-            },
-            error => Err(error),
-        };
-    }
-}
-
-/// Returns whether a delete of `key` can distinguish `required` from a rewrite of the same bytes.
-/// The stamp of a directory marker is ignored, because a marker has no data and no sync updates it.
-pub(super) fn has_stamp(key: &UfsKey, required: &ObjectVersion) -> bool {
-    !required.stamp.is_unknown() && !key.as_str().ends_with('/')
-}
-
-/// Returns whether the version `found` at `key` is the object that a delete requires (P3, P7).
-pub(super) fn is_required(key: &UfsKey, found: &ObjectVersion, required: &ObjectVersion) -> bool {
-    found == required && !(has_stamp(key, required) && found.is_rewrite_of(required))
-}
-
 /// Returns the precondition header for `mode`, or `None` for an unconditional write.
 pub(super) fn precondition_header(capabilities: &Capabilities, mode: &WriteMode) -> Option<Header> {
     match mode {
@@ -231,19 +144,11 @@ pub(super) fn precondition_header(capabilities: &Capabilities, mode: &WriteMode)
 }
 
 /// Returns the `If-Match` header of a mutation. Many releases of Ceph RGW reject a quoted ETag.
-fn if_match(capabilities: &Capabilities, version: &ObjectVersion) -> Header {
+pub(super) fn if_match(capabilities: &Capabilities, version: &ObjectVersion) -> Header {
     if capabilities.unquoted_if_match {
         ("if-match", version.identity.as_str().to_owned())
     } else {
         ("if-match", quoted_etag(version))
-    }
-}
-
-/// Returns the kind of error to report if the precondition of a write with `mode` fails.
-pub(super) fn precondition_failure(mode: &WriteMode) -> PreconditionFailure {
-    match mode {
-        WriteMode::CreateOnly => PreconditionFailure::Exists,
-        WriteMode::Replace | WriteMode::ReplaceIf(_) => PreconditionFailure::Conflict,
     }
 }
 

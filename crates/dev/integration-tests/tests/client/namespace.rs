@@ -283,9 +283,6 @@ struct NoXattrProvider {
 }
 
 impl UfsProvider for NoXattrProvider {
-    fn schemes(&self) -> &[Scheme] {
-        &[Scheme::File]
-    }
 
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         self.opens.fetch_add(1, Ordering::Relaxed);
@@ -305,7 +302,7 @@ async fn concurrent_first_calls_share_one_open_store() {
         .await
         .unwrap();
     let provider = Arc::new(NoXattrProvider::default());
-    let registry = UfsRegistry::new(1).with(Arc::<NoXattrProvider>::clone(&provider));
+    let registry = UfsRegistry::new(1).with(Scheme::File, Arc::<NoXattrProvider>::clone(&provider));
     let builder = Builder::isolated().config(cluster.client_config());
     // With several threads, each of them may open the store.
     let builder = builder.runtime(tokio::runtime::Handle::current());
@@ -323,7 +320,7 @@ async fn concurrent_first_calls_share_one_open_store() {
 #[tokio::test]
 async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let cluster = TestCluster::start().await;
-    let registry = Arc::new(UfsRegistry::new(1).with(Arc::new(NoXattrProvider::default())));
+    let registry = Arc::new(UfsRegistry::new(1).with(Scheme::File, Arc::new(NoXattrProvider::default())));
     let builder = Builder::isolated()
         .config(cluster.client_config())
         .registry(registry);

@@ -20,6 +20,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::{BlockSize, ByteSize, SystemClock};
 use arustio_ufs::memory::MemoryProvider;
 use arustio_ufs::memory::MemoryUfs;
+use arustio_ufs::uri::Scheme;
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -76,7 +77,7 @@ impl World {
         }
         let server = start_server(number.is_multiple_of(2)).await;
         let memory = Arc::new(MemoryProvider::new(number, Arc::new(SystemClock)));
-        let registry = UfsRegistry::with_all(number).with(Arc::clone(&memory) as _);
+        let registry = UfsRegistry::with_all(number).with(Scheme::Mem, Arc::clone(&memory) as _);
         let emulator = tokio::task::spawn_blocking(start_emulator).await.unwrap();
         let bucket = |name: &str| match &emulator {
             Some(emulator) => emulated_store(&registry, emulator, name),
