@@ -12,7 +12,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_meta::consensus::SystemMonotonic;
+use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
@@ -56,7 +56,7 @@ pub(crate) struct MetadataNode {
     /// The per-path locks that determine which client refreshes a path's metadata from the object
     /// store.
     pub(crate) syncs: SyncTable,
-    pub(crate) monotonic: SystemMonotonic,
+    pub(crate) monotonic: MonotonicClock,
     pub(crate) liveness: Arc<Liveness>,
     /// The traffic that clients have reported.
     pub(crate) usage: ClusterUsage,

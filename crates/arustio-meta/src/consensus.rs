@@ -25,7 +25,6 @@
 //! receives a copy of the state. The leader periodically has all members compare their state
 //! hashes. A replica that has diverged stops instead of serving requests.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -109,21 +108,11 @@ pub(crate) fn bootstrap_restored_log(
     log::bootstrap(log, identity, &single_member, position.max(log::START))
 }
 
-/// A clock that never goes backward.
-///
-/// # Contract
-/// Can be called from any thread and never blocks. Counts from an arbitrary start, and may pause
-/// while the machine is suspended.
-pub trait MonotonicClock: Send + Sync + fmt::Debug {
-    /// Returns the time elapsed since the clock's starting point.
-    fn now(&self) -> Duration;
-}
-
 /// The system's monotonic clock, measured from the moment this value was created.
 #[derive(Debug, Clone, Copy)]
-pub struct SystemMonotonic(Instant);
+pub struct MonotonicClock(Instant);
 
-impl SystemMonotonic {
+impl MonotonicClock {
     /// Creates a clock that starts at zero now.
     #[expect(
         clippy::disallowed_methods,
@@ -132,17 +121,16 @@ impl SystemMonotonic {
     pub fn new() -> Self {
         Self(Instant::now())
     }
-}
 
-impl Default for SystemMonotonic {
-    fn default() -> Self {
-        Self::new()
+    /// Returns the time since the clock was created. It may pause while the machine is suspended.
+    pub fn now(&self) -> Duration {
+        self.0.elapsed()
     }
 }
 
-impl MonotonicClock for SystemMonotonic {
-    fn now(&self) -> Duration {
-        self.0.elapsed()
+impl Default for MonotonicClock {
+    fn default() -> Self {
+        Self::new()
     }
 }
 
@@ -184,7 +172,6 @@ pub struct ConsensusBuilder<S: StateMachine> {
     seed: u64,
     initial_members: Membership,
     transport: Arc<dyn RaftTransport>,
-    clock: Arc<dyn MonotonicClock>,
 }
 
 impl<S: StateMachine> ConsensusBuilder<S> {
@@ -207,7 +194,6 @@ impl<S: StateMachine> ConsensusBuilder<S> {
             machine,
             seed,
             transport: Arc::new(NullTransport),
-            clock: Arc::new(SystemMonotonic::new()),
         }
     }
 
@@ -225,12 +211,6 @@ impl<S: StateMachine> ConsensusBuilder<S> {
     /// Sets the transport that sends messages to the other members.
     pub fn transport(mut self, transport: Arc<dyn RaftTransport>) -> Self {
         self.transport = transport;
-        self
-    }
-
-    /// Sets the clock to use instead of the system's monotonic clock.
-    pub fn clock(mut self, clock: Arc<dyn MonotonicClock>) -> Self {
-        self.clock = clock;
         self
     }
 
@@ -277,7 +257,7 @@ impl<S: StateMachine> ConsensusBuilder<S> {
             machine: Arc::clone(&machine),
             inbox: Arc::clone(&inbox),
             shared: Arc::clone(&shared),
-            clock: self.clock,
+            clock: MonotonicClock::new(),
             tick: config.tuning.tick,
             uptime: actor::Uptime::default(),
         };

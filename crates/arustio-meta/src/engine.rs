@@ -263,16 +263,11 @@ pub trait KvEngine: Send + Sync + fmt::Debug {
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
 
-    /// Applies a batch atomically and returns its index. The first batch after opening the engine
-    /// has index 1, and each later one has the next index.
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError>;
+    /// Applies a batch atomically.
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError>;
 
     /// Syncs all writes so far, so that they survive a crash.
     fn make_durable(&self) -> Result<(), EngineError>;
-
-    /// Returns the index of the last batch that would survive a crash now, or 0 if no batch written
-    /// since the engine was opened would.
-    fn durable_index(&self) -> u64;
 
     /// Flushes the memtables to disk, so that a subsequent checkpoint is fast. Blocks until done,
     /// and does not change the visible data.
@@ -294,9 +289,6 @@ pub trait KvEngine: Send + Sync + fmt::Debug {
 
     /// Returns the bytes available on the engine's disk, or `u64::MAX` if there is no limit.
     fn free_space(&self) -> Result<u64, EngineError>;
-
-    /// Returns the approximate size of a column family in bytes, in memory and on disk combined.
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError>;
 }
 
 /// Convenience methods built on [`KvEngine`].

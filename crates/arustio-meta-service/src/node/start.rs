@@ -12,7 +12,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_meta::consensus::{MemberInfo, MembershipChange, SystemMonotonic, read_identity};
+use arustio_meta::consensus::{MemberInfo, MembershipChange, MonotonicClock, read_identity};
 use arustio_meta::error::{FatalError, StoreError};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::namespace::limits::Limits;
@@ -228,7 +228,7 @@ impl MetadataNodeStarter {
             key_store: self.key_store,
             syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             cache_policy: Default::default(),
-            monotonic: SystemMonotonic::new(),
+            monotonic: MonotonicClock::new(),
             liveness,
             usage: Default::default(),
             metrics,

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_meta::MetadataStore;
-use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::error::{StateMachineError, StoreError};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{RaftRole, ReadOptions};

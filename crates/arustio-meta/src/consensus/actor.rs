@@ -132,7 +132,7 @@ pub(crate) struct Actor<S: StateMachine> {
     pub(crate) machine: Arc<RwLock<S>>,
     pub(crate) inbox: Arc<Inbox<Input<S::Outcome>>>,
     pub(crate) shared: Arc<Shared>,
-    pub(crate) clock: Arc<dyn MonotonicClock>,
+    pub(crate) clock: MonotonicClock,
     pub(crate) tick: Duration,
     pub(crate) uptime: Uptime,
 }

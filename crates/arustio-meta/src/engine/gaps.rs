@@ -256,7 +256,7 @@ impl KvEngine for GapCachingEngine {
         Ok(())
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         let tracked_ops = batch.ops().iter().filter(|op| is_tracked(op.family()));
         let tracked_ops: Vec<Op> = tracked_ops.cloned().collect();
         {
@@ -271,7 +271,7 @@ impl KvEngine for GapCachingEngine {
         let written = self.inner.write(batch, durability);
         let mut empty_ranges = self.empty_ranges.lock();
         empty_ranges.writes += 1;
-        let written = written?;
+        written?;
         for op in &tracked_ops {
             match op {
                 Op::Put { family, key, .. } => empty_ranges.on_put(*family, key),
@@ -279,15 +279,11 @@ impl KvEngine for GapCachingEngine {
                 Op::DeleteRange { .. } => {}
             }
         }
-        Ok(written)
+        Ok(())
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.inner.make_durable()
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.inner.durable_index()
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -309,10 +305,6 @@ impl KvEngine for GapCachingEngine {
 
     fn free_space(&self) -> Result<u64, EngineError> {
         self.inner.free_space()
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        self.inner.approximate_size(family)
     }
 }
 

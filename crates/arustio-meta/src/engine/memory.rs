@@ -64,8 +64,6 @@ struct Inner {
     maps: Maps,
     /// The durable contents and the unsynced batches. `None` if crashes are not simulated.
     crash: Option<CrashState>,
-    written: u64,
-    durable: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -90,12 +88,7 @@ impl MemEngine {
             durable: maps.clone(),
             unsynced: Vec::new(),
         });
-        let inner = Inner {
-            maps,
-            crash,
-            written: 0,
-            durable: 0,
-        };
+        let inner = Inner { maps, crash };
         Self {
             kind,
             inner: RwLock::new(inner),
@@ -188,7 +181,6 @@ impl MemEngine {
 
 impl Inner {
     fn sync(&mut self) {
-        self.durable = self.written;
         if let Some(crash) = &mut self.crash {
             for batch in crash.unsynced.drain(..) {
                 apply(&mut crash.durable, &batch);
@@ -250,29 +242,24 @@ impl KvEngine for MemEngine {
         Ok(())
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         for op in batch.ops() {
             self.check(op.family())?;
         }
         let mut inner = self.inner.write();
         apply(&mut inner.maps, &batch);
-        inner.written += 1;
         if let Some(crash) = &mut inner.crash {
             crash.unsynced.push(batch);
         }
         if durability == Durability::Synced {
             inner.sync();
         }
-        Ok(inner.written)
+        Ok(())
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.inner.write().sync();
         Ok(())
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.inner.read().durable
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -305,7 +292,6 @@ impl KvEngine for MemEngine {
         let maps = self.read_copy(from)?;
         let mut inner = self.inner.write();
         inner.maps = maps.clone();
-        inner.durable = inner.written;
         if let Some(crash) = &mut inner.crash {
             crash.durable = maps;
             crash.unsynced.clear();
@@ -320,15 +306,6 @@ impl KvEngine for MemEngine {
 
     fn free_space(&self) -> Result<u64, EngineError> {
         Ok(self.free_space.load(Ordering::Relaxed))
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        self.check(family)?;
-        let inner = self.inner.read_recursive();
-        let bytes = inner.maps.get(&family).map_or(0, |map| {
-            map.iter().map(|(key, value)| key.len() + value.len()).sum()
-        });
-        Ok(bytes as u64)
     }
 }
 

@@ -25,13 +25,11 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::ByteSize;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
-use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily,
     ColumnFamilyDescriptor, CompactOptions, DB, DBCompressionType, DBRecoveryMode, LogLevel,
@@ -115,8 +113,6 @@ pub struct RocksEngine {
     config: RocksConfig,
     /// The open database, or `None` after a restore failed partway.
     db: RwLock<Option<Arc<DB>>>,
-    written: AtomicU64,
-    durable: AtomicU64,
     /// Serializes flushes, checkpoints and restores.
     exclusive: Mutex<()>,
     /// Serializes syncs, and makes a restore wait for a running sync. Lock it after `exclusive`.
@@ -157,8 +153,6 @@ impl RocksEngine {
             path: path.to_owned(),
             config,
             db: RwLock::new(Some(Arc::new(db))),
-            written: AtomicU64::default(),
-            durable: AtomicU64::default(),
             exclusive: Mutex::default(),
             syncing: Mutex::default(),
             lock,
@@ -316,7 +310,7 @@ impl KvEngine for RocksEngine {
         })
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         let db = self.db()?;
         let mut native = WriteBatch::default();
         for op in batch.ops() {
@@ -333,26 +327,14 @@ impl KvEngine for RocksEngine {
         let mut options = WriteOptions::default();
         options.set_sync(durability == Durability::Synced);
         db.write_opt(native, &options)
-            .map_err(|error| self.failed("write", &error))?;
-        let index = self.written.fetch_add(1, Ordering::AcqRel) + 1;
-        if durability == Durability::Synced {
-            self.durable.fetch_max(index, Ordering::AcqRel);
-        }
-        Ok(index)
+            .map_err(|error| self.failed("write", &error))
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
         let _guard = self.syncing.lock();
-        let written = self.written.load(Ordering::Acquire);
         self.db()?
             .flush_wal(true)
-            .map_err(|error| self.failed("sync", &error))?;
-        self.durable.fetch_max(written, Ordering::AcqRel);
-        Ok(())
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.durable.load(Ordering::Acquire)
+            .map_err(|error| self.failed("sync", &error))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -405,8 +387,6 @@ impl KvEngine for RocksEngine {
             }
         };
         *slot = opened.map(Arc::new);
-        let written = self.written.load(Ordering::Acquire);
-        self.durable.fetch_max(written, Ordering::AcqRel);
         result
     }
 
@@ -430,19 +410,6 @@ impl KvEngine for RocksEngine {
         };
         let disk = rustix::fs::statvfs(&self.path).map_err(failed)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        let db = self.db()?;
-        let handle = self.family(&db, family)?;
-        let mut bytes = 0;
-        for property in [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE] {
-            let size = db
-                .property_int_value_cf(handle, property)
-                .map_err(|error| self.failed("get the size of a column family", &error))?;
-            bytes += size.unwrap_or(0);
-        }
-        Ok(bytes)
     }
 }
 

@@ -90,16 +90,12 @@ impl KvEngine for MonitoredEngine<'_> {
         stopped
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         self.engine.write(batch, durability)
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.engine.make_durable()
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.engine.durable_index()
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -120,9 +116,5 @@ impl KvEngine for MonitoredEngine<'_> {
 
     fn free_space(&self) -> Result<u64, EngineError> {
         self.engine.free_space()
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        self.engine.approximate_size(family)
     }
 }

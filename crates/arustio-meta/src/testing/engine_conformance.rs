@@ -38,7 +38,6 @@ pub fn run<B: EngineFactory>(factory: &B, scratch: &Path) {
         ("scans", scans),
         ("ranges", ranges),
         ("order_in_a_batch", order_in_a_batch),
-        ("durable_index", durable_index),
         ("reopening", reopening),
         ("checkpoints", checkpoints),
         ("copies", checkpoint_copies),
@@ -110,8 +109,6 @@ fn families<B: EngineFactory>(factory: &B, dir: &Path) {
         for family in kind.families() {
             let value = get(&engine, *family, "key");
             assert_eq!(value.as_deref(), Some(family.name()));
-            let size = engine.approximate_size(*family);
-            size.expect("the size of an existing family is available");
         }
     }
 }
@@ -173,24 +170,6 @@ fn order_in_a_batch<B: EngineFactory>(factory: &B, dir: &Path) {
     assert_eq!(get(&engine, Family::Meta, "b"), None);
 }
 
-fn durable_index<B: EngineFactory>(factory: &B, dir: &Path) {
-    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
-    assert_eq!(engine.durable_index(), 0);
-    let write = |durability| {
-        let mut batch = Batch::new();
-        batch.put(Family::Meta, "a", "1");
-        engine
-            .write(batch, durability)
-            .expect("the batch is written")
-    };
-    assert_eq!(write(Durability::Buffered), 1);
-    assert_eq!(write(Durability::Synced), 2);
-    assert_eq!(engine.durable_index(), 2);
-    assert_eq!(write(Durability::Buffered), 3);
-    engine.make_durable().expect("the engine syncs");
-    assert_eq!(engine.durable_index(), 3);
-}
-
 fn reopening<B: EngineFactory>(factory: &B, dir: &Path) {
     let path = dir.join("e");
     let engine = factory.fresh(EngineKind::State, &path);
@@ -201,7 +180,6 @@ fn reopening<B: EngineFactory>(factory: &B, dir: &Path) {
     };
     assert_eq!(get(&engine, Family::Inodes, "a").as_deref(), Some("1"));
     assert_eq!(get(&engine, Family::Sessions, "b").as_deref(), Some("2"));
-    assert_eq!(engine.durable_index(), 0);
 }
 
 fn checkpoints<B: EngineFactory>(factory: &B, dir: &Path) {
@@ -270,11 +248,6 @@ fn unknown_families<B: EngineFactory>(factory: &B, dir: &Path) {
     assert!(
         engine
             .get(Family::Inodes, b"a")
-            .is_err_and(is_no_such_family)
-    );
-    assert!(
-        engine
-            .approximate_size(Family::Inodes)
             .is_err_and(is_no_such_family)
     );
     assert!(

@@ -122,16 +122,12 @@ impl<E: KvEngine> KvEngine for FaultyEngine<E> {
         self.inner.scan(family, scan, visit)
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         self.with_faults(|engine| engine.write(batch, durability))
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.with_faults(E::make_durable)
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.inner.durable_index()
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -152,9 +148,5 @@ impl<E: KvEngine> KvEngine for FaultyEngine<E> {
 
     fn free_space(&self) -> Result<u64, EngineError> {
         self.inner.free_space()
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        self.inner.approximate_size(family)
     }
 }

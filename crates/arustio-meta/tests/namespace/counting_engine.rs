@@ -110,7 +110,7 @@ impl KvEngine for CountingEngine {
         Ok(())
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<(), EngineError> {
         let mut tombstones = self.tombstones.lock();
         for op in batch.ops() {
             match op {
@@ -124,10 +124,6 @@ impl KvEngine for CountingEngine {
 
     fn make_durable(&self) -> Result<(), EngineError> {
         self.inner.make_durable()
-    }
-
-    fn durable_index(&self) -> u64 {
-        self.inner.durable_index()
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -148,9 +144,5 @@ impl KvEngine for CountingEngine {
 
     fn free_space(&self) -> Result<u64, EngineError> {
         self.inner.free_space()
-    }
-
-    fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
-        self.inner.approximate_size(family)
     }
 }

@@ -206,14 +206,20 @@ fn compaction_keeps_live_keys_and_reclaims_deleted_ones() {
         engine.write(batch, Durability::Buffered).unwrap();
     }
     engine.flush().unwrap();
-    let full = engine.approximate_size(Family::Inodes).unwrap();
+    let db = engine.db().unwrap();
+    let inodes = engine.family(&db, Family::Inodes).unwrap();
+    let live_bytes = || {
+        let size = db.property_int_value_cf(inodes, rocksdb::properties::LIVE_SST_FILES_SIZE);
+        size.unwrap().unwrap()
+    };
+    let full = live_bytes();
     let mut batch = Batch::new();
     for number in numbers.skip(10) {
         batch.delete(Family::Inodes, number.to_be_bytes());
     }
     engine.write(batch, Durability::Buffered).unwrap();
     engine.compact().unwrap();
-    let left = engine.approximate_size(Family::Inodes).unwrap();
+    let left = live_bytes();
     assert!(left < full / 10, "{left} of {full}");
     assert_eq!(
         engine.get(Family::Inodes, &9u32.to_be_bytes()).unwrap(),
