@@ -6,7 +6,7 @@
 //! lost, so it maps to [`ErrorKind::Unavailable`] and the caller retries with the same request ID.
 
 use arustio_types::error::root_cause;
-use arustio_types::{Classify, ErrorKind, FsPath, NodeId};
+use arustio_types::{Classify, ErrorKind, FsPath};
 use bytes::Bytes;
 use prost::Message;
 use tonic::{Code, Status};
@@ -25,8 +25,6 @@ pub struct Failure {
     pub path: Option<FsPath>,
     /// The address of the presumed leader, if the server knows one.
     pub leader: Option<String>,
-    /// The member ID of the presumed leader, if the server knows one.
-    pub leader_member: Option<NodeId>,
     /// Whether the server did nothing because it is not the leader. The caller should retry on the
     /// leader or another server.
     pub not_leader: bool,
@@ -48,7 +46,6 @@ impl Failure {
             message: message.into(),
             path: None,
             leader: None,
-            leader_member: None,
             not_leader: false,
             undecided: false,
             overloaded: false,
@@ -69,11 +66,10 @@ impl Failure {
     }
 
     /// Marks the request as not executed because this server is not the leader, and sets the
-    /// presumed leader's ID and address.
+    /// presumed leader's address.
     #[must_use]
-    pub fn not_leader(mut self, member: Option<NodeId>, address: Option<String>) -> Self {
+    pub fn not_leader(mut self, address: Option<String>) -> Self {
         self.not_leader = true;
-        self.leader_member = member;
         self.leader = address;
         self
     }
@@ -111,7 +107,6 @@ impl From<Failure> for Status {
                 .map(|path| path.as_str().to_owned())
                 .unwrap_or_default(),
             leader: failure.leader.unwrap_or_default(),
-            leader_member: failure.leader_member.map_or(0, NodeId::get),
             not_leader: failure.not_leader,
             undecided: failure.undecided,
             overloaded: failure.overloaded,
@@ -131,8 +126,6 @@ impl From<&Status> for Failure {
                 message: detail.message,
                 path: FsPath::new(&detail.path).ok(),
                 leader: Some(detail.leader).filter(|leader| !leader.is_empty()),
-                leader_member: Some(NodeId::new(detail.leader_member))
-                    .filter(|member| member.get() != 0),
                 not_leader: detail.not_leader,
                 undecided: detail.undecided,
                 overloaded: detail.overloaded,
@@ -230,7 +223,7 @@ mod tests {
     fn leader_hint_round_trips_through_a_status() {
         let leader = Some("host:7411".to_owned());
         let failure = Failure::new(ErrorKind::Unavailable, "another server leads")
-            .not_leader(Some(NodeId::new(3)), leader)
+            .not_leader(leader)
             .undecided();
         let decoded = Failure::from(&Status::from(failure.clone()));
         assert!(decoded.not_leader && decoded.undecided);

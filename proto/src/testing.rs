@@ -28,7 +28,7 @@ use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
-use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo, Persistence};
+use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo};
 use arustio_types::meta::{Command, Guard, Outcome, RequestContext};
 use arustio_types::{
     BlockSize, ClusterId, ContentId, ContentMd5, EffectId, ErrorKind, FileId, FsPath, Incarnation,
@@ -167,7 +167,7 @@ fn secrets() -> impl Strategy<Value = SecretOptions> {
 }
 
 fn capabilities() -> impl Strategy<Value = MountCapabilities> {
-    (any::<[bool; 16]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
+    (any::<[bool; 14]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
         create_only: bits[0],
         replace_if: bits[1],
         complete_if: bits[2],
@@ -175,15 +175,13 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
         copy_source_if: bits[4],
         copy_dest_if: bits[5],
         delete_if: bits[6],
-        atomic_rename: bits[7],
-        strong_identity: bits[8],
-        probed: bits[9],
-        delete_denied: bits[10],
-        sorts_listings: bits[11],
-        unquoted_if_match: bits[12],
-        md5_part_etags: bits[13],
-        trailing_checksums: bits[14],
-        lists_deleted_prefixes: bits[15],
+        probed: bits[7],
+        delete_denied: bits[8],
+        sorts_listings: bits[9],
+        unquoted_if_match: bits[10],
+        md5_part_etags: bits[11],
+        trailing_checksums: bits[12],
+        lists_deleted_prefixes: bits[13],
         warning,
         line,
     })
@@ -255,11 +253,6 @@ pub fn target() -> impl Strategy<Value = Option<String>> {
 /// Generates an arbitrary file status.
 pub fn status() -> impl Strategy<Value = FileStatus> {
     let kind = prop_oneof![Just(FileKind::File), Just(FileKind::Directory)];
-    let persistence = prop_oneof![
-        Just(Persistence::Persisted),
-        Just(Persistence::ToBePersisted),
-        Just(Persistence::NotPersisted),
-    ];
     (
         (
             path(),
@@ -277,7 +270,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             of(source()),
             target(),
         ),
-        (persistence, of(mount_id()), any::<bool>(), any::<bool>()),
+        (of(mount_id()), any::<bool>(), any::<bool>()),
         (index(), of(timestamp()), of(freshness()), of(1..=8u8)),
         (
             of(file_id()),
@@ -303,10 +296,9 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             status.content = second.2.map_or(Content::None, Content::Explicit);
             status.block_size = second.3;
             status.source = second.4;
-            status.persistence = third.0;
-            status.mount = third.1;
-            status.mount_point = third.2;
-            status.loaded = third.3;
+            status.mount = third.0;
+            status.mount_point = third.1;
+            status.loaded = third.2;
             status.changed_at = fourth.0;
             status.checked_at = fourth.1;
             status.freshness = fourth.2;

@@ -17,6 +17,9 @@ use arustio_types::{ByteSize, FsPath, Timestamp};
 use chrono::{DateTime, Local, Utc};
 use serde_json::{Map, Value, json};
 
+/// The persistence state of every file, because a write succeeds only once the store has its data.
+pub(crate) const PERSISTENCE_STATE: &str = "PERSISTED";
+
 /// A buffered writer for results on stdout, which records whether the format is text or JSON.
 #[derive(Debug)]
 pub(crate) struct Output {
@@ -216,7 +219,7 @@ pub(crate) fn entry_json(status: &FileStatus, cached: Option<u64>) -> Value {
         "object_version".into(),
         json!(source.map(|s| s.version.identity.as_str())),
     );
-    object.insert("persisted".into(), json!(status.persistence.name()));
+    object.insert("persisted".into(), json!(PERSISTENCE_STATE));
     object.insert("cached_bytes".into(), json!(cached));
     object.insert("checked_at".into(), json!(status.checked_at.map(rfc3339)));
     object.insert("mode".into(), json!(format!("{:04o}", status.mode)));

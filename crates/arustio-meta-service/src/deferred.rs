@@ -63,7 +63,7 @@ impl<T> Deferred<T> {
                  or retry later",
                 self.waiting_for()
             );
-            Failure::new(ErrorKind::Unavailable, message).not_leader(None, None)
+            Failure::new(ErrorKind::Unavailable, message).not_leader(None)
         };
         self.get().ok_or_else(not_ready)
     }

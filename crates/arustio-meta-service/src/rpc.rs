@@ -254,7 +254,7 @@ fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
         StoreError::NotLeader { leader } => {
             let members = store.membership();
             let address = leader.and_then(|leader| members.address(leader));
-            failure.not_leader(*leader, address.map(str::to_owned))
+            failure.not_leader(address.map(str::to_owned))
         }
         StoreError::LeadershipLost
         | StoreError::DeadlinePassed { .. }

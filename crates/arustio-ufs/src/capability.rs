@@ -164,8 +164,6 @@ impl Capabilities {
             copy_source_if: atomic(self.copy_source_if),
             copy_dest_if: atomic(self.copy_target_if),
             delete_if: atomic(self.delete_if),
-            atomic_rename: self.atomic_rename,
-            strong_identity: self.identity == IdentityKind::Unique,
             delete_denied: false,
             sorts_listings: self.sorts_listings,
             lists_deleted_prefixes: self.lists_deleted_prefixes,

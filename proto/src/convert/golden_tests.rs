@@ -22,7 +22,7 @@ use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeRe
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
-use arustio_types::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
+use arustio_types::meta::status::{Content, Derivation, FileKind, FileStatus};
 use arustio_types::{
     BlockSize, ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId,
     LogIndex, MountId, NodeId, RequestId, SessionId, Source, Timestamp,
@@ -169,7 +169,6 @@ fn spec() -> MountSpec {
         readonly: false,
         capabilities: MountCapabilities {
             create_only: true,
-            strong_identity: true,
             line: "create-only".to_owned(),
             ..MountCapabilities::default()
         },
@@ -589,7 +588,6 @@ fn pages() -> Vec<(&'static str, Page)> {
     unusual.path = path("/data/g");
     unusual.mode = 0o600;
     unusual.block_size = BlockSize::MIN;
-    unusual.persistence = Persistence::ToBePersisted;
     unusual.source = Some(Source {
         key: UfsKey::new("elsewhere"),
         version: version(),
@@ -602,7 +600,6 @@ fn pages() -> Vec<(&'static str, Page)> {
     outside.path = path("/data/z");
     let mut lost = status();
     lost.path = path("/data/l");
-    lost.persistence = Persistence::NotPersisted;
     lost.source = None;
     let mut link = status();
     link.target = Some("../b".to_owned());

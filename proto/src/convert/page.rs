@@ -8,17 +8,16 @@ use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
 use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
 use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
-use arustio_types::meta::status::{Content, Derivation, FileKind, Persistence};
+use arustio_types::meta::status::{Content, Derivation, FileKind};
 use arustio_types::path::check_target;
 use arustio_types::{ContentId, FileId, Incarnation, InodeId, LogIndex, MountId, Timestamp};
 use prost::Message as _;
 
 use super::ConvertError;
 use super::field::{
-    MAX_TEXT_LEN, bits, check_length, enum_from_code, key, limit, message, optional_block_size,
-    optional_text, replicas, required, wire_limit,
+    MAX_TEXT_LEN, bits, check_length, key, limit, message, optional_block_size, optional_text,
+    replicas, required, wire_limit,
 };
-use super::status::{PERSISTENCES, persistence_code};
 use crate::meta::v1 as wire;
 
 /// Estimated size of one encoded entry in bytes, used to preallocate the output buffer.
@@ -203,9 +202,6 @@ fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous:
     if entry.block_size != shared.block_size() {
         to.unsigned(19, Some(entry.block_size.log2().into()));
     }
-    if entry.persistence != Persistence::Persisted {
-        to.unsigned(20, persistence_code(entry.persistence).try_into().ok());
-    }
     if entry.mount != shared.mount() {
         to.flag(21, true);
         to.unsigned(22, entry.mount.map(MountId::get));
@@ -301,10 +297,6 @@ fn decode_entry<'a>(
             version_id,
             storage_class,
         }),
-        persistence: match from.persistence {
-            0 => Persistence::Persisted,
-            code => enum_from_code(code, &PERSISTENCES, persistence_code, "entry.persistence")?,
-        },
         mount: if from.other_mount {
             from.mount.map(MountId::new)
         } else {

@@ -6,7 +6,7 @@ use arustio_types::content::{Identity, MAX_IDENTITY};
 use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::Rejection;
-use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo, Persistence};
+use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo};
 use arustio_types::{
     ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source, Timestamp, WriteStamp,
 };
@@ -21,11 +21,6 @@ use super::headers::decode_headers;
 use crate::meta::v1 as wire;
 
 const KINDS: [FileKind; 2] = [FileKind::File, FileKind::Directory];
-pub(super) const PERSISTENCES: [Persistence; 3] = [
-    Persistence::Persisted,
-    Persistence::ToBePersisted,
-    Persistence::NotPersisted,
-];
 
 impl From<&ObjectVersion> for wire::ObjectVersion {
     fn from(version: &ObjectVersion) -> Self {
@@ -98,7 +93,6 @@ impl From<&FileStatus> for wire::FileStatus {
             block_size_log2: status.block_size.log2().into(),
             replicas: status.replicas.map(u32::from),
             source: status.source.as_ref().map(Into::into),
-            persistence: persistence_code(status.persistence),
             mount: status.mount.map(MountId::get),
             mount_point: status.mount_point,
             loaded: status.loaded,
@@ -137,12 +131,6 @@ impl TryFrom<wire::FileStatus> for FileStatus {
         converted.block_size = block_size(status.block_size_log2, "status.block_size")?;
         converted.replicas = replicas(status.replicas, "status.replicas")?;
         converted.source = optional(status.source)?;
-        converted.persistence = enum_from_code(
-            status.persistence,
-            &PERSISTENCES,
-            persistence_code,
-            "status.persistence",
-        )?;
         converted.mount = status.mount.map(MountId::new);
         converted.mount_point = status.mount_point;
         converted.loaded = status.loaded;
@@ -243,15 +231,6 @@ fn kind_code(kind: FileKind) -> i32 {
     let code = match kind {
         FileKind::File => wire::FileKind::File,
         FileKind::Directory => wire::FileKind::Directory,
-    };
-    code.into()
-}
-
-pub(super) fn persistence_code(persistence: Persistence) -> i32 {
-    let code = match persistence {
-        Persistence::Persisted => wire::Persistence::Persisted,
-        Persistence::ToBePersisted => wire::Persistence::ToBePersisted,
-        Persistence::NotPersisted => wire::Persistence::NotPersisted,
     };
     code.into()
 }

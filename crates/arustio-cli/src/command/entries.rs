@@ -213,7 +213,7 @@ fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, style: ListingSt
         or_dash(&status.owner),
         or_dash(&status.group),
         output::size(status.size, style.human),
-        status.persistence.name(),
+        output::PERSISTENCE_STATE,
         output::local_time(status.modified),
         output::percent(cached, status.size),
     )

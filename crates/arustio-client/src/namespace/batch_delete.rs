@@ -14,7 +14,6 @@ use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_client_core::runtime::cancellation::{self, Proposal};
 use arustio_meta_client::{MetadataClient, unexpected};
-use arustio_types::meta::status::Persistence;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, ObjectVersion, SessionId, UfsKey};
 use arustio_ufs::key::common_prefix;
@@ -197,8 +196,7 @@ impl BatchDeleter {
             let key = key_of(&mounted, &target)?;
             let is_in_place = |status: &FileStatus| {
                 let is_moving = status.source.as_ref().is_some_and(|it| it.key != key);
-                status.is_dir() != target.is_marker
-                    || (status.persistence == Persistence::Persisted && !is_moving)
+                status.is_dir() != target.is_marker || !is_moving
             };
             // A store that lists by directory keeps a marker until its entries are deleted.
             let must_wait = target.is_marker && spec.capabilities.sorts_listings;

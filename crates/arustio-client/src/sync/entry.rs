@@ -7,7 +7,6 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_meta_client::MetadataClient;
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
-use arustio_types::meta::status::Persistence;
 use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncPlan, SyncTarget};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
@@ -171,7 +170,7 @@ impl EntrySync {
         let (Some(mount), Some(parent)) = (status.mount, status.path.parent()) else {
             return Ok(SyncOutcome::Unchanged);
         };
-        if status.mount_point || status.persistence != Persistence::Persisted {
+        if status.mount_point {
             return Ok(SyncOutcome::Unchanged);
         }
         let mounted = self.mounts.mounted(mount).await?;

@@ -248,7 +248,7 @@ impl FakeService {
 
 fn not_leader_error(leader: Option<String>) -> Status {
     Failure::new(ErrorKind::Unavailable, "this server does not lead")
-        .not_leader(None, leader)
+        .not_leader(leader)
         .into()
 }
 

@@ -390,7 +390,7 @@ impl Authenticator {
         if status.leader.is_none() || node.store.wait_until_readable(options).await.is_err() {
             let message = "this server cannot verify the token, because it has no contact with a \
                            leader; try another server, or retry later";
-            return Err(Failure::new(ErrorKind::Unavailable, message).not_leader(None, None));
+            return Err(Failure::new(ErrorKind::Unavailable, message).not_leader(None));
         }
         if status.role == RaftRole::Leader {
             self.confirmed_term.store(status.term, Ordering::Release);

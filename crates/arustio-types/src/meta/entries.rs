@@ -12,7 +12,7 @@
 use crate::block::BlockSize;
 use crate::content::{ObjectVersion, Source, UfsKey};
 use crate::id::{FileId, InodeId, LogIndex, MountId};
-use crate::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
+use crate::meta::status::{Content, Derivation, FileKind, FileStatus};
 use crate::path::{FsPath, InvalidPath};
 use crate::time::Timestamp;
 
@@ -140,8 +140,6 @@ pub struct Entry<'a> {
     pub replicas: Option<u8>,
     /// The object that holds the file's data or the directory's marker, if there is one.
     pub source: Option<EntrySource<'a>>,
-    /// Whether the file's data has been written to the store.
-    pub persistence: Persistence,
     /// The mount that contains the entry, or `None` if it is outside all mounts.
     pub mount: Option<MountId>,
     /// Whether the entry is a mount point.
@@ -184,7 +182,6 @@ impl<'a> Entry<'a> {
             block_size: status.block_size,
             replicas: status.replicas,
             source,
-            persistence: status.persistence,
             mount: status.mount,
             mount_point: status.mount_point,
             loaded: status.loaded,
@@ -227,7 +224,6 @@ struct Row {
     target: Option<u32>,
     mode: u32,
     kind: FileKind,
-    persistence: Persistence,
     block_size: BlockSize,
     replicas: Option<u8>,
     mount_point: bool,
@@ -310,7 +306,6 @@ impl Entries {
             last_modified: entry.last_modified,
             mode: entry.mode,
             kind: entry.kind,
-            persistence: entry.persistence,
             block_size: entry.block_size,
             replicas: entry.replicas,
             mount_point: entry.mount_point,
@@ -448,7 +443,6 @@ impl Row {
             content: self.content,
             block_size: self.block_size,
             replicas: self.replicas,
-            persistence: self.persistence,
             mount: self.mount,
             mount_point: self.mount_point,
             loaded: self.loaded,
@@ -505,7 +499,6 @@ impl StatusBuilder {
             block_size: entry.block_size,
             replicas: entry.replicas,
             source: entry.source.map(|source| self.source(entry, source)),
-            persistence: entry.persistence,
             mount: entry.mount,
             mount_point: entry.mount_point,
             loaded: entry.loaded,

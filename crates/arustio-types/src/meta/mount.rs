@@ -208,10 +208,6 @@ pub struct MountCapabilities {
     pub copy_dest_if: bool,
     /// Whether the store honors `If-Match` on DELETE.
     pub delete_if: bool,
-    /// Whether the store can rename atomically.
-    pub atomic_rename: bool,
-    /// Whether every version of an object has a distinct version string, such as its ETag.
-    pub strong_identity: bool,
     /// Whether the store denied a delete with the credentials that probed it.
     pub delete_denied: bool,
     /// Whether clients sort listings, because the store is not known to list in byte order.

@@ -20,28 +20,6 @@ pub enum FileKind {
     Directory,
 }
 
-/// Whether a file's data has been written to the store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Persistence {
-    /// The data is in the store.
-    Persisted,
-    /// The data will be written to the store later. Until then, only block nodes hold it.
-    ToBePersisted,
-    /// The data exists only on block nodes.
-    NotPersisted,
-}
-
-impl Persistence {
-    /// Returns the name that is shown in listings, such as `PERSISTED`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Persisted => "PERSISTED",
-            Self::ToBePersisted => "TO_BE_PERSISTED",
-            Self::NotPersisted => "NOT_PERSISTED",
-        }
-    }
-}
-
 /// The cluster and mount parameters for computing a file's content ID, under which its bytes are
 /// cached. The other inputs are the file's mount, object key, object version and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,8 +107,6 @@ pub struct FileStatus {
     pub replicas: Option<u8>,
     /// The object that holds a persisted file's data or a directory's marker, if there is one.
     pub source: Option<Source>,
-    /// Whether the file's data has been written to the store.
-    pub persistence: Persistence,
     /// The mount that contains the entry, or `None` if it is outside all mounts.
     pub mount: Option<MountId>,
     /// Whether the path is a mount point.
@@ -220,7 +196,6 @@ impl FileStatus {
             block_size: BlockSize::DEFAULT,
             replicas: None,
             source: None,
-            persistence: Persistence::Persisted,
             mount: None,
             mount_point: false,
             loaded: false,
@@ -290,12 +265,7 @@ impl FileStatus {
         let about = (&self.path, self.inode, self.kind, &self.target);
         let change = (self.size, self.modified, self.changed_at, self.checked_at);
         let permissions = (self.mode, &self.owner, &self.group);
-        let bytes = (
-            self.block_size,
-            self.replicas,
-            &self.source,
-            self.persistence,
-        );
+        let bytes = (self.block_size, self.replicas, &self.source);
         let mount_state = (self.mount, self.mount_point, self.loaded);
         let validators = (self.last_modified, &self.recorded_etag);
         let identity = (self.id, self.changed, self.maybe_link, validators);

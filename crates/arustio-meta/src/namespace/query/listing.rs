@@ -11,7 +11,7 @@ use arustio_types::meta::QueryResponse;
 use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
 use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
+use arustio_types::meta::status::{Content, FileKind, FileStatus};
 use arustio_types::path::InvalidPath;
 use arustio_types::{ContentId, FileId, InodeId, Timestamp};
 
@@ -261,7 +261,6 @@ impl<'v> ListedDir<'v> {
                 version_id: stored.version_id.as_deref(),
                 storage_class: stored.storage_class.as_deref(),
             }),
-            persistence: Persistence::Persisted,
             mount: self.status.mount,
             mount_point: false,
             // Outside mounts there is nothing to load.

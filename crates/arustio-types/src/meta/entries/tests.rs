@@ -27,7 +27,6 @@ fn status(path: &str, kind: FileKind, key: &str) -> FileStatus {
             key: UfsKey::new(key),
             version: ObjectVersion::new("etag"),
         }),
-        persistence: Persistence::Persisted,
         mount: Some(MountId::new(2)),
         mount_point: false,
         loaded: false,
