@@ -89,6 +89,7 @@ transcripts! {
     l1_listings
     l1_large_listings
     l2_leaf_directories
+    l2_merged_lookups
     l2_stale_listings
     l3_proofs
     l3_whole_trees

@@ -32,7 +32,9 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CreateMode, PendingOp, Principal, Proof,
 };
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::merge::{KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind};
+use arustio_types::meta::merge::{
+    KeyRange, LeafDirectory, Merge, MergeEntry, MergeKind, MergedLookup,
+};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::upload::{UploadChange, UploadQuery, UploadStep};
@@ -623,7 +625,10 @@ impl World {
             seen,
             restamp: false,
             ticket: None,
-            lookup: None,
+            lookup: args.value("lookup").map(|text| MergedLookup {
+                path: path(text),
+                ticket: None,
+            }),
             leaves: args
                 .pairs
                 .iter()

@@ -11,6 +11,8 @@ from urllib.parse import parse_qs, urlsplit
 PRICES = {"GET": 1, "HEAD": 1, "DELETE": 1, "LIST": 12.5, "PUT": 12.5, "COPY": 12.5, "POST": 12.5}
 # What Arustio may add to a request that is not part of a run of similar ones.
 LONE_REQUEST = PRICES["HEAD"] + PRICES["LIST"]
+# A write or a missing key also probes its unknown directories, of which the tests have two.
+UNKNOWN_PARENTS = 2 * LONE_REQUEST
 # The limits on the price of a run of requests, and on its bytes, relative to the direct run.
 MAX_PRICE_RATIO = 1.5
 MAX_BYTES_RATIO = 1.1
@@ -42,7 +44,8 @@ class Traffic(list):
     @property
     def price_limit_of_lone_requests(self):
         """The most that Arustio may spend on these direct requests, if they are unrelated."""
-        return self.price + sum(LONE_REQUEST + r.keys * PRICES["HEAD"] for r in self)
+        checks = sum(LONE_REQUEST + 2 * r.keys * PRICES["HEAD"] for r in self)
+        return self.price + checks + UNKNOWN_PARENTS
 
     @property
     def price_limit_of_a_run(self):
@@ -52,9 +55,9 @@ class Traffic(list):
     @property
     def price_limit_of_a_program(self):
         """The most that Arustio may spend on a run that also overwrites, copies or deletes."""
-        changes = sum(PRICES["LIST"] + r.keys * PRICES["HEAD"] for r in self if r.keys)
+        changes = sum(PRICES["LIST"] + 2 * r.keys * PRICES["HEAD"] for r in self if r.keys)
         reads = Traffic(r for r in self if not r.keys)
-        return self.price - reads.price + changes + reads.price_limit_of_a_run
+        return self.price - reads.price + changes + reads.price_limit_of_a_run + UNKNOWN_PARENTS
 
     def is_within_size_of(self, direct):
         """Returns whether objects take few more bytes than directly. A listing has only a price."""

@@ -5,6 +5,7 @@ runs, and those of single requests.
 """
 
 import contextlib
+import itertools
 
 import pytest
 from botocore.exceptions import ClientError
@@ -62,8 +63,9 @@ def list_and_read(side):
 
 
 def put_new_keys(side):
-    for key in KEYS[:20]:
-        side.s3.put_object(Bucket=side.bucket, Key=f"{key}.new", Body=b"new")
+    # The first keys are probed one by one, until the leader assigns a listing.
+    for key, number in itertools.product(KEYS, range(3)):
+        side.s3.put_object(Bucket=side.bucket, Key=f"{key}.{number}", Body=b"new")
 
 
 def put_into_new_directories(side):
@@ -142,13 +144,13 @@ def fsspec_rm(side):
         *(fsspec_cat, fsspec_size, fsspec_rm),
     ],
 )
-def test_a_lone_request_adds_one_list_and_one_head_for_each_key(servers, kind, workload):
+def test_a_lone_request_adds_a_few_checks(servers, kind, workload):
     pair = servers.pair(kind, OBJECTS)
     direct, through, report = measure(pair, workload)
     assert through.price <= direct.price_limit_of_lone_requests, report
 
 
-def test_an_fsspec_write_checks_unknown_directories_with_one_list(servers, kind):
+def test_an_fsspec_write_probes_each_unknown_directory_once(servers, kind):
     def workload(side):
         side.file_system().pipe_file(f"{side.bucket}/a/b/old", b"new")
 

@@ -23,6 +23,7 @@ mod links;
 mod listing;
 mod load;
 mod loaders;
+mod lookups;
 mod markers;
 mod mounts;
 mod multipart;

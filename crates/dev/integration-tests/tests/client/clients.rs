@@ -255,6 +255,11 @@ impl PausingClient {
         after.min(self.guarded_at.load(Ordering::Relaxed)) - before
     }
 
+    /// Returns the number of requests that the client has sent to the metadata service.
+    pub(crate) fn requests(&self) -> u64 {
+        self.link.sent.load(Ordering::Relaxed) - self.link.views.load(Ordering::Relaxed)
+    }
+
     /// Makes the client pause after `rpcs` more metadata RPCs.
     ///
     /// The pause is canceled if the client first applies a command with a guard, which is a
@@ -387,6 +392,8 @@ struct MetadataLink {
     detached_page_size: Option<usize>,
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
+    /// How many of those were for the cluster view, which the client caches.
+    views: Arc<AtomicU64>,
     /// The sequence number of the RPC at which to pause. The client is disconnected from the
     /// metadata service just before it sends that RPC.
     pause_at: Arc<AtomicU64>,
@@ -402,6 +409,7 @@ impl Default for MetadataLink {
             detached_page_size: None,
             up: watch::Sender::new(true),
             sent: Arc::default(),
+            views: Arc::default(),
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
             guarded_commands: Arc::default(),
             delay: MessageDelay::default(),
@@ -539,6 +547,7 @@ impl MetadataClient for InterceptedMetadata {
 
     async fn cluster_view(&self) -> Result<Arc<ClusterView>> {
         self.link.wait_until_up().await;
+        self.link.views.fetch_add(1, Ordering::Relaxed);
         match &self.view {
             Some(view) => Ok(Arc::clone(view)),
             None => self.inner.cluster_view().await,

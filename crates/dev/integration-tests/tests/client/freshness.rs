@@ -66,7 +66,7 @@ pub(super) async fn reader(cluster: &TestCluster) -> Client {
 }
 
 /// Expires all metadata, as a change of leader does.
-async fn restart(cluster: &mut TestCluster) {
+pub(super) async fn restart(cluster: &mut TestCluster) {
     cluster.stop_all().await;
     cluster.start_all().await;
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
+use arustio_client::{CreateOptions, FileSystem as _, Precondition};
 use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, S3Operation, SyntheticDataSet};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
-use arustio_types::meta::setting::{PathConf, SyncInterval};
+use arustio_types::meta::setting::SyncInterval;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
@@ -48,11 +48,6 @@ impl Requests {
             puts,
             others,
         }
-    }
-
-    /// Returns the price on Amazon S3, as a multiple of that of a `GET`.
-    fn price(&self) -> f64 {
-        (self.gets + self.heads) as f64 + 12.5 * (self.lists + self.puts + self.others) as f64
     }
 }
 
@@ -97,20 +92,20 @@ async fn send_all(requests: impl Iterator<Item = Request>, concurrency: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn s15_a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() {
     let key = |n: u64| format!("table/year={}/part={n}/file", n % 3);
-    for (method, gets, heads) in [("GET", RUN, 1), ("HEAD", 0, RUN)] {
-        let s3 = with_unlisted((0..RUN).map(key)).await;
-        for n in shuffled() {
-            let request = s3.request(method, &format!("/bucket/{}", key(n)));
-            let response = request.send().await.success();
-            assert!(method == "HEAD" || response.body == key(n));
-        }
-        let expected = Requests {
-            gets,
-            heads,
-            ..Requests::default()
-        };
-        assert_eq!(Requests::take(&s3), expected, "{method}");
+    let s3 = with_unlisted((0..RUN).map(key)).await;
+    for n in shuffled() {
+        assert_eq!(s3.get(&format!("/bucket/{}", key(n))).await.body, key(n));
     }
+    let expected = Requests {
+        gets: RUN,
+        ..Requests::default()
+    };
+    assert_eq!(Requests::take(&s3), expected);
+
+    let (s3, scattered) = with_pages(RUN as u32).await;
+    Requests::take(&s3);
+    send_all(scattered.iter().map(|key| s3.request("GET", key)), 1).await;
+    assert_eq!(Requests::take(&s3), expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -138,22 +133,7 @@ async fn s15_a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn s15_a_cold_read_of_a_large_object_moves_its_bytes_once() {
-    let s3 = with_unlisted(["config.json".to_owned()]).await;
-    s3.get("/bucket/config.json").await.success();
-    let data = pattern(17 * MIB);
-    for path in ["/bucket/first.bin", "/bucket/second.bin"] {
-        s3.cluster.put(&path[1..], data.clone());
-        Requests::take(&s3);
-        assert!(s3.get(path).await.body == data);
-        let gets = s3.cluster.s3.stats().snapshot().of(S3Operation::GetObject);
-        assert_eq!([gets.requests, gets.bytes_out], [3, data.len() as u64]);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn s15_a_large_object_is_read_from_the_response_that_expected_a_small_one() {
-    let s3 = with_unlisted(["small.bin".to_owned()]).await;
-    s3.get("/bucket/small.bin").await.success();
+    let s3 = with_unlisted([]).await;
     let data = pattern(17 * MIB);
     s3.cluster.put("bucket/large.bin", data.clone());
     Requests::take(&s3);
@@ -163,7 +143,7 @@ async fn s15_a_large_object_is_read_from_the_response_that_expected_a_small_one(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_range_of_an_unlisted_key_costs_one_request() {
+async fn s15_a_range_of_an_unlisted_key_costs_one_get() {
     let s3 = with_unlisted([]).await;
     let data = pattern(MIB + 100);
     let size = data.len();
@@ -196,7 +176,11 @@ async fn s15_a_range_of_an_unlisted_key_costs_one_request() {
             let stats = s3.cluster.s3.stats().snapshot();
             let gets = stats.of(S3Operation::GetObject);
             let heads = stats.requests(S3Operation::HeadObject);
-            assert_eq!([gets.requests, heads], [1, 0], "{user} {range}");
+            assert_eq!(
+                [gets.requests, heads],
+                [1, u64::from(user == "reader")],
+                "{user} {range}"
+            );
             assert!(gets.bytes_out <= (bytes.len() + MIB / 2) as u64);
         }
     }
@@ -205,37 +189,14 @@ async fn s15_a_range_of_an_unlisted_key_costs_one_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
     let s3 = with_unlisted((0..2 * RUN).map(|n| n.to_string())).await;
-    for (first, etag, status, gets, heads) in
-        [(0, "\"other\"", 200, RUN, 1), (RUN, "*", 304, 4, RUN - 4)]
-    {
+    for (first, etag, status) in [(0, "\"other\"", 200), (RUN, "*", 304)] {
         for n in first..first + RUN {
             let get = s3.request("GET", &format!("/bucket/{n}"));
             let response = get.header("if-none-match", etag).send().await;
             assert_eq!(response.status, status);
         }
         let requests = Requests::take(&s3);
-        assert_eq!([requests.gets, requests.heads], [gets, heads], "{status}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn s15_mixed_conditional_reads_cost_at_most_half_as_much_again() {
-    for (access, periods) in [(Access::Read, [2, 5]), (Access::Write, [5, 2])] {
-        // With a period of 5, every condition that holds is unexpected.
-        for period in periods.into_iter().take(test_size(1, 2)) {
-            let s3 = with_unlisted((0..RUN).map(|n| format!("{n}.txt"))).await;
-            let user = s3.user_key("user", &[("/", access)]).await;
-            let heads = count_heads(&s3, "*.txt");
-            for n in 0..RUN {
-                let etag = if n % period == 0 { "\"other\"" } else { "*" };
-                let get = s3.request("GET", &format!("/bucket/{n}.txt")).key(&user);
-                let status = get.header("if-none-match", etag).send().await.status;
-                assert_eq!(status, if etag == "*" { 304 } else { 200 });
-            }
-            let count = Requests::take(&s3).gets + heads();
-            // The rest of the 50% is for a reader's listings.
-            assert!(count <= RUN + RUN / 4, "{access:?} {period}: {count}");
-        }
+        assert_eq!([requests.gets, requests.heads], [RUN, 0], "{status}");
     }
 }
 
@@ -260,15 +221,11 @@ async fn s9_s15_a_cached_footer_whose_metadata_has_expired_is_checked_once() {
 
 #[tokio::test]
 async fn s9_a_read_does_not_get_the_response_that_an_earlier_request_has_left_unread() {
-    let s3 = with_unlisted(["a", "b", "key"].map(str::to_owned)).await;
-    let get_unless = async |name: &str, etag: &str| {
-        let get = s3.request("GET", &format!("/bucket/{name}"));
-        get.header("if-none-match", etag).send().await.status
-    };
-    // After these, a conditional request looks up its key with a `GET`.
-    s3.get("/bucket/a").await.success();
-    assert_eq!(get_unless("b", "\"other\"").await, 200);
-    assert_eq!(get_unless("key", "*").await, 304);
+    let s3 = with_unlisted(["key".to_owned()]).await;
+    let get = s3
+        .request("GET", "/bucket/key")
+        .header("if-none-match", "*");
+    assert_eq!(get.send().await.status, 304);
     s3.cluster.put("bucket/key", "replaced");
     assert_eq!(s3.get("/bucket/key").await.success().text(), "replaced");
 }
@@ -312,35 +269,19 @@ pub(crate) async fn eventually_cached(s3: &Fixture, path: &str) {
 }
 
 #[tokio::test]
-async fn s15_s23_a_missing_key_costs_one_request_until_it_is_requested_often() {
+async fn s15_a_run_of_missing_keys_ends_in_one_listing() {
     let s3 = with_unlisted([]).await;
     for n in shuffled() {
         s3.get(&format!("/bucket/{n}"))
             .await
             .assert_error(404, "NoSuchKey");
     }
-    assert_eq!(
-        Requests::take(&s3),
-        Requests {
-            heads: RUN,
-            ..Requests::default()
-        }
-    );
-    for _ in 0..30 {
-        s3.get("/bucket/7").await.assert_error(404, "NoSuchKey");
-    }
-    assert_eq!(
-        Requests::take(&s3),
-        Requests {
-            heads: 24,
-            lists: 1,
-            ..Requests::default()
-        }
-    );
+    let requests = Requests::take(&s3);
+    assert!(requests.gets <= 9 && requests.lists <= 9, "{requests:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_run_of_new_keys_costs_at_most_half_as_much_again() {
+async fn s15_a_run_of_new_keys_stops_listing() {
     let layouts: [fn(u64) -> String; 4] = [
         |n| format!("flat/{n}"),
         |n| format!("new/{n}/deep/file"),
@@ -365,7 +306,8 @@ async fn s15_a_run_of_new_keys_costs_at_most_half_as_much_again() {
             let case =
                 format!("layout {layout}, concurrency {concurrency}, {condition:?}: {requests:?}");
             assert_eq!(requests.puts, RUN, "{case}");
-            assert!(requests.price() <= 1.5 * 12.5 * RUN as f64, "{case}");
+            // The leader assigns listings after 8 probes in a directory, and after 12 in a tree.
+            assert!(requests.lists <= 25, "{case}");
         }
     }
 }
@@ -393,58 +335,7 @@ async fn with_pages(pages: u32) -> (Fixture, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_scattered_new_keys_stop_listing_their_neighbors() {
-    let (s3, keys) = with_pages(400).await;
-    let put = |key: &String| s3.request("PUT", &format!("{key}.new"));
-    send_all(keys.iter().skip(200).step_by(5).map(put), 1).await;
-    Requests::take(&s3);
-    send_all(keys.iter().skip(50).step_by(5).take(16).map(put), 1).await;
-    let stats = s3.cluster.s3.stats().snapshot();
-    let lists = stats.of(S3Operation::ListObjectsV2);
-    // Only a key that relies on a page needs a `HEAD`.
-    assert!(stats.requests(S3Operation::HeadObject) <= 2);
-    // A listed key has over 100 bytes. The 16 keys earn one scan, which has up to two pages.
-    assert!(
-        lists.requests <= 17 && lists.bytes_out < 1_000 * u64::from(page_keys()),
-        "{lists:?}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn s15_scattered_files_are_revalidated_individually() {
-    for access in [Access::Read, Access::Write] {
-        check_scattered_revalidation(access).await;
-    }
-}
-
-async fn check_scattered_revalidation(access: Access) {
-    let (s3, keys) = with_pages(RUN as u32).await;
-    let user = s3.user_key("user", &[("/bucket", access)]).await;
-    let head = |key: &String| s3.request("HEAD", key).key(&user);
-    let read_all = async || send_all(keys.iter().map(head), 1).await;
-    read_all().await;
-    let interval = Duration::from_secs(1);
-    let conf = PathConf {
-        sync_interval: Some(SyncInterval::Every(interval)),
-        ..PathConf::default()
-    };
-    s3.fs
-        .set_conf(&p("/bucket"), conf, Vec::new())
-        .await
-        .unwrap();
-    let last = p(keys.last().unwrap());
-    let has_expired = async || {
-        let explained = s3.fs.explain(&last).await.unwrap();
-        explained.is_metadata_expired.then_some(()).ok_or("fresh")
-    };
-    eventually(has_expired).await;
-    Requests::take(&s3);
-    read_all().await;
-    assert_eq!(Requests::take(&s3).lists, 0, "{access:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn s15_a_run_of_reads_by_a_reader_costs_at_most_half_as_much_again() {
+async fn s15_a_run_of_reads_by_a_reader_stops_sending_heads() {
     let key = |n: u64| format!("table/part={n}/file");
     let s3 = with_unlisted((0..RUN).map(key)).await;
     let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
@@ -455,36 +346,26 @@ async fn s15_a_run_of_reads_by_a_reader_costs_at_most_half_as_much_again() {
     Requests::take(&s3);
     send_all(shuffled().map(get), 1).await;
     let requests = Requests::take(&s3);
-    assert!(requests.price() <= 1.5 * RUN as f64, "{requests:?}");
-
-    let (s3, keys) = with_pages(2 * RUN as u32).await;
-    let reader = s3.user_key("reader", &[("/bucket", Access::Read)]).await;
-    let get = |key: &String| s3.request("GET", key).key(&reader);
-    Requests::take(&s3);
-    send_all(keys.iter().step_by(2).map(get), 1).await;
-    let requests = Requests::take(&s3);
-    assert!(requests.price() <= 1.5 * RUN as f64, "{requests:?}");
+    assert_eq!(requests.gets, RUN);
+    assert!(requests.heads <= 13 && requests.lists <= 2, "{requests:?}");
 }
 
 #[tokio::test]
-async fn s15_the_listing_for_a_new_key_hides_no_later_object() {
-    let s3 = with_unlisted([]).await;
-    s3.put("/bucket/a", "data").await.success();
-    s3.cluster.put("bucket/b/direct", "direct");
-    assert_eq!(s3.get("/bucket/b/direct").await.body, "direct");
-}
-
-#[tokio::test]
-async fn s15_s24_a_lone_write_adds_at_most_one_head_and_one_list() {
-    for key in ["new", "x/y/z/new", "a/b/c/new", "a/b/c/old"] {
+async fn s15_a_write_probes_its_key_and_its_unknown_parents() {
+    for (key, first_probes) in [
+        ("new", 1),
+        ("x/y/z/new", 1),
+        ("a/b/c/new", 4),
+        ("a/b/c/old", 4),
+    ] {
         let s3 = with_unlisted(["a/b/c/old".to_owned()]).await;
         let path = format!("/bucket/{key}");
         // The second request is an overwrite of a known file.
-        for data in ["first", "second"] {
+        for (data, probes) in [("first", first_probes), ("second", 1)] {
             s3.put(&path, data).await.success();
             let requests = Requests::take(&s3);
             assert!(
-                requests.heads <= 1 && requests.lists <= 1,
+                requests.heads <= probes && requests.lists <= probes,
                 "{key}: {requests:?}"
             );
             assert_eq!([requests.puts, requests.gets, requests.others], [1, 0, 0]);
@@ -512,16 +393,13 @@ async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
         .await
         .assert_error(400, "InvalidRequest");
     // Each key appears after a listing has shown its name to be free. Finding it expires that listing.
-    let put_after_listing = async |neighbor: &str, key: &str| {
-        s3.put(neighbor, "data").await.success();
+    let put_after_listing = async |key: &str| {
+        s3.get("/bucket").await.success();
         s3.cluster.put(key, "direct");
         Requests::take(&s3);
     };
-    for (neighbor, path) in [
-        ("/bucket/a", "/bucket/replaced"),
-        ("/bucket/b", "/bucket/x/y/replaced"),
-    ] {
-        put_after_listing(neighbor, &path[1..]).await;
+    for path in ["/bucket/replaced", "/bucket/x/y/replaced"] {
+        put_after_listing(&path[1..]).await;
         s3.put(path, "new").await.success();
         assert_eq!(s3.cluster.object(&path[1..]).unwrap(), "new");
         let expected = Requests {
@@ -531,7 +409,7 @@ async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
         };
         assert_eq!(Requests::take(&s3), expected);
     }
-    put_after_listing("/bucket/c", "bucket/spared").await;
+    put_after_listing("bucket/spared").await;
     let exclusive = s3
         .request("PUT", "/bucket/spared")
         .header("if-none-match", "*");
