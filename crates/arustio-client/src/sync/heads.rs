@@ -300,7 +300,7 @@ impl HeadResolver {
             .collect::<Vec<_>>();
         let own = self.head_entry(mounted, requested, true);
         let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
-        let mut resolved = own.is_some();
+        let resolved = own.is_some();
         entries.extend(own);
         let dir = SyncDir {
             restamp: false,
@@ -312,12 +312,7 @@ impl HeadResolver {
             status: None,
         };
         if !entries.is_empty() {
-            match self.merger.merge(&dir, KeyRange::none(), entries).await {
-                Ok(_) => {}
-                // Not all metadata servers support this kind of merge yet.
-                Err(error) if error.kind() == ErrorKind::InvalidArgument => resolved = false,
-                Err(error) => return Err(error),
-            }
+            self.merger.merge(&dir, KeyRange::none(), entries).await?;
         }
         if !resolved {
             self.entry_sync.refresh(requested, true).await?;
