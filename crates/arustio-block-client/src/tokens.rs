@@ -68,6 +68,7 @@ impl State {
 }
 
 impl BlockTokens {
+    /// Creates a holder that requests its tokens from `metadata`.
     pub fn new(metadata: Arc<dyn MetadataClient>, tasks: ClientTasks) -> Arc<Self> {
         Arc::new(Self {
             metadata,

@@ -89,6 +89,7 @@ impl dyn MetadataClient {
         }
     }
 
+    /// Returns the settings that apply to `path`, and where each was set.
     pub async fn path_conf(&self, path: &FsPath) -> Result<PathConfView> {
         let query = Query::Conf { path: path.clone() };
         match self.checked_query(query, Consistency::Linearizable).await? {

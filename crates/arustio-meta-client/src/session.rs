@@ -200,6 +200,7 @@ impl Drop for InFlightRequestGuard<'_> {
 }
 
 impl Sessions {
+    /// Creates the sessions of a new client. The first one is opened when it is needed.
     pub fn new(config: SessionConfig) -> Self {
         Self(Arc::new(Inner {
             client: ClientId::new(config.entropy.bits() as u64),

@@ -50,6 +50,7 @@ const RENEWALS_PER_TTL: u32 = 4;
 #[derive(Debug)]
 pub struct Lease {
     filler: Filler,
+    /// The node that has granted the lease.
     pub node: NodeInfo,
     pub(crate) id: u64,
     /// How long the lease stays valid without new data or a renewal.

@@ -10,6 +10,7 @@ use super::{BlockCache, usage};
 use crate::location::{FileLocation, NodeShare};
 
 impl BlockCache {
+    /// Returns the nodes that own and cache the blocks of a file. Fails for a directory.
     pub async fn location(&self, status: FileStatus) -> Result<FileLocation> {
         let Some(content) = status.content_id() else {
             let message = "it is a directory; specify a file";

@@ -12,6 +12,7 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Creates a budget of `bytes` bytes.
     pub fn new(bytes: u64) -> Self {
         let kib = usize::try_from(bytes.div_ceil(1 << 10)).unwrap_or(usize::MAX);
         Self {

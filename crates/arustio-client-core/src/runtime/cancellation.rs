@@ -42,8 +42,11 @@ struct Undecided {
 /// pending operations below that directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
+    /// Only the entry at the path.
     Entry,
+    /// The entry and its direct children.
     Children,
+    /// The entry and everything under it.
     Tree,
 }
 

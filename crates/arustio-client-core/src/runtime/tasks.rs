@@ -80,6 +80,7 @@ impl Drop for TaskSets {
 }
 
 impl ClientTasks {
+    /// Creates an empty set of tasks on `runtime`, whose calls wait for the changes in `canceled`.
     pub fn new(runtime: Arc<ClientRuntime>, canceled: CanceledChanges) -> Self {
         let handle = runtime.handle().clone();
         let stop = CancellationToken::new();

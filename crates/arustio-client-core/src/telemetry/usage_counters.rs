@@ -32,6 +32,7 @@ pub struct MountCounters {
     miss_requests: AtomicU64,
     bypasses: [AtomicU64; BypassReason::LABELS.len()],
     dropped_fills: [AtomicU64; FillDropReason::LABELS.len()],
+    /// The requests to the mount's store.
     pub ufs: Arc<UfsMetrics>,
     /// Whether this client only probes the mount's store, so that its errors do not count.
     pub is_probed: AtomicBool,
