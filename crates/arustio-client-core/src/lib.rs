@@ -1,4 +1,5 @@
-//! What all parts of the Arustio client share: errors, settings, tasks, memory budgets and telemetry.
+//! What all parts of the Arustio client share: the [`FileSystem`](fs::FileSystem) trait, errors,
+//! settings, tasks, memory budgets and telemetry.
 //!
 //! Applications should use `arustio-client`, which re-exports what they need from this crate.
 
@@ -7,6 +8,7 @@
 
 pub mod config;
 pub mod error;
+pub mod fs;
 pub mod runtime;
 #[cfg(target_os = "linux")]
 pub mod system_mounts;

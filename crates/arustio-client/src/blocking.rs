@@ -35,11 +35,11 @@ use arustio_types::meta::FileStatus;
 
 pub use self::handles::{ReadDir, Reader, Writer};
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{Copied, FileCopyOptions, FileSystem as _};
 
 use self::wait::{ProcessBound, block_on};
 use crate::client;
 use crate::client::builder::Builder;
-use crate::fs::{Copied, FileCopyOptions, FileSystem as _};
 
 /// Connects to the metadata service at `host:port`, like [`connect`](crate::connect).
 ///

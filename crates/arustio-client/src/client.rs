@@ -41,26 +41,32 @@ use tracing::Instrument as _;
 pub use self::files::ReadDir;
 use arustio_block_client::BlockSelector;
 use arustio_block_client::cache::BlockCache;
+use arustio_block_client::location::FileLocation;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{
+    Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
+    FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead, Freshness, ListOptions,
+    MkdirOptions, OpenOptions, RenameOptions, RenameSummary, StatOptions, SyncFinding, Usage,
+    UsageOptions,
+};
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
 use arustio_client_core::telemetry::usage_counters::UsageCounters;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::PathConfView;
 use arustio_meta_client::identity::CallerIdentity;
+use arustio_meta_client::lease::LeaseHolder;
 use arustio_meta_client::session::Sessions;
 
 use crate::client::usage_reporter::UsageReporter;
-use crate::effects::{Effects, RecoveryScanState, abandoned, pending};
-use crate::fs::{
-    CacheControl, Copied, CreateOptions, DeleteOptions, DeleteOutcome, DeleteSummary, DeleteTarget,
-    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
-    Freshness, LeaseHolder, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck,
-    MountControl, MountOutcome, MountRequest, OpenOptions, PathConfView, PendingItem,
-    PendingReport, PinOptions, RecoveryControl, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
+use crate::control::{
+    CacheControl, FreeSummary, LoadEvent, LoadOptions, MountCheck, MountControl, MountOutcome,
+    MountRequest, PendingItem, PendingReport, PinOptions, RecoveryControl, SyncOptions,
+    SyncSummary, UnmountSummary,
 };
+use crate::effects::{Effects, RecoveryScanState, abandoned, pending};
 use crate::load;
 use crate::mounts::MountTable;
 use crate::namespace::NamespaceServices;
@@ -702,10 +708,7 @@ impl Client {
 impl Services {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
         let status = self.sync.lookup.stat(path, Freshness::Normal).await?;
-        let recursive = ListOptions {
-            recursive: true,
-            ..ListOptions::default()
-        };
+        let recursive = ListOptions::new().recursive(true);
         self.cache.require_fill(&status).await?;
         let mut summary = FreeSummary::default();
         let mut entries = self

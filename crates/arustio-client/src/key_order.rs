@@ -12,6 +12,7 @@ use std::future::ready;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{FileSystem as _, Freshness, ListOptions, StatOptions};
 use arustio_client_core::runtime::tasks::CallTask;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::store_access::ListingHint;
@@ -23,7 +24,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::fs::{FileSystem as _, Freshness, ListOptions, StatOptions};
 
 /// The number of upcoming entries of a directory that are checked for subdirectories to prefetch.
 const LOOKAHEAD: usize = 16;
@@ -323,12 +323,11 @@ impl<'a> KeyWalk<'a> {
             name_prefix: name_prefix.to_owned(),
             ..ListingHint::default()
         };
-        ListOptions {
-            hint,
-            // Later directories are prefetched, which helps the next page only if their syncs end.
-            on_demand: self.query.is_paged && self.finished_dirs == 0,
-            ..ListOptions::new()
-        }
+        let mut options = ListOptions::new();
+        options.hint = hint;
+        // Later directories are prefetched, which helps the next page only if their syncs end.
+        options.on_demand = self.query.is_paged && self.finished_dirs == 0;
+        options
     }
 
     fn enter(&mut self, opened: Result<OpenDir>) -> Result<()> {

@@ -77,8 +77,8 @@
 
 pub mod blocking;
 mod client;
+mod control;
 mod effects;
-mod fs;
 pub mod key_order;
 mod load;
 mod mounts;
@@ -90,10 +90,21 @@ mod store_copy;
 mod sync;
 mod write;
 
+pub use arustio_block_client::location::CachedRange;
+pub use arustio_block_client::location::{FileLocation, NodeShare};
 #[doc(inline)]
 pub use arustio_client_core::config;
 pub use arustio_client_core::error::{FsError, Result};
+pub use arustio_client_core::fs::{
+    Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary, FileCopyOptions,
+    FileReader, FileSystem, FileWriter, FirstRead, Freshness, ListOptions, MkdirOptions,
+    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions,
+    SyncFinding, Usage, UsageOptions, WriteStats,
+};
+pub use arustio_client_core::fs::{DeleteCondition, DeleteOutcome, DeleteTarget};
+pub use arustio_meta_client::PathConfView;
 pub use arustio_meta_client::identity::CallerIdentity;
+pub use arustio_meta_client::lease::LeaseHolder;
 pub use arustio_meta_client::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
@@ -113,20 +124,16 @@ pub use client::builder::{Builder, connect};
 pub use client::loader::NodeLoader;
 pub use client::{Client, ReadDir};
 pub use config::{ClientConfig, ClientKind, Verify};
+pub use control::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
+pub use control::{
+    CacheControl, FreeSummary, LoadEvent, LoadOptions, LoadedFile, MountCheck, MountControl,
+    MountOutcome, MountRequest, MultipartControl, PendingItem, PendingKind, PendingReport,
+    PinOptions, RecoveryControl, Shard, SyncOptions, SyncSummary, UnmountSummary, UploadInfo,
+    UploadOptions,
+};
+pub use control::{Explanation, ReadCost};
 pub use effects::progress::EffectProgress;
 pub use effects::{RecoveryScanState, WaitNotifier};
-pub use fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
-pub use fs::{
-    CacheControl, Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary,
-    FileCopyOptions, FileLocation, FileReader, FileSystem, FileWriter, FirstRead, FreeSummary,
-    Freshness, LeaseHolder, ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions,
-    MountCheck, MountControl, MountOutcome, MountRequest, MultipartControl, NodeShare, ObjectsMove,
-    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
-    ReadStats, RecoveryControl, RenameOptions, RenameSummary, Shard, StatOptions, SyncFinding,
-    SyncOptions, SyncSummary, UnmountSummary, UploadInfo, UploadOptions, Usage, UsageOptions,
-    WriteStats,
-};
-pub use fs::{CachedRange, DeleteCondition, DeleteOutcome, DeleteTarget, Explanation, ReadCost};
 pub use load::repair::{CacheRepair, LostBlocks};
 pub use read::sequential::SequentialReader;
 pub use sync::found::FoundEntry;

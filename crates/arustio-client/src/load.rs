@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_block_client::cache::loaders::COPY_CHUNK_BYTES;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::ListOptions;
 use arustio_client_core::runtime::budget::Budget;
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_transport::bandwidth_limiter::BandwidthLimiter;
@@ -45,7 +46,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::delegate::{Delegation, JOBS_PER_LOADER, Route, is_file_changed};
 use self::file::FileLoad;
 use self::rate_limit::{RateLimit, RateLimitAction};
-use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
+use crate::control::{LoadEvent, LoadOptions, LoadedFile};
 use crate::namespace::list::DirLister;
 use crate::read::ReadPath;
 use crate::read::open_content::Counters;
@@ -86,10 +87,7 @@ async fn run(
     let job = Arc::new(LoadJob::new(&read_path, options, events).await?);
     let replicas = job.replicas;
     job.emit(LoadEvent::Started { replicas }).await;
-    let list_options = ListOptions {
-        recursive: true,
-        ..ListOptions::default()
-    };
+    let list_options = ListOptions::new().recursive(true);
     let listings = paths
         .into_iter()
         .map(move |path| lister.list(path, list_options.clone()));

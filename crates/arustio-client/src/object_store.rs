@@ -13,6 +13,10 @@ mod multipart;
 use std::ops::Range;
 
 use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::fs::{
+    Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, Freshness,
+    ListOptions, Precondition, RenameOptions, StatOptions,
+};
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ContentId, ErrorKind, FsPath};
 use async_trait::async_trait;
@@ -30,10 +34,6 @@ use object_store::{
 use self::attributes::to_headers;
 use self::error::{generic_error, is_absent, read_error, write_error};
 use crate::client::Client;
-use crate::fs::{
-    Committed, CreateOptions, DeleteTarget, FileCopyOptions, FileSystem, FileWriter, Freshness,
-    ListOptions, Precondition, RenameOptions, StatOptions,
-};
 
 /// How many times an operation looks up a file that other clients keep replacing before it fails.
 const MAX_LOOKUPS: usize = 16;

@@ -27,6 +27,7 @@ use std::time::Duration;
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::config::{ClientConfig, WriteConfig};
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{CreateOptions, FileWriter, Precondition};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
@@ -47,7 +48,6 @@ use crate::effects::{
     EffectScheduler, Effects, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
     query_uploads,
 };
-use crate::fs::{CreateOptions, FileWriter, Precondition};
 use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::entry_attributes::EntryAttributes;
@@ -245,16 +245,8 @@ impl WritePath {
     ) -> Result<FileStatus> {
         check_target(target)?;
         // Permission bits and headers have no meaning for a symbolic link.
-        let options = CreateOptions {
-            headers: None,
-            length: Some(target.len() as u64),
-            mode: None,
-            attributes: AttributeChange {
-                mode: None,
-                ..options.attributes
-            },
-            ..options
-        };
+        let mut options = options.headers(None).length(target.len() as u64).mode(None);
+        options.attributes.mode = None;
         let result = self.begin(path, options, Some(target.to_owned())).await;
         let mut writer: Box<dyn FileWriter> = Box::new(result?);
         writer

@@ -8,7 +8,7 @@ const MAX_FILE_LINES: usize = 800;
 
 /// The library packages, whose public traits are interfaces between components. The other packages
 /// only combine them.
-const LIBRARIES: [&str; 9] = [
+const LIBRARIES: [&str; 12] = [
     "crates/arustio-types/",
     "proto/",
     "crates/arustio-frames/",
@@ -16,15 +16,19 @@ const LIBRARIES: [&str; 9] = [
     "crates/arustio-ufs/",
     "crates/arustio-meta/",
     "crates/arustio-block/",
+    "crates/arustio-client-core/",
+    "crates/arustio-meta-client/",
+    "crates/arustio-block-client/",
     "crates/arustio-client/",
     "crates/arustio-fuse/",
 ];
 
 /// The packages that use `deny(unsafe_code)` instead of `forbid(unsafe_code)`. Each has one module
 /// that needs `unsafe` to map memory, take ownership of a raw descriptor or access a Python buffer.
-const MAY_BE_UNSAFE: [&str; 4] = [
+const MAY_BE_UNSAFE: [&str; 5] = [
     "crates/arustio-block/",
-    "crates/arustio-client/",
+    "crates/arustio-client-core/",
+    "crates/arustio-block-client/",
     "crates/arustio-fuse/",
     "crates/arustio-python/",
 ];

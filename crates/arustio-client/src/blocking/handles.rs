@@ -4,13 +4,13 @@ use std::io::{self, SeekFrom};
 use std::sync::Arc;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{Committed, FileReader, FileWriter};
 use arustio_types::meta::FileStatus;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::wait::ProcessBound;
 use crate::client;
-use crate::fs::{Committed, FileReader, FileWriter};
 use crate::read::sequential::SequentialReader;
 use crate::write::sequential::SequentialWriter;
 

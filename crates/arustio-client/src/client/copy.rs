@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{
+    Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, Freshness,
+    OpenOptions, Precondition, ReadStats, StatOptions,
+};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ContentMd5, Encryption, ErrorKind, FsPath, ObjectHeaders};
 use arustio_ufs::{ObjectTags, StorageOptions};
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::fs::{
-    Copied, CopyCallback, CreateOptions, FileCopyOptions, FileSystem as _, FileWriter, Freshness,
-    OpenOptions, Precondition, ReadStats, StatOptions,
-};
 use crate::write::copy::ProgressSink;
 use crate::write::writer::Writer;
 
@@ -155,8 +155,9 @@ impl FileCopy<'_> {
         let committed = writer.commit().await?;
         (self.progress)(committed.status.size);
         read.ufs_requests += committed.stats.ufs_requests;
-        let status = committed.status;
-        Ok(Copied { status, read })
+        let mut copied = Copied::new(committed.status);
+        copied.read = read;
+        Ok(copied)
     }
 
     /// Returns whether this is an unconditional copy of a file onto itself.

@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::{
+    DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, Freshness, StatOptions,
+};
 use arustio_client_core::telemetry::timing;
 use arustio_types::meta::Guard;
 use arustio_types::{ErrorKind, FsPath};
@@ -14,9 +17,6 @@ use parking_lot::Mutex;
 use tracing::Instrument as _;
 
 use super::Client;
-use crate::fs::{
-    DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, Freshness, StatOptions,
-};
 
 /// The number of targets of one batch that are deleted individually at the same time. Each can wait
 /// for a writer.
@@ -154,10 +154,8 @@ impl Client {
                     path: path.clone(),
                     id: file.id,
                 };
-                let options = DeleteOptions {
-                    version: file.source.map(|source| source.version),
-                    ..DeleteOptions::new().guards(vec![guard])
-                };
+                let mut options = DeleteOptions::new().guards(vec![guard]);
+                options.version = file.source.map(|source| source.version);
                 self.delete(path, options).await?;
                 Ok(Some(DeleteOutcome::Deleted))
             }

@@ -1,6 +1,8 @@
 //! The diagnostic methods of [`Client`].
 
+use arustio_block_client::location::CachedRange;
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::Freshness;
 use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
 use arustio_types::meta::pin::PinStatus;
@@ -8,7 +10,7 @@ use arustio_types::meta::{FileStatus, QueryResponse};
 use futures::future::BoxFuture;
 
 use super::Client;
-use crate::fs::{CachedRange, Explanation, Freshness, ReadCost};
+use crate::control::{Explanation, ReadCost};
 
 impl Client {
     /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are

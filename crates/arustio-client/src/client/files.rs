@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{
+    CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead,
+    Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
+};
 use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
@@ -17,10 +21,6 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 
 use super::Client;
-use crate::fs::{
-    CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead,
-    Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
-};
 use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
 

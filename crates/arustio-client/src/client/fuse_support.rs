@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::fs::MountControl as _;
-use crate::fs::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
+use crate::control::MountControl as _;
+use crate::control::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
 
 #[async_trait]
 impl FuseSupport for Client {

@@ -1,15 +1,15 @@
 //! The methods of [`Client`] that treat directories as an object store does.
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{
+    CreateOptions, FileSystem as _, FileWriter, Freshness, ListOptions, RenameOptions, StatOptions,
+};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
 use super::Client;
-use crate::fs::{
-    CreateOptions, FileSystem as _, FileWriter, Freshness, ListOptions, RenameOptions, StatOptions,
-};
 use crate::write::checked_headers;
 
 /// # Directory markers

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{Committed, CreateOptions};
 use arustio_client_core::telemetry::timing;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
@@ -15,7 +16,7 @@ use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
 use super::{Client, Services};
-use crate::fs::{Committed, CreateOptions, MultipartControl, UploadInfo, UploadOptions};
+use crate::control::{MultipartControl, UploadInfo, UploadOptions};
 
 #[async_trait]
 impl MultipartControl for Client {

@@ -19,7 +19,7 @@ use arustio_types::{MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::fs::fuse_support::FailedPublishes;
+use crate::control::fuse_support::FailedPublishes;
 
 /// The interval between the reports of a client that has traffic.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -14,6 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_client_core::error::Result;
+use arustio_meta_client::lease::LeaseHolder;
 use arustio_meta_client::session::SentRequest;
 use arustio_meta_client::{clock_skew, unexpected};
 use arustio_types::meta::command::PendingOp;
@@ -27,7 +28,7 @@ use super::executor::EffectContext;
 use super::in_flight::RunningGuard;
 use super::pending;
 use super::schedule::{CLEANUP_BACKOFF, EffectScheduler};
-use crate::fs::{LeaseHolder, PendingItem};
+use crate::control::PendingItem;
 
 /// The upper bound for the `late_request` setting of an exited client, which is how long the store
 /// may still execute that client's requests. The value is read from disk, so it is capped at one

@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use super::pending::{self, PendingOpEntry};
 use super::recovery::{Recovery, TAKEOVER_CONCURRENCY};
 use super::wait::busy_error;
-use crate::fs::PendingReport;
+use crate::control::PendingReport;
 use crate::mounts::OpenedMount;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::DirSync;

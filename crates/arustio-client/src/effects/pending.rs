@@ -13,7 +13,7 @@ use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{EffectId, MountId, SessionId, UfsKey};
 
-use crate::fs::{PendingItem, PendingKind};
+use crate::control::{PendingItem, PendingKind};
 use crate::mounts::path_of;
 
 /// The fields of a [`QueryResponse::Pending`].

@@ -21,7 +21,7 @@ use super::pending::{self, PendingOpEntry};
 use super::schedule::{ClaimResult, EffectScheduler};
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::fs::{PendingItem, PendingReport};
+use crate::control::{PendingItem, PendingReport};
 use crate::mounts::MountTable;
 
 /// The number of abandoned intents and effects that this client takes over and completes

@@ -16,7 +16,7 @@ use super::pending::{self, PendingOpEntry};
 use super::recovery::{Recovery, TAKEOVER_CONCURRENCY, in_takeover_order};
 use super::schedule::ClaimResult;
 use super::wait::POLL_BACKOFF;
-use crate::fs::PendingReport;
+use crate::control::PendingReport;
 
 /// The exponential backoff before a background scan retries a failed operation.
 const RETRY_BACKOFF: Backoff = Backoff {
@@ -246,7 +246,7 @@ mod tests {
     use arustio_types::{EffectId, SessionId};
 
     use super::*;
-    use crate::fs::{PendingItem, PendingKind};
+    use crate::control::{PendingItem, PendingKind};
 
     fn work(id: u64) -> PendingOpEntry {
         PendingOpEntry {

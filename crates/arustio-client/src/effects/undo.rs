@@ -16,7 +16,7 @@ use super::recovery::{Recovery, add_result};
 use super::undo_log::UndoLog;
 use super::wait::POLL_BACKOFF;
 use super::wait_policy::WaitPolicy;
-use crate::fs::PendingReport;
+use crate::control::PendingReport;
 use crate::sync::entry::EntrySync;
 
 /// Runs an operator's undo requests, one at a time.

@@ -21,7 +21,7 @@ use arustio_ufs::{AbortOptions, UfsError, UploadId};
 use futures::StreamExt as _;
 
 use super::pending;
-use crate::fs::PendingReport;
+use crate::control::PendingReport;
 use crate::mounts::{MountTable, OpenedMount};
 
 /// The margin added to the age of an unfinished write or rename when deciding whether a multipart

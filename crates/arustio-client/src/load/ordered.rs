@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use super::LoadJob;
 use super::file::{FileLoad, MAX_BLOCKS_PER_BATCH};
-use crate::fs::{LoadEvent, LoadOptions};
+use crate::control::{LoadEvent, LoadOptions};
 use crate::read::ReadPath;
 use crate::read::cold::{ColdRangeReader, FillError, FillPurpose};
 use crate::read::fetch::Fetcher;

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use super::LoadJob;
 use super::delegate::{JOBS_PER_LOADER, is_file_changed};
 use super::file::FileLoad;
-use crate::fs::LoadOptions;
+use crate::control::LoadOptions;
 use crate::read::ReadPath;
 
 /// The number of blocks whose cache state is queried together.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::{DeleteOutcome, DeleteTarget};
 use arustio_client_core::runtime::cancellation::{self, Proposal};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
@@ -26,7 +27,6 @@ use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
 use crate::effects::{EffectScheduler, ObjectDeletion, StartedDelete};
-use crate::fs::{DeleteOutcome, DeleteTarget};
 use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::sync::listing::SyncDepth;
 use crate::sync::merge::Merger;

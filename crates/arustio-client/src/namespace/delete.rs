@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::{DeleteOptions, DeleteSummary, Freshness};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::unexpected;
@@ -15,7 +16,6 @@ use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::EffectScheduler;
-use crate::fs::{DeleteOptions, DeleteSummary, Freshness};
 use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;
@@ -76,10 +76,7 @@ impl Deleter {
             };
             match self.checks.revalidate(path, guards, checks).await? {
                 Presence::WasDirectory => {
-                    return Ok(DeleteSummary {
-                        entries: 1,
-                        ..DeleteSummary::default()
-                    });
+                    return Ok(DeleteSummary::new(1));
                 }
                 Presence::Present(status) => file = Some(status),
                 Presence::Missing => {}
@@ -115,10 +112,7 @@ impl Deleter {
         let Outcome::Deleted { effects, names } = removed.outcome else {
             return Err(unexpected("deleting", &removed.outcome));
         };
-        let mut summary = DeleteSummary {
-            entries: names,
-            ..DeleteSummary::default()
-        };
+        let mut summary = DeleteSummary::new(names);
         // List these before deleting the objects. Afterward, a file that a directory was hiding
         // looks like any other file.
         let reported = if removed.saw_unusable_keys {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::Freshness;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
@@ -10,7 +11,6 @@ use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::fs::Freshness;
 use crate::sync::listing::SyncDepth;
 use crate::sync::lookup::PathLookup;
 

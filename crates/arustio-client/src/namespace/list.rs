@@ -26,6 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::{Freshness, ListOptions};
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
@@ -44,7 +45,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::NamespaceDependencies;
-use crate::fs::{Freshness, ListOptions};
 use crate::mounts::MountTable;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::MkdirOptions;
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::unexpected;
@@ -13,7 +14,6 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::effects::{EffectScheduler, MarkerAttributes};
-use crate::fs::MkdirOptions;
 use crate::sync::entry::{EntrySync, SyncOutcome};
 
 /// Creates directories and their markers.

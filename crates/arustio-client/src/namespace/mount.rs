@@ -10,6 +10,7 @@ use std::sync::Arc;
 use arustio_block_client::BlockSelector;
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_client_core::runtime::tasks::ClientTasks;
@@ -30,7 +31,7 @@ use arustio_ufs::uri::Scheme;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::fs::{Freshness, MountCheck, MountOutcome, MountRequest, UnmountSummary};
+use crate::control::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::mounts::MountTable;
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;

@@ -8,6 +8,7 @@
 use std::sync::{Arc, OnceLock};
 
 use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::fs::{CreateOptions, Freshness};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
@@ -22,7 +23,6 @@ use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
 use crate::effects::{MarkerAttributes, WaitPolicy};
-use crate::fs::{CreateOptions, Freshness};
 use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::lookup::PathLookup;
 

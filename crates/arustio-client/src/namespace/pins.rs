@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::ListOptions;
 use arustio_client_core::runtime::cancellation;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::pin::{PinRequest, PinStatus};
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use super::list::DirLister;
-use crate::fs::{ListOptions, PinOptions};
+use crate::control::PinOptions;
 use crate::sync::listing::SyncDepth;
 
 /// How long `pin` waits for the block nodes. It covers the leader's walk of the largest pins, and

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
@@ -17,7 +18,6 @@ use arustio_ufs::probe::check_delete_permission;
 
 use super::NamespaceDependencies;
 use super::commands::CommandRunner;
-use crate::fs::Freshness;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::entry::{EntrySync, SyncOutcome};
 use crate::sync::listing::{DirSync, SyncDepth};

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::{MetadataClient, unexpected};
@@ -16,7 +17,6 @@ use super::commands::{CommandRunner, ExecutedCommand};
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::{BackgroundMoves, EffectScheduler};
-use crate::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
 use crate::mounts::MountTable;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::SyncDepth;
@@ -114,12 +114,10 @@ impl Renamer {
             && moved.as_ref().is_err_and(is_missing)
             && let Some(parent) = to.parent().filter(|parent| !parent.is_root())
         {
-            let mkdir_options = MkdirOptions {
-                parents: true,
-                exist_ok: true,
-                guards: guards.clone(),
-                ..MkdirOptions::default()
-            };
+            let mkdir_options = MkdirOptions::new()
+                .parents(true)
+                .exist_ok(true)
+                .guards(guards.clone());
             self.creator.mkdir(&parent, mkdir_options).await?;
             cancellation::checkpoint()?;
             moved = self.try_rename(from, to, &options, may_queue).await;
@@ -171,9 +169,9 @@ impl Renamer {
                 };
                 let objects_follow = to_execute.len() < effect_count;
                 self.effects.execute(to_execute, session).await?;
-                Ok(RenameSummary {
-                    objects_pending: objects_follow,
-                })
+                let mut summary = RenameSummary::default();
+                summary.objects_pending = objects_follow;
+                Ok(summary)
             }
             other => Err(unexpected("renaming", &other)),
         }

@@ -6,13 +6,14 @@
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result, is_not_found, not_found};
+use arustio_client_core::fs::{Freshness, Usage, UsageOptions};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::query::UsagePart;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::NamespaceDependencies;
-use crate::fs::{Freshness, SyncOptions, SyncSummary, Usage, UsageOptions};
+use crate::control::{SyncOptions, SyncSummary};
 use crate::sync::listing::DirSync;
 use crate::sync::lookup::PathLookup;
 

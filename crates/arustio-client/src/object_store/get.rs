@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client_core::error::{Result, not_found};
+use arustio_client_core::fs::{FileReader, FileSystem as _, FirstRead, OpenOptions, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, ObjectHeaders};
 use bytes::Bytes;
@@ -21,7 +22,6 @@ use object_store::{
 use super::attributes::from_headers;
 use super::error::{generic_error, is_absent, read_error};
 use super::{ArustioStore, MAX_LOOKUPS, object_meta};
-use crate::fs::{FileReader, FileSystem as _, FirstRead, OpenOptions, StatOptions};
 use crate::sync::found::FoundEntry;
 
 /// A range of up to this many bytes is read in one piece. A longer one is streamed with read-ahead.

@@ -3,6 +3,7 @@
 use std::future::ready;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{FileSystem as _, ListOptions};
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 
 use super::error::{is_absent, read_error};
 use super::{ArustioStore, object_meta};
-use crate::fs::{FileSystem as _, ListOptions};
 use crate::key_order::{KeyQuery, KeyWalk};
 
 /// The maximum number of subdirectories that a delimited listing searches for a file concurrently.

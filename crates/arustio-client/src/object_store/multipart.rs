@@ -8,6 +8,7 @@
 use std::sync::{Arc, Weak};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{CreateOptions, FileWriter, Precondition};
 use arustio_client_core::runtime::tasks::CallTask;
 use arustio_types::{ErrorKind, ObjectHeaders};
 use async_trait::async_trait;
@@ -20,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::error::{generic_error, write_error};
 use super::{ArustioStore, put_result, write_payload};
-use crate::fs::{CreateOptions, FileWriter, Precondition};
 
 /// The data of a part, and where to report that the writer has accepted it.
 type Part = (Weak<Mutex<PutPayload>>, oneshot::Sender<Result<()>>);

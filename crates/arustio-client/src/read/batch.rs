@@ -15,6 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use arustio_block_client::WholeBlock;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::StatOptions;
 use arustio_client_core::telemetry::timing;
 use arustio_client_core::telemetry::usage_counters::MountCounters;
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
@@ -28,7 +29,6 @@ use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
 use super::reader::read_to_end;
-use crate::fs::StatOptions;
 use crate::read::{LinkPolicy, ReadPath};
 use crate::sync::lookup::links::may_involve_link;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use arustio_block_client::cache::fill_demand::FillDemand;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::ReadStats;
 use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
@@ -21,7 +22,6 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::effects::find_held_copy;
-use crate::fs::ReadStats;
 use crate::mounts::OpenedMount;
 use crate::read::ReadPath;
 use crate::sync::found::LookupBody;
@@ -337,13 +337,13 @@ impl Counters {
 
     pub(crate) fn snapshot(&self) -> ReadStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        ReadStats {
-            cache_bytes: load(&self.cache_bytes),
-            ufs_bytes: load(&self.ufs_bytes),
-            ufs_requests: load(&self.ufs_requests),
-            fills: load(&self.fills),
-            fills_dropped: load(&self.fills_dropped),
-            corrupt_blocks: load(&self.corrupt_blocks),
-        }
+        let mut stats = ReadStats::default();
+        stats.cache_bytes = load(&self.cache_bytes);
+        stats.ufs_bytes = load(&self.ufs_bytes);
+        stats.ufs_requests = load(&self.ufs_requests);
+        stats.fills = load(&self.fills);
+        stats.fills_dropped = load(&self.fills_dropped);
+        stats.corrupt_blocks = load(&self.corrupt_blocks);
+        stats
     }
 }

@@ -6,6 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
 use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
@@ -20,7 +21,6 @@ use super::ahead::ReadAhead;
 use super::fetch::Fetcher;
 use super::on_demand::concat;
 use super::open_content::{Counters, OpenContent};
-use crate::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
 use crate::read::{LinkPolicy, ReadPath};
 use crate::sync::found::{FoundEntry, Wanted};
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::FileReader;
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -16,7 +17,6 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, ReadBuf};
 
 use super::ahead::window::SMALL_READ_BYTES;
-use crate::fs::FileReader;
 
 /// The size limit of one positional read, which bounds the memory of a cursor.
 const MAX_READ_BYTES: usize = 16 << 20;

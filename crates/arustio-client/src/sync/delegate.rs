@@ -15,7 +15,7 @@ use arustio_ufs::{KeyLocation, UfsError};
 use futures::FutureExt as _;
 
 use super::merge::SyncDir;
-use crate::fs::SyncSummary;
+use crate::control::SyncSummary;
 use crate::mounts::MountTable;
 
 /// How often a listing that a server is running counts as progress (M14).

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{FirstRead, Freshness};
 use arustio_meta_client::MetadataClient;
 use arustio_types::ErrorKind;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshScope};
@@ -20,7 +21,7 @@ use super::listing::{DirSync, is_listable_in_outage};
 use super::merge::HeaderCheck;
 use super::outage::OutageDetector;
 use super::revalidate::{LookupRequest, Revalidator};
-use crate::fs::{FirstRead, Freshness, SyncSummary};
+use crate::control::SyncSummary;
 
 /// Executes the requests of [`SyncDelegator`](super::delegate::SyncDelegator).
 #[derive(Debug)]

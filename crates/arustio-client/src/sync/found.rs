@@ -6,14 +6,13 @@
 use std::num::NonZeroU64;
 use std::ops::Range;
 
+use arustio_client_core::fs::FirstRead;
 use arustio_types::meta::FileStatus;
 use arustio_types::{Classify as _, ErrorKind, UfsKey};
 use arustio_ufs::{ObjectEntry, ReadBody, UfsError, UfsReadOptions, UnderFileSystem};
 use futures::future::ready;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-
-use crate::fs::FirstRead;
 
 /// The size of the largest body that is retained. Dropping a body wastes what the sockets have
 /// buffered, up to about 5 MB, which is less than 10% of a larger one.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::SyncFinding;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::status::is_within;
@@ -36,7 +37,7 @@ use super::neighbors::NeighborLister;
 use super::report::findings;
 use super::walk::open_dir::CoveredRange;
 use super::walk::{DirWalk, WalkResult, WalkScope};
-use crate::fs::{SyncFinding, SyncSummary};
+use crate::control::SyncSummary;
 use crate::mounts::{MountTable, OpenedMount};
 
 /// The maximum number of concurrent store listings in a recursive sync. Each holds a page in memory.

@@ -8,6 +8,7 @@ pub(crate) mod links;
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{FirstRead, Freshness, StatOptions};
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::status_cache::{LookupStart, StatusCache};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
@@ -22,7 +23,6 @@ use super::merge::HeaderCheck;
 use super::outage::OutageDetector;
 use super::read_headers::ReadHeaders;
 use super::revalidate::{LookupRequest, Revalidator};
-use crate::fs::{FirstRead, Freshness, StatOptions};
 use crate::mounts::MountTable;
 
 /// The maximum number of checks for a link target or headers in one stat. A check is retried if

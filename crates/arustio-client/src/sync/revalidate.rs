@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::FsPath;
@@ -23,7 +24,6 @@ use super::invalidations::{Invalidations, limit_interval};
 use super::merge::{EntryCheck, HeaderCheck};
 use super::new_paths::NewPaths;
 use super::outage::OutageDetector;
-use crate::fs::Freshness;
 use crate::mounts::MountTable;
 
 /// The maximum number of revalidations that one client runs in the background.

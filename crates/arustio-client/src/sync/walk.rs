@@ -46,7 +46,7 @@ use self::ranges::{ScanBounds, UnreportedKeys};
 use super::lock::LockTicket;
 use super::merge::{Merger, SyncDir};
 use super::order::{self, DirPage};
-use crate::fs::SyncSummary;
+use crate::control::SyncSummary;
 use crate::mounts::OpenedMount;
 
 /// The number of store pages that are prefetched.

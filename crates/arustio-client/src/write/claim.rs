@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{CreateOptions, Precondition};
 use arustio_meta_client::unexpected;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CreateMode, PendingOn, Proof, WriteGrant,
@@ -28,7 +29,6 @@ use tokio::time::Instant;
 use super::rewrite::Rewrite;
 use super::{PendingWrite, WritePath, checked_headers};
 use crate::effects::abandoned::IntentGuard;
-use crate::fs::{CreateOptions, Precondition};
 use crate::store_copy::kept_class;
 use crate::sync::entry::SyncOutcome;
 

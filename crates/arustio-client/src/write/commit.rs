@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::cancellation;
 use arustio_meta_client::unexpected;
 use arustio_types::ErrorKind;
@@ -24,7 +25,6 @@ use super::PendingWrite;
 use crate::effects::{
     LARGE_REQUEST_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
 };
-use crate::fs::Freshness;
 
 /// If a store request got no response, the commit reports how much longer the store might execute
 /// that request. This is the minimum reported time. It is not zero, so that the metadata record of

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::FileCopyOptions;
 use arustio_client_core::runtime::store_retry::StoreRetry;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
@@ -18,7 +19,6 @@ use parking_lot::Mutex;
 use super::commit::CommitOutcome;
 use super::{PendingWrite, WritePath};
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::fs::FileCopyOptions;
 use crate::mounts::OpenedMount;
 use crate::mounts::copy_route::CopyRoute;
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{Committed, CreateOptions, Freshness};
 use arustio_client_core::runtime::cancellation;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::command::AttributeChange;
@@ -27,8 +28,8 @@ use futures::stream::BoxStream;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::{PendingWrite, WritePath, checked_headers};
+use crate::control::UploadOptions;
 use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
-use crate::fs::{Committed, CreateOptions, Freshness, UploadOptions};
 use crate::mounts::OpenedMount;
 use crate::sync::listing::SyncDepth;
 
@@ -295,12 +296,10 @@ impl WritePath {
                 error => return Err(error),
             },
         };
-        let options = CreateOptions {
-            id: Some(FileId::for_completion(upload.id, parts)),
-            headers: Some(upload.headers.clone()),
-            length,
-            ..options
-        };
+        let options = options
+            .id(FileId::for_completion(upload.id, parts))
+            .headers(upload.headers.clone())
+            .length(length);
         let attempt = || {
             let plan = self.plan(path, options.clone(), None, Some(upload.id));
             async { plan.await?.record(true).await }

@@ -10,13 +10,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{Committed, FileWriter};
 use arustio_types::ErrorKind;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWrite;
-
-use crate::fs::{Committed, FileWriter};
 
 /// The number of bytes that are buffered before they are passed to the inner writer.
 const BUFFER_SIZE: usize = 256 << 10;
@@ -196,6 +195,7 @@ impl AsyncWrite for SequentialWriter {
 mod tests {
     use std::sync::Arc;
 
+    use arustio_client_core::fs::WriteStats;
     use arustio_types::ContentId;
     use arustio_types::meta::command::AttributeChange;
     use async_trait::async_trait;
@@ -203,7 +203,6 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
-    use crate::fs::WriteStats;
 
     /// A writer that records its input, and fails a write that would exceed `capacity` bytes.
     #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@ use std::slice::from_ref;
 use std::sync::{Arc, Weak};
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{Committed, FileWriter, WriteStats};
 use arustio_client_core::runtime::cancellation::{self, Proposal};
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
@@ -30,7 +31,6 @@ use super::tee::Tee;
 use super::upload::{MultipartUpload, PartSizes, UploadStart};
 use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::fs::{Committed, FileWriter, WriteStats};
 use crate::mounts::OpenedMount;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
@@ -128,10 +128,9 @@ impl DeferredWrite {
         if is_new {
             self.changed_end = self.buffer.bytes;
         }
-        WriteStats {
-            bytes: self.buffer.bytes,
-            ..WriteStats::default()
-        }
+        let mut stats = WriteStats::default();
+        stats.bytes = self.buffer.bytes;
+        stats
     }
 }
 
@@ -576,12 +575,9 @@ impl WriteState {
                     let finished = tokio::time::timeout(wait, tee.finish()).await;
                     self.stats.cached_blocks = finished.unwrap_or(0);
                 }
-                Ok(Committed {
-                    content: self.write.grant.content,
-                    status,
-                    version,
-                    stats: self.stats,
-                })
+                let mut committed = Committed::new(status, self.write.grant.content, version);
+                committed.stats = self.stats;
+                Ok(committed)
             }
             Ok(CommitOutcome::NotStored(error)) => Err(self.fail(error).await),
             // Dropping the intent's guard hands the write to recovery.

@@ -3,11 +3,11 @@
 use std::sync::OnceLock;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::StatOptions;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 
 use super::in_order;
-use crate::fs::StatOptions;
 use crate::read::ReadPath;
 
 impl ReadPath {

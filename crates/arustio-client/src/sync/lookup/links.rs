@@ -4,13 +4,13 @@
 //! first link. A user who can write a link therefore cannot make another user read a different mount.
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::StatOptions;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use super::PathLookup;
-use crate::fs::StatOptions;
 use crate::sync::found::{FoundEntry, Wanted};
 
 /// The maximum number of links that one lookup follows. It equals the limit of Linux.

@@ -17,7 +17,7 @@ use arustio_ufs::ListPage;
 use futures::future::try_join_all;
 
 use super::stale_tree::remove_stale_tree;
-use crate::fs::SyncSummary;
+use crate::control::SyncSummary;
 use crate::sync::lock::LockTicket;
 use crate::sync::merge::{Merger, SyncDir};
 use crate::sync::order::{self, KnownEntries, ListingSlice};

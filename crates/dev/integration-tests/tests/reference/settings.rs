@@ -69,7 +69,7 @@ fn client_settings_page_is_up_to_date() {
     page.block(format!(
         "{FORMATS} Labels such as (P5) refer to the [protocol rules](../rules.md)."
     ));
-    let source = source::read(&["arustio-client/src/config.rs"]);
+    let source = source::read(&["arustio-client-core/src/config.rs"]);
     describe::<ClientConfig>(&mut page, &source, "ClientConfig", &[], "");
     page.check("client-settings.md");
 }

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::{Committed, CreateOptions};
 use arustio_client_core::setters;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::upload::UploadRecord;
@@ -13,8 +14,6 @@ use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-
-use super::{Committed, CreateOptions};
 
 /// Multipart uploads that outlive the client that started them. [`Client`](crate::Client)
 /// implements it.

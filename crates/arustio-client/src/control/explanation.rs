@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use arustio_block_client::location::{CachedRange, NodeShare};
+use arustio_meta_client::PathConfView;
 use arustio_types::ByteSize;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::pin::PinStatus;
-
-use super::{CachedRange, NodeShare, PathConfView};
 
 /// The mount, settings, version, metadata age and cached ranges of a path.
 #[derive(Debug, Clone)]

@@ -1,25 +1,20 @@
-//! The options and results of [`FileSystem`](crate::FileSystem) methods.
+//! The options and results of [`FileSystem`](crate::fs::FileSystem) methods.
 
-use std::collections::BTreeMap;
-use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client_core::error::FsError;
-use arustio_client_core::setters;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::effect::MoveProgress;
-use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
+use arustio_types::meta::mount::WriteType;
 use arustio_types::meta::store_access::ListingHint;
 use arustio_types::meta::{Consistency, FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
 use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 
-use super::shard::Shard;
+use crate::error::FsError;
+use crate::setters;
 
 /// How current the metadata in a result has to be. The variants are in ascending order of that.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Freshness {
     /// Any metadata server may respond from its local state, however stale it is. The store is not
     /// checked, even for a path that has not been loaded yet.
@@ -37,7 +32,8 @@ pub enum Freshness {
 
 impl Freshness {
     /// Returns the consistency that metadata queries need.
-    pub(crate) fn consistency(self) -> Consistency {
+    #[doc(hidden)]
+    pub fn consistency(self) -> Consistency {
         match self {
             Self::StaleOk => Consistency::Stale,
             Self::Normal | Self::Strict | Self::Refresh => Consistency::Linearizable,
@@ -48,7 +44,6 @@ impl Freshness {
 /// The bytes that a caller reads immediately after it has opened a file. If the namespace lacks the
 /// file, one `GET` then finds it and serves that read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FirstRead {
     /// No bytes are known to be needed, so a `HEAD` finds the file.
     #[default]
@@ -66,7 +61,7 @@ pub enum FirstRead {
     Suffix(u64),
 }
 
-/// Options for [`FileSystem::open_with`](crate::FileSystem::open_with). The default opens the current version
+/// Options for [`FileSystem::open_with`](crate::fs::FileSystem::open_with). The default opens the current version
 /// of the file.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -103,7 +98,7 @@ setters!(OpenOptions {
     version: impl Into<Option<Arc<FileStatus>>>,
 });
 
-/// Options for [`FileSystem::create_with`](crate::FileSystem::create_with). The default creates a new file in
+/// Options for [`FileSystem::create_with`](crate::fs::FileSystem::create_with). The default creates a new file in
 /// an existing directory and fails if the path exists.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -137,7 +132,7 @@ pub struct CreateOptions {
     /// The attributes to set on the file when the write is committed. Crash recovery sets them too,
     /// except for the modification time, which defaults to the time of the commit. An existing file
     /// keeps its mode, owner and group unless they are set here. For a new file, `mode` takes
-    /// precedence, and [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) takes
+    /// precedence, and [`FileWriter::set_attributes`](crate::fs::FileWriter::set_attributes) takes
     /// precedence over both options.
     pub attributes: AttributeChange,
     /// The file id for the new version. Two kinds of id are accepted:
@@ -170,9 +165,11 @@ pub struct CreateOptions {
     /// returned for it, in ascending order. They save a listing.
     #[doc(hidden)]
     pub stored_parts: Option<Arc<[PartInfo]>>,
-    pub(crate) keep_claim: bool,
+    #[doc(hidden)]
+    pub keep_claim: bool,
     /// With [`Precondition::Any`], also replaces a version that was published during the write.
-    pub(crate) last_wins: bool,
+    #[doc(hidden)]
+    pub last_wins: bool,
 }
 
 impl CreateOptions {
@@ -205,7 +202,6 @@ setters!(CreateOptions {
 
 /// What a path must contain for a write to succeed (guarantee W2).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Precondition {
     /// The file must not exist. Otherwise the write fails with `AlreadyExists`.
     #[default]
@@ -230,7 +226,8 @@ impl Precondition {
     }
 
     /// Returns the content ID that the file must have, if the write is an edit.
-    pub(crate) fn version(self) -> Option<ContentId> {
+    #[doc(hidden)]
+    pub fn version(self) -> Option<ContentId> {
         match self {
             Self::Version(content) => Some(content),
             Self::Absent | Self::Any => None,
@@ -238,7 +235,7 @@ impl Precondition {
     }
 }
 
-/// Options for [`FileSystem::stat`](crate::FileSystem::stat). All flags default to `false`.
+/// Options for [`FileSystem::stat`](crate::fs::FileSystem::stat). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StatOptions {
@@ -281,7 +278,7 @@ setters!(StatOptions {
     guards: Vec<Guard>,
 });
 
-/// Options for [`FileSystem::list`](crate::FileSystem::list). The default lists all direct entries
+/// Options for [`FileSystem::list`](crate::fs::FileSystem::list). The default lists all direct entries
 /// of the directory.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -309,9 +306,11 @@ pub struct ListOptions {
     /// listing ends with `Moved` if a check fails. If there is at least one guard, the listed
     /// directory must also keep its id.
     pub guards: Vec<Guard>,
-    pub(crate) hint: ListingHint,
+    #[doc(hidden)]
+    pub hint: ListingHint,
     /// Fetches each of the first store pages only after the consumer has read all earlier entries.
-    pub(crate) on_demand: bool,
+    #[doc(hidden)]
+    pub on_demand: bool,
 }
 
 setters!(ListOptions {
@@ -324,7 +323,7 @@ setters!(ListOptions {
     guards: Vec<Guard>,
 });
 
-/// Options for [`FileSystem::mkdir`](crate::FileSystem::mkdir). All flags default to `false`.
+/// Options for [`FileSystem::mkdir`](crate::fs::FileSystem::mkdir). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct MkdirOptions {
@@ -347,7 +346,7 @@ setters!(MkdirOptions {
     guards: Vec<Guard>,
 });
 
-/// Options for [`FileSystem::rename_with`](crate::FileSystem::rename_with). All flags default to `false`.
+/// Options for [`FileSystem::rename_with`](crate::fs::FileSystem::rename_with). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RenameOptions {
@@ -378,9 +377,8 @@ setters!(RenameOptions {
 /// Selects when a rename moves the objects in the store. The namespace always changes immediately.
 ///
 /// If a background move fails, the entry keeps its new path, and the move is listed with its error
-/// by [`pending`](crate::RecoveryControl::pending).
+/// by `pending`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ObjectsMove {
     /// This client moves the objects before the call returns. This is the default.
     #[default]
@@ -392,7 +390,7 @@ pub enum ObjectsMove {
     ByClient,
 }
 
-/// The result of [`FileSystem::rename_with`](crate::FileSystem::rename_with).
+/// The result of [`FileSystem::rename_with`](crate::fs::FileSystem::rename_with).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RenameSummary {
@@ -401,27 +399,7 @@ pub struct RenameSummary {
     pub objects_pending: bool,
 }
 
-/// The result of one attempt to complete the unfinished writes and store operations that no client
-/// is executing.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PendingReport {
-    /// The number of pending operations that were examined.
-    pub seen: usize,
-    /// The number of operations that this client took over and completed.
-    pub finished: usize,
-    /// A one-line error message for each operation that this client took over but could not
-    /// complete.
-    pub failed: Vec<String>,
-    /// The files that a rename could not move, because another application replaced or deleted
-    /// their objects first. They are not counted in the other fields, and stay listed until they
-    /// are passed to [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files).
-    pub lost: Vec<PendingItem>,
-    /// The paths that [`undo_pending`](crate::RecoveryControl::undo_pending) restored, in order.
-    pub restored: Vec<FsPath>,
-}
-
-/// Options for [`FileSystem::delete`](crate::FileSystem::delete). All flags default to `false`.
+/// Options for [`FileSystem::delete`](crate::fs::FileSystem::delete). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct DeleteOptions {
@@ -437,7 +415,8 @@ pub struct DeleteOptions {
     /// not.
     pub guards: Vec<Guard>,
     /// The version that the file must have. The request fails with `Moved` if it has another.
-    pub(crate) version: Option<arustio_types::ObjectVersion>,
+    #[doc(hidden)]
+    pub version: Option<arustio_types::ObjectVersion>,
 }
 
 setters!(DeleteOptions {
@@ -447,7 +426,7 @@ setters!(DeleteOptions {
     guards: Vec<Guard>,
 });
 
-/// The result of [`FileSystem::delete`](crate::FileSystem::delete).
+/// The result of [`FileSystem::delete`](crate::fs::FileSystem::delete).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeleteSummary {
@@ -462,6 +441,14 @@ pub struct DeleteSummary {
 }
 
 impl DeleteSummary {
+    /// Creates the summary of a delete that has removed `entries` entries and left no keys.
+    pub fn new(entries: u64) -> Self {
+        Self {
+            entries,
+            ..Self::default()
+        }
+    }
+
     /// Checks that the delete of `path` has left nothing in the store.
     ///
     /// # Errors
@@ -479,204 +466,7 @@ impl DeleteSummary {
     }
 }
 
-/// A store to mount and its mount point. The URI and options are validated when the request is
-/// used.
-#[derive(Clone)]
-#[non_exhaustive]
-pub struct MountRequest {
-    /// The mount point in the namespace.
-    pub path: FsPath,
-    /// The URI of the store, such as `s3a://bucket/prefix`.
-    pub uri: String,
-    /// The store's options, keyed by their canonical names or aliases. Secrets are in plain text;
-    /// the `Debug` output omits all values.
-    pub options: BTreeMap<String, String>,
-    /// Whether the mount rejects all changes.
-    pub readonly: bool,
-    /// What a probe of the store would find. If it is set, a new mount sends no probe.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub known_capabilities: Option<MountCapabilities>,
-}
-
-impl MountRequest {
-    /// Creates a request for a writable mount with no options.
-    pub fn new(path: FsPath, uri: impl Into<String>) -> Self {
-        Self {
-            path,
-            uri: uri.into(),
-            options: BTreeMap::new(),
-            readonly: false,
-            #[cfg(feature = "testing")]
-            known_capabilities: None,
-        }
-    }
-
-    /// Sets a store option, given by its canonical name or an alias.
-    #[must_use]
-    pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.options.insert(name.into(), value.into());
-        self
-    }
-
-    /// Sets whether the mount rejects all changes.
-    #[must_use]
-    pub fn readonly(mut self, readonly: bool) -> Self {
-        self.readonly = readonly;
-        self
-    }
-}
-
-impl std::fmt::Debug for MountRequest {
-    // Option values may be secret.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MountRequest")
-            .field("path", &self.path)
-            .field("uri", &self.uri)
-            .field("options", &self.options.keys().collect::<Vec<_>>())
-            .field("readonly", &self.readonly)
-            .finish()
-    }
-}
-
-/// The result of creating or updating a mount.
-#[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
-pub struct MountOutcome {
-    /// The current record of the mount, without its credentials.
-    pub entry: MountEntry,
-    /// Whether the mount already existed with the same URI and options.
-    pub already_mounted: bool,
-}
-
-/// The result of probing a store with [`MountControl::check_mount`](crate::MountControl::check_mount).
-#[derive(Debug)]
-#[non_exhaustive]
-#[must_use = "the check may have a `failure`"]
-pub struct MountCheck {
-    /// The canonical URI of the store.
-    pub uri: String,
-    /// The features that the store was found to support.
-    pub capabilities: MountCapabilities,
-    /// A one-line description of each check that was run, in order.
-    pub checks: Vec<String>,
-    /// The error of the check that failed, if any. The capabilities are then incomplete.
-    pub failure: Option<FsError>,
-}
-
-/// The result of [`MountControl::unmount`](crate::MountControl::unmount).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UnmountSummary {
-    /// A one-line description of each pending operation that a forced unmount abandoned.
-    pub abandoned: Vec<String>,
-}
-
-/// Options for [`MountControl::sync`](crate::MountControl::sync).
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct SyncOptions {
-    /// Syncs the whole tree instead of only the directory's direct entries. Default: `false`.
-    pub recursive: bool,
-}
-
-setters!(SyncOptions { recursive: bool });
-
-/// The changes that a sync found in the store and applied to the namespace.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SyncSummary {
-    /// The number of entries that were added.
-    pub added: u64,
-    /// The number of files whose content changed.
-    pub changed: u64,
-    /// The number of entries that were removed.
-    pub removed: u64,
-    /// The number of directories that were listed.
-    pub directories: u64,
-    /// The number of store keys that are not valid paths. `sync --report` lists them.
-    pub unusable: u64,
-}
-
-/// A store key that is not a valid path, and so does not appear in the namespace.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct SyncFinding {
-    /// The key as it is in the store, relative to the mount's root.
-    pub key: String,
-    /// Why the key is not a valid path.
-    pub reason: String,
-}
-
-/// An unfinished write, a pending store operation or a lost file, as listed by
-/// [`RecoveryControl::pending`](crate::RecoveryControl::pending).
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PendingItem {
-    /// The kind of the item.
-    pub kind: PendingKind,
-    /// The ID of the [`Intent`](arustio_types::meta::intent::Intent) or
-    /// [`Effect`](arustio_types::meta::effect::Effect).
-    pub id: u64,
-    /// The affected path, or the store key if the path is not known.
-    pub subject: String,
-    /// A one-line, human-readable description of the item.
-    pub description: String,
-    /// The time since the item was recorded.
-    pub age: Duration,
-    /// The store's error from the most recent failed attempt, if any.
-    pub last_error: Option<String>,
-    /// For the move of one object, its size and how much of it has been copied.
-    pub progress: Option<MoveProgress>,
-}
-
-impl PendingItem {
-    /// Creates an item without a description, age or error, for the tests of other crates.
-    #[doc(hidden)]
-    pub fn new(kind: PendingKind, id: u64, subject: &str) -> Self {
-        Self {
-            kind,
-            id,
-            subject: subject.to_owned(),
-            description: String::new(),
-            age: Duration::ZERO,
-            last_error: None,
-            progress: None,
-        }
-    }
-}
-
-/// The kind of a [`PendingItem`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PendingKind {
-    /// A write that was started but has not been committed or aborted yet.
-    Intent,
-    /// A change that was applied to the namespace but not yet to the store, such as deleting or
-    /// moving objects.
-    Effect,
-    /// A delete or move from a restored backup. It is not executed, and blocks changes of its paths,
-    /// until it is passed to [`decide_held`](crate::RecoveryControl::decide_held).
-    Held,
-    /// A report that a rename returned success but could not move a file's object, because another
-    /// application replaced or deleted the object first. The report blocks no operation, and is
-    /// listed until [`dismiss_lost_files`](crate::RecoveryControl::dismiss_lost_files) removes it.
-    LostFile,
-}
-
-impl PendingKind {
-    /// Returns the kind's name for display: `intent`, `effect`, `held` or `lost`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Intent => "intent",
-            Self::Effect => "effect",
-            Self::Held => "held",
-            Self::LostFile => "lost",
-        }
-    }
-}
-
-/// Options for [`FileSystem::usage`](crate::FileSystem::usage).
+/// Options for [`FileSystem::usage`](crate::fs::FileSystem::usage).
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct UsageOptions {
@@ -697,93 +487,6 @@ pub struct Usage {
     pub directories: u64,
     /// The total size of all files, in bytes.
     pub bytes: u64,
-}
-
-/// The result of evicting files from the cache with [`CacheControl::free`](crate::CacheControl::free).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct FreeSummary {
-    /// The number of files whose blocks were evicted.
-    pub files: u64,
-    /// The number of bytes of those files that block nodes reported as cached just before the
-    /// eviction.
-    pub bytes: u64,
-    /// The number of block nodes that could not be reached.
-    pub unreachable: u64,
-}
-
-/// Options for prefetching files into the cache with [`CacheControl::load`](crate::CacheControl::load).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LoadOptions {
-    /// The number of block nodes that cache each block, from 1 to 8. The default, `None`, uses
-    /// the path's `cache.replicas`.
-    pub replicas: Option<usize>,
-    /// Reads the cached data back to verify its checksums, and checks the file's version against
-    /// the store. Missing or corrupt data is loaded once more. Default: `false`.
-    pub verify: bool,
-    /// The maximum rate of reads from stores, in bytes per second. The default, `None`, is
-    /// unlimited.
-    pub bandwidth: Option<NonZeroU64>,
-    /// Loads only the files of this shard. The default, `None`, loads all files.
-    pub shard: Option<Shard>,
-}
-
-setters!(LoadOptions {
-    replicas: impl Into<Option<usize>>,
-    verify: bool,
-    bandwidth: impl Into<Option<NonZeroU64>>,
-    shard: impl Into<Option<Shard>>,
-});
-
-/// Options for [`CacheControl::pin`](crate::CacheControl::pin).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PinOptions {
-    /// How long the pin lasts. With the default, `None`, it lasts until it is removed.
-    pub ttl: Option<Duration>,
-}
-
-setters!(PinOptions {
-    ttl: impl Into<Option<Duration>>,
-});
-
-/// A progress event of [`CacheControl::load`](crate::CacheControl::load).
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum LoadEvent {
-    /// The load has started.
-    Started {
-        /// The number of nodes that each block is cached on. It is lower than requested if too few
-        /// nodes accept blocks.
-        replicas: usize,
-    },
-    /// The number of bytes that were loaded, or found to be cached already, since the previous
-    /// `Bytes` event.
-    Bytes(u64),
-    /// The store's rate limit is exceeded, and the load continues after this delay.
-    RateLimited(Duration),
-    /// A file has finished loading, successfully or not.
-    File(LoadedFile),
-}
-
-/// The result of loading one file into the cache.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct LoadedFile {
-    /// The path of the file.
-    pub path: FsPath,
-    /// The size of the file, in bytes.
-    pub size: u64,
-    /// The number of bytes that were already cached, or that another client fetched during the
-    /// load.
-    pub cache_bytes: u64,
-    /// The number of bytes that were read from the store.
-    pub ufs_bytes: u64,
-    /// The number of requests that were sent to the store.
-    pub ufs_requests: u64,
-    /// The error that kept all or part of the file from being cached, or `None` on success.
-    pub error: Option<FsError>,
 }
 
 /// The statistics of one reader: where its data came from, and how the cache performed.
@@ -815,4 +518,13 @@ pub struct WriteStats {
     pub ufs_requests: u64,
     /// The number of written blocks that block nodes accepted into the cache.
     pub cached_blocks: u64,
+}
+
+/// A store key that is not a valid path, and so does not appear in the namespace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SyncFinding {
+    /// The key as it is in the store, relative to the mount's root.
+    pub key: String,
+    /// Why the key is not a valid path.
+    pub reason: String,
 }

@@ -8,14 +8,9 @@
 //! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
 //! to the guarantees in `docs/rules.md`.
 
-mod control;
 mod copy;
 mod delete;
-mod explanation;
-pub(crate) mod fuse_support;
-mod multipart;
 mod options;
-mod shard;
 
 use std::fmt;
 use std::ops::Range;
@@ -28,26 +23,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
-pub use arustio_block_client::location::{CachedRange, FileLocation, NodeShare};
-pub use arustio_meta_client::PathConfView;
-pub use arustio_meta_client::lease::LeaseHolder;
-pub use control::{CacheControl, MountControl, RecoveryControl};
 pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
-pub use explanation::{Explanation, ReadCost};
-pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, FreeSummary, Freshness, ListOptions,
-    LoadEvent, LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest,
-    ObjectsMove, OpenOptions, PendingItem, PendingKind, PendingReport, PinOptions, Precondition,
-    ReadStats, RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
-    UnmountSummary, Usage, UsageOptions, WriteStats,
+    CreateOptions, DeleteOptions, DeleteSummary, FirstRead, Freshness, ListOptions, MkdirOptions,
+    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions,
+    SyncFinding, Usage, UsageOptions, WriteStats,
 };
-pub use shard::Shard;
 
-use arustio_client_core::error::Result;
+use crate::error::Result;
 
-/// The operations on files and directories, with options. [`Client`](crate::Client) implements it.
+/// The operations on files and directories, with options. `Client` implements it.
 ///
 /// # Contract
 ///
@@ -57,12 +43,12 @@ use arustio_client_core::error::Result;
 /// linearizable, and is as durable as the file's write type specifies. A mutation has also been
 /// applied to the store when it returns, unless [`ObjectsMove`] defers that.
 ///
-/// *Errors.* [`FsError::kind`](crate::FsError::kind) determines how to handle an error.
+/// *Errors.* [`FsError::kind`](crate::error::FsError::kind) determines how to handle an error.
 /// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome could not be
 /// determined: check the path before retrying. In addition to the errors that it lists, every
 /// method can fail with `Unavailable` or `Timeout` if the cluster or the store does not respond,
 /// `PermissionDenied` or `Unauthenticated` if either rejects the caller, and `Closed` after
-/// [`Client::close`](crate::Client::close).
+/// `Client::close`.
 ///
 /// *Guards.* A [`Guard`] requires that a path still resolves to a given file or directory. A
 /// request with guards returns only results, including errors, that were reached while all of them
@@ -100,9 +86,9 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     ///
     /// # Examples
     /// ```no_run
-    /// use arustio_client::{CreateOptions, FileSystem, FsPath};
-    ///
-    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// # use arustio_client_core::fs::{CreateOptions, FileSystem};
+    /// # use arustio_types::FsPath;
+    /// # async fn example(fs: &dyn FileSystem) -> arustio_client_core::error::Result<()> {
     /// // Only one of several clients that race to create this file succeeds.
     /// let path = FsPath::new("/data/jobs/7/owner")?;
     /// let mut file = fs.create_with(&path, CreateOptions::new().parents(true)).await?;
@@ -173,10 +159,11 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     ///
     /// # Examples
     /// ```no_run
-    /// use arustio_client::{FileSystem, FsPath, ListOptions};
+    /// # use arustio_client_core::fs::{FileSystem, ListOptions};
+    /// # use arustio_types::FsPath;
     /// use futures::TryStreamExt;
     ///
-    /// # async fn example(fs: arustio_client::Client) -> arustio_client::Result<()> {
+    /// # async fn example(fs: &dyn FileSystem) -> arustio_client_core::error::Result<()> {
     /// let mut entries = fs.list(&FsPath::new("/data")?, ListOptions::new().recursive(true));
     /// while let Some(entry) = entries.try_next().await? {
     ///     println!("{}", entry.path);
@@ -227,7 +214,7 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// neighboring files take six requests (guarantee P9).
     ///
     /// With `prune_below`, this also removes the directories under that path which are left without
-    /// entries or markers, as [`Client::prune_dirs`](crate::Client::prune_dirs) does. If the future
+    /// entries or markers, as `Client::prune_dirs` does. If the future
     /// is dropped, any of the targets may have been deleted.
     ///
     /// # Errors
@@ -329,7 +316,7 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 /// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full.
 /// After a `write` has failed or its future was dropped, the writer can only be
 /// [aborted](Self::abort) or dropped. Dropping a writer without committing, on any thread, aborts it
-/// in the background, and so do [`Client::close`](crate::Client::close) and the exit of the process.
+/// in the background, and so do `Client::close` and the exit of the process.
 /// If the future of `commit` is dropped, [the rule for cancellation](crate#cancellation)
 /// applies: either the whole file appears or nothing does.
 ///

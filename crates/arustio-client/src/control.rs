@@ -1,9 +1,18 @@
 //! The traits that manage a file system instead of accessing its files: mounts and path settings,
 //! the block cache, and pending operations.
 
+mod explanation;
+pub(crate) mod fuse_support;
+mod multipart;
+mod options;
+mod shard;
+
 use std::fmt;
 
+use arustio_block_client::location::FileLocation;
 use arustio_client_core::error::Result;
+use arustio_meta_client::PathConfView;
+use arustio_meta_client::lease::LeaseHolder;
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::effect::HeldDecision;
@@ -13,11 +22,13 @@ use arustio_types::meta::setting::PathConf;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 
-use super::{
-    FileLocation, FreeSummary, LeaseHolder, LoadEvent, LoadOptions, MountCheck, MountOutcome,
-    MountRequest, PathConfView, PendingItem, PendingReport, PinOptions, SyncFinding, SyncOptions,
-    SyncSummary, UnmountSummary,
+pub use explanation::{Explanation, ReadCost};
+pub use multipart::{MultipartControl, UploadInfo, UploadOptions};
+pub use options::{
+    FreeSummary, LoadEvent, LoadOptions, LoadedFile, MountCheck, MountOutcome, MountRequest,
+    PendingItem, PendingKind, PendingReport, PinOptions, SyncOptions, SyncSummary, UnmountSummary,
 };
+pub use shard::Shard;
 
 /// Mounts stores, changes the settings of paths, and refreshes metadata from stores.
 ///

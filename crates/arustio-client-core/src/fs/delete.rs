@@ -1,4 +1,4 @@
-//! The arguments and results of [`FileSystem::delete_files`](crate::FileSystem::delete_files).
+//! The arguments and results of [`FileSystem::delete_files`](crate::fs::FileSystem::delete_files).
 
 use std::sync::Arc;
 
@@ -52,12 +52,14 @@ impl DeleteTarget {
     }
 
     /// Returns the path, followed by a slash for a marker. These strings sort like object keys.
-    pub(crate) fn path_key(&self) -> String {
+    #[doc(hidden)]
+    pub fn path_key(&self) -> String {
         let slash = if self.is_marker { "/" } else { "" };
         format!("{}{slash}", self.path)
     }
 
-    pub(crate) fn accepts(&self, status: &FileStatus) -> bool {
+    #[doc(hidden)]
+    pub fn accepts(&self, status: &FileStatus) -> bool {
         (self.condition.as_ref()).is_none_or(|condition| condition(status))
     }
 }

@@ -1,19 +1,19 @@
-//! The options and the result of [`FileSystem::copy_with`](crate::FileSystem::copy_with).
+//! The options and the result of [`FileSystem::copy_with`](crate::fs::FileSystem::copy_with).
 
 use std::sync::Arc;
 
-use arustio_client_core::setters;
 use arustio_types::ObjectHeaders;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_ufs::{ObjectTags, StorageOptions};
 
 use super::options::{Precondition, ReadStats};
+use crate::setters;
 
 /// A callback that receives the number of bytes that were copied since its previous call. It runs on
 /// any thread, and must not block.
 pub type CopyCallback = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// Options for [`FileSystem::copy_with`](crate::FileSystem::copy_with). The default creates a new
+/// Options for [`FileSystem::copy_with`](crate::fs::FileSystem::copy_with). The default creates a new
 /// file in an existing directory and fails if the path exists.
 #[derive(Clone, Default, derive_more::Debug)]
 #[non_exhaustive]
@@ -29,7 +29,7 @@ pub struct FileCopyOptions {
     /// Gives the copy the owner and group of its source, if that has any. Default: `false`.
     pub keep_owner: bool,
     /// Copies the file that a symbolic link leads to instead of the link, as
-    /// [`StatOptions::follow_links`](crate::StatOptions::follow_links) finds it. Default: `false`.
+    /// [`StatOptions::follow_links`](crate::fs::StatOptions::follow_links) finds it. Default: `false`.
     pub follow_links: bool,
     /// Paths that must still resolve to given file ids when the copy starts and commits. It fails
     /// with `Moved` if one does not.
@@ -41,7 +41,7 @@ pub struct FileCopyOptions {
     /// The encryption and storage class of the copy. It never inherits those of the source.
     pub storage: StorageOptions,
     /// Copies exactly the version in this status, which must come from a `stat` with
-    /// [`resolve_headers`](crate::StatOptions::resolve_headers). The copy fails with `Stale` if that
+    /// [`resolve_headers`](crate::fs::StatOptions::resolve_headers). The copy fails with `Stale` if that
     /// version no longer exists, and takes the source's headers from the status. The default, `None`,
     /// checks the store for the current version.
     pub version: Option<Arc<FileStatus>>,
@@ -49,9 +49,11 @@ pub struct FileCopyOptions {
     #[debug(skip)]
     pub progress: Option<CopyCallback>,
     /// Whether a file that is replaced gets the mode of the source too, as in `std::fs::copy`.
-    pub(crate) replace_mode: bool,
+    #[doc(hidden)]
+    pub replace_mode: bool,
     /// With [`Precondition::Any`], also replaces a version that was published during the copy.
-    pub(crate) last_wins: bool,
+    #[doc(hidden)]
+    pub last_wins: bool,
 }
 
 setters!(FileCopyOptions {
@@ -68,7 +70,7 @@ setters!(FileCopyOptions {
     progress: impl Into<Option<CopyCallback>>,
 });
 
-/// The result of [`FileSystem::copy_with`](crate::FileSystem::copy_with).
+/// The result of [`FileSystem::copy_with`](crate::fs::FileSystem::copy_with).
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Copied {
@@ -81,7 +83,7 @@ pub struct Copied {
 
 impl Copied {
     /// Creates a result with empty statistics, for implementations of
-    /// [`FileSystem`](crate::FileSystem).
+    /// [`FileSystem`](crate::fs::FileSystem).
     pub fn new(status: FileStatus) -> Self {
         Self {
             status,
