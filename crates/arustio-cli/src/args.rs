@@ -18,7 +18,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_client::{FsError, Shard};
+use arustio_client::{ByteSize, FsError, Shard};
 use arustio_types::unit::parse_duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -314,22 +314,7 @@ pub enum FsCommand {
     },
     /// Test a condition on a path; exit with 0 if it is true and 1 if it is false
     #[command(after_help = examples(&["arustio fs test -d /data/train"]))]
-    Test {
-        /// Test that the path is a directory
-        #[arg(short, group = "what")]
-        d: bool,
-        /// Test that the path is a file
-        #[arg(short, group = "what")]
-        f: bool,
-        /// Test that the path exists (the default)
-        #[arg(short, group = "what")]
-        e: bool,
-        /// Test that the path is an empty file or an empty directory
-        #[arg(short, group = "what")]
-        z: bool,
-        /// Path to test
-        path: OsString,
-    },
+    Test(TestArgs),
     /// Copy files or directories; write a local path as local:PATH
     #[command(after_help = examples(&[
         "arustio fs cp -r /data/train /backup/",
@@ -348,63 +333,16 @@ pub enum FsCommand {
     /// The command returns as soon as the namespace is updated. A server then moves the objects in
     /// the store in the background.
     #[command(after_help = examples(&["arustio fs mv /data/model.tmp /data/model.pt"]))]
-    Mv {
-        /// Overwrite the destination file if it exists
-        #[arg(short, long)]
-        force: bool,
-        /// Wait until the objects have also been moved in the store
-        #[arg(short, long)]
-        wait: bool,
-        /// Files or directories to move
-        #[arg(required = true)]
-        from: Vec<OsString>,
-        /// Destination path, or a directory to move the sources into
-        to: OsString,
-    },
+    Mv(MvArgs),
     /// Remove files or directories, and delete their objects from the store
     #[command(after_help = examples(&["arustio fs rm -r /data/runs/1"]))]
-    Rm {
-        /// Remove directories and their contents recursively
-        #[arg(short, long, visible_short_alias = 'R')]
-        recursive: bool,
-        /// Ignore paths that do not exist
-        #[arg(short, long)]
-        force: bool,
-        /// Remove the entries from the namespace only, and keep the objects in the store
-        #[arg(long, alias = "arustioOnly")]
-        arustio_only: bool,
-        /// Files or directories to remove
-        #[arg(required = true)]
-        paths: Vec<OsString>,
-    },
+    Rm(RmArgs),
     /// Show the size of directories and how much of it is cached
     ///
     /// The columns are SIZE, CACHED (%) and PATH.
     #[command(disable_help_flag = true)]
     #[command(after_help = examples(&["arustio fs du -sh /data/train"]))]
-    Du {
-        /// Print only the total for each argument
-        #[arg(short, long, visible_alias = "summarize")]
-        summary: bool,
-        /// Print entries up to this many levels deep; 0 is the same as --summary
-        #[arg(short = 'd', long, default_value_t = 1, conflicts_with = "summary")]
-        max_depth: u8,
-        /// Print sizes in human-readable units, such as 1.5 GiB, instead of bytes
-        #[arg(short = 'h', long)]
-        human: bool,
-        /// Omit the CACHED column, which avoids listing every file and querying the block nodes
-        #[arg(long)]
-        no_cached: bool,
-        /// Allow stale metadata: read from the nearest metadata server and do not check the store
-        #[arg(long)]
-        stale_ok: bool,
-        /// Print help
-        #[arg(long, action = clap::ArgAction::Help)]
-        help: Option<bool>,
-        /// Files or directories to measure
-        #[arg(required = true)]
-        paths: Vec<OsString>,
-    },
+    Du(DuArgs),
     /// Count the files, directories and bytes under a path
     #[command(after_help = examples(&["arustio fs count /data/train"]))]
     Count {
@@ -626,6 +564,84 @@ pub struct PinArgs {
     pub path: OsString,
 }
 
+/// The arguments of `arustio fs test`.
+#[derive(Debug, Args)]
+pub struct TestArgs {
+    /// Test that the path is a directory
+    #[arg(short = 'd', group = "what")]
+    pub directory: bool,
+    /// Test that the path is a file
+    #[arg(short = 'f', group = "what")]
+    pub file: bool,
+    /// Test that the path exists (the default)
+    #[arg(short = 'e', group = "what")]
+    pub exists: bool,
+    /// Test that the path is an empty file or an empty directory
+    #[arg(short = 'z', group = "what")]
+    pub empty: bool,
+    /// Path to test
+    pub path: OsString,
+}
+
+/// The arguments of `arustio fs mv`.
+#[derive(Debug, Args)]
+pub struct MvArgs {
+    /// Overwrite the destination file if it exists
+    #[arg(short, long)]
+    pub force: bool,
+    /// Wait until the objects have also been moved in the store
+    #[arg(short, long)]
+    pub wait: bool,
+    /// Files or directories to move
+    #[arg(required = true)]
+    pub from: Vec<OsString>,
+    /// Destination path, or a directory to move the sources into
+    pub to: OsString,
+}
+
+/// The arguments of `arustio fs rm`.
+#[derive(Debug, Args)]
+pub struct RmArgs {
+    /// Remove directories and their contents recursively
+    #[arg(short, long, visible_short_alias = 'R')]
+    pub recursive: bool,
+    /// Ignore paths that do not exist
+    #[arg(short, long)]
+    pub force: bool,
+    /// Remove the entries from the namespace only, and keep the objects in the store
+    #[arg(long, alias = "arustioOnly")]
+    pub arustio_only: bool,
+    /// Files or directories to remove
+    #[arg(required = true)]
+    pub paths: Vec<OsString>,
+}
+
+/// The arguments of `arustio fs du`.
+#[derive(Debug, Args)]
+pub struct DuArgs {
+    /// Print only the total for each argument
+    #[arg(short, long, visible_alias = "summarize")]
+    pub summary: bool,
+    /// Print entries up to this many levels deep; 0 is the same as --summary
+    #[arg(short = 'd', long, default_value_t = 1, conflicts_with = "summary")]
+    pub max_depth: u8,
+    /// Print sizes in human-readable units, such as 1.5 GiB, instead of bytes
+    #[arg(short = 'h', long)]
+    pub human: bool,
+    /// Omit the CACHED column, which avoids listing every file and querying the block nodes
+    #[arg(long)]
+    pub no_cached: bool,
+    /// Allow stale metadata: read from the nearest metadata server and do not check the store
+    #[arg(long)]
+    pub stale_ok: bool,
+    /// Print help
+    #[arg(long, action = clap::ArgAction::Help)]
+    pub help: Option<bool>,
+    /// Files or directories to measure
+    #[arg(required = true)]
+    pub paths: Vec<OsString>,
+}
+
 /// The arguments of `arustio fs ls`.
 #[derive(Debug, Args)]
 pub struct LsArgs {
@@ -667,7 +683,7 @@ pub struct LsArgs {
 pub struct PartArgs {
     /// Number of bytes to print, such as 100 or 4KiB
     #[arg(short = 'c', long, default_value = "1KiB")]
-    pub bytes: String,
+    pub bytes: ByteSize,
     /// Number of lines to print, instead of a number of bytes
     #[arg(short = 'n', long, conflicts_with = "bytes")]
     pub lines: Option<u64>,

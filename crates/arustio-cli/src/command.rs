@@ -25,7 +25,7 @@ pub(crate) mod s3;
 mod sync;
 mod usage;
 
-use arustio_client::{DeleteOptions, Freshness, FsError, HeldDecision, ObjectsMove, RenameOptions};
+use arustio_client::{Freshness, FsError, HeldDecision};
 
 use self::copy::Direction;
 use crate::args::{FsCommand, Global};
@@ -80,57 +80,10 @@ pub(crate) async fn fs(
         FsCommand::Find { path, name, kind } => {
             find::find(fs, &mut out, &path, name.as_deref(), kind).await
         }
-        FsCommand::Test {
-            d,
-            f,
-            e: _,
-            z,
-            path,
-        } => entries::test(fs, &path, d, f, z).await,
-        FsCommand::Mv {
-            force,
-            wait,
-            from,
-            to,
-        } => {
-            let options = RenameOptions::new()
-                .replace(force)
-                .parents(true)
-                .objects(if wait {
-                    ObjectsMove::BeforeReturn
-                } else {
-                    ObjectsMove::ByServer
-                });
-            copy::mv(fs, global, &from, &to, options).await
-        }
-        FsCommand::Rm {
-            recursive,
-            force,
-            arustio_only,
-            paths,
-        } => {
-            let options = DeleteOptions::new()
-                .recursive(recursive)
-                .arustio_only(arustio_only);
-            entries::rm(fs, &paths, options, force).await
-        }
-        FsCommand::Du {
-            summary,
-            max_depth,
-            human,
-            no_cached,
-            stale_ok,
-            paths,
-            ..
-        } => {
-            let du_options = usage::DuOptions {
-                depth: if summary { 0 } else { max_depth },
-                human,
-                cached: !no_cached,
-                stale_ok,
-            };
-            usage::du(fs, &mut out, &paths, du_options).await
-        }
+        FsCommand::Test(args) => entries::test(fs, args).await,
+        FsCommand::Mv(args) => copy::mv(fs, global, args).await,
+        FsCommand::Rm(args) => entries::rm(fs, args).await,
+        FsCommand::Du(args) => usage::du(fs, &mut out, &args).await,
         FsCommand::Count { stale_ok, paths } => usage::count(fs, &mut out, &paths, stale_ok).await,
         FsCommand::Cat { verbose, paths } => contents::cat(fs, &mut out, &paths, verbose).await,
         FsCommand::Head(args) => contents::head(fs, &mut out, args).await,

@@ -41,11 +41,6 @@ impl Connection {
         &self.fs
     }
 
-    /// Returns an owned handle to the client, for a component that cannot borrow this connection.
-    pub(crate) fn client(&self) -> Client {
-        self.fs.clone()
-    }
-
     /// Returns the client's settings.
     pub(crate) fn config(&self) -> &ClientConfig {
         &self.config

@@ -65,6 +65,20 @@ impl Output {
         self.line(&value.to_string())
     }
 
+    /// Prints a result: `object` with `--json`, and otherwise the line `text`.
+    pub(crate) fn result(&mut self, object: &Value, text: &str) -> Result<(), FsError> {
+        if self.json {
+            self.object(object)
+        } else {
+            self.line(text)
+        }
+    }
+
+    /// Prints each of `lines`.
+    pub(crate) fn lines(&mut self, lines: Vec<String>) -> Result<(), FsError> {
+        lines.into_iter().try_for_each(|line| self.line(&line))
+    }
+
     /// Writes raw bytes without escaping.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), FsError> {
         self.out.write_all(bytes).map_err(|e| stdout_error(&e))

@@ -1,10 +1,16 @@
 //! Command-line arguments of `arustio bench`.
 
-use std::ffi::OsString;
+use std::time::Duration;
 
+use arustio_client::FsError;
+use arustio_types::meta::mount::WriteType;
+use arustio_types::unit::parse_duration;
+use arustio_types::{ByteSize, FsPath};
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::help::examples;
+use crate::path_args::fs_path;
 
 /// The workloads of `arustio bench`.
 #[derive(Debug, Subcommand)]
@@ -31,9 +37,9 @@ pub enum BenchCommand {
 pub struct BenchRead {
     /// Size of each read request, such as 4KiB
     #[arg(long, visible_alias = "bs", default_value = "1MiB")]
-    pub request: String,
+    pub request: ByteSize,
     /// Number of concurrent readers
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = at_least_one())]
     pub streams: usize,
     /// Read at random offsets instead of sequentially
     #[arg(long)]
@@ -60,14 +66,15 @@ pub struct BenchRead {
     pub no_local: bool,
     /// Stop after reading this many bytes, such as 10GiB [default: the file once per stream]
     #[arg(long)]
-    pub total: Option<String>,
+    pub total: Option<ByteSize>,
     /// Start requests at this fixed rate, such as 20000/s, without waiting for earlier responses
     ///
     /// Latency is measured from each request's scheduled start time.
     #[arg(long, requires = "random", value_parser = rate)]
     pub rate: Option<u64>,
     /// File to read
-    pub path: OsString,
+    #[arg(value_parser = path)]
+    pub path: FsPath,
 }
 
 /// The arguments of `arustio bench write`.
@@ -75,18 +82,19 @@ pub struct BenchRead {
 pub struct BenchWrite {
     /// Size of each file
     #[arg(long, default_value = "1GiB")]
-    pub size: String,
+    pub size: ByteSize,
     /// Number of concurrent writers
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = at_least_one())]
     pub streams: usize,
     /// Write type: THROUGH (store only) or CACHE_THROUGH (store and cache)
     #[arg(long, default_value = "THROUGH")]
-    pub write_type: String,
+    pub write_type: WriteType,
     /// Keep the files instead of deleting them afterward
     #[arg(long)]
     pub keep: bool,
     /// Directory to write the files in
-    pub path: OsString,
+    #[arg(value_parser = path)]
+    pub path: FsPath,
 }
 
 /// The arguments of `arustio bench meta`.
@@ -96,17 +104,17 @@ pub struct BenchMeta {
     #[arg(long, value_enum, default_value = "stat")]
     pub op: MetaOp,
     /// Number of concurrent clients
-    #[arg(long, default_value_t = 64)]
+    #[arg(long, default_value_t = 64, value_parser = at_least_one())]
     pub clients: usize,
     /// Number of connections that the clients share [default: one per 16 clients]
-    #[arg(long)]
+    #[arg(long, value_parser = at_least_one())]
     pub connections: Option<usize>,
     /// Number of entries to create beforehand in each directory that is listed or renamed
     #[arg(long, default_value_t = 10)]
     pub files: usize,
     /// How long to run, such as 30s
-    #[arg(long, default_value = "5s")]
-    pub duration: String,
+    #[arg(long, default_value = "5s", value_parser = parse_duration)]
+    pub duration: Duration,
     /// Stop each client after this many operations, unless --duration ends first
     #[arg(long)]
     pub count: Option<u64>,
@@ -114,7 +122,8 @@ pub struct BenchMeta {
     #[arg(long)]
     pub keep: bool,
     /// Writable directory to run the benchmark in
-    pub path: OsString,
+    #[arg(value_parser = path)]
+    pub path: FsPath,
 }
 
 /// The operations that `bench meta` can measure.
@@ -131,6 +140,14 @@ pub enum MetaOp {
     List,
     /// Run 80% stat, 10% list, 7% create and 3% rename
     Mix,
+}
+
+fn path(text: &str) -> Result<FsPath, FsError> {
+    fs_path(text.as_ref())
+}
+
+fn at_least_one() -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..)
 }
 
 /// The maximum `--rate`, in requests per second. One machine cannot send more than this.

@@ -95,11 +95,8 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         RaftCommand::Transfer { id } => {
             let to = id.map(GroupChange::parse_member_id).transpose()?;
             let leader = admin.transfer(to).await?;
-            if out.is_json() {
-                out.object(&json!({"leader": leader.get()}))
-            } else {
-                out.line(&format!("member {leader} is the leader"))
-            }
+            let text = format!("member {leader} is the leader");
+            out.result(&json!({"leader": leader.get()}), &text)
         }
         RaftCommand::Snapshot => {
             let snapshot = admin.snapshot().await?;
@@ -153,9 +150,7 @@ fn print_group(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     if out.is_json() {
         return print_json(out, group);
     }
-    for line in table(group) {
-        out.line(&line)?;
-    }
+    out.lines(table(group))?;
     let leader = match group.leader {
         Some(leader) => format!("member {leader} is the leader in term {}", group.term),
         None => "no leader: a majority of the voters must be running and able to reach each other"

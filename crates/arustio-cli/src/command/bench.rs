@@ -15,14 +15,12 @@ mod rate;
 use std::time::{Duration, Instant};
 
 use arustio_client::FsError;
-use arustio_types::unit::parse_duration;
-use arustio_types::{ByteSize, ErrorKind};
+use arustio_types::ByteSize;
 use serde_json::{Value, json};
 
-use crate::args::{BenchCommand, BenchMeta, BenchRead, BenchWrite, Global};
+use crate::args::{BenchCommand, Global};
 use crate::connect::Connection;
 use crate::output::Output;
-use crate::path_args::fs_path;
 use crate::process::ResourceUsage;
 
 /// The result of one benchmark workload.
@@ -115,91 +113,14 @@ pub(crate) async fn run(
     workload: BenchCommand,
 ) -> Result<u8, FsError> {
     let measurement = match workload {
-        BenchCommand::Read(args) => data::read(connection, args.try_into()?).await?,
-        BenchCommand::Write(args) => data::write(connection, args.try_into()?).await?,
-        BenchCommand::Meta(args) => meta::run(connection, args.try_into()?).await?,
+        BenchCommand::Read(args) => data::read(connection, args).await?,
+        BenchCommand::Write(args) => data::write(connection, args).await?,
+        BenchCommand::Meta(args) => meta::run(connection, args).await?,
     };
     let mut out = Output::new(global.json);
     measurement.show(&mut out, &crate::process::resource_usage())?;
     out.flush()?;
     Ok(0)
-}
-
-impl TryFrom<BenchRead> for data::ReadPlan {
-    type Error = FsError;
-
-    fn try_from(args: BenchRead) -> Result<Self, FsError> {
-        Ok(Self {
-            path: fs_path(&args.path)?,
-            request: size(&args.request)?,
-            streams: at_least_one(args.streams, "streams")?,
-            order: match (args.random, args.read_at) {
-                (true, _) => data::Order::Random,
-                (false, true) => data::Order::Offsets,
-                (false, false) => data::Order::Stream,
-            },
-            total: args.total.as_deref().map(size).transpose()?,
-            rate: args.rate,
-            cache: !args.no_cache,
-            fill: !args.no_fill,
-            cold: args.cold,
-            local: match (args.local, args.no_local) {
-                (true, _) => Some(true),
-                (false, true) => Some(false),
-                (false, false) => None,
-            },
-        })
-    }
-}
-
-impl TryFrom<BenchWrite> for data::WritePlan {
-    type Error = FsError;
-
-    fn try_from(args: BenchWrite) -> Result<Self, FsError> {
-        Ok(Self {
-            directory: fs_path(&args.path)?,
-            bytes: size(&args.size)?,
-            streams: at_least_one(args.streams, "streams")?,
-            write_type: args.write_type.parse().map_err(invalid)?,
-            keep: args.keep,
-        })
-    }
-}
-
-impl TryFrom<BenchMeta> for meta::Plan {
-    type Error = FsError;
-
-    fn try_from(args: BenchMeta) -> Result<Self, FsError> {
-        let connections = args.connections;
-        Ok(Self {
-            op: args.op,
-            directory: fs_path(&args.path)?,
-            clients: at_least_one(args.clients, "clients")?,
-            connections: connections
-                .map(|number| at_least_one(number, "connections"))
-                .transpose()?,
-            files: args.files,
-            count: args.count,
-            keep: args.keep,
-            duration: parse_duration(&args.duration).map_err(invalid)?,
-        })
-    }
-}
-
-fn invalid(error: impl std::error::Error) -> FsError {
-    FsError::new(ErrorKind::InvalidArgument, error.to_string())
-}
-
-fn size(text: &str) -> Result<u64, FsError> {
-    text.parse::<ByteSize>().map(ByteSize::get).map_err(invalid)
-}
-
-fn at_least_one(number: usize, flag: &str) -> Result<usize, FsError> {
-    if number == 0 {
-        let message = format!("--{flag} must be at least 1");
-        return Err(FsError::new(ErrorKind::InvalidArgument, message));
-    }
-    Ok(number)
 }
 
 /// Returns the time since `start` in whole microseconds.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 
 use arustio_client::{Client, FileReader, FileSystem as _, FsError, OpenOptions, ReadStats};
-use arustio_types::{ByteSize, ErrorKind, FsPath};
+use arustio_types::{ByteSize, FsPath};
 use futures::TryStreamExt;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -65,16 +65,9 @@ pub(crate) async fn cat(
     for_each_match(fs, paths, show).await
 }
 
-fn parse_size(text: &str) -> Result<u64, FsError> {
-    match text.parse::<ByteSize>() {
-        Ok(size) => Ok(size.get()),
-        Err(error) => Err(FsError::new(ErrorKind::InvalidArgument, error.to_string())),
-    }
-}
-
 /// Runs `fs head`, which writes the first bytes or lines of each file to stdout.
 pub(crate) async fn head(fs: &Client, out: &mut Output, args: PartArgs) -> Result<u8, FsError> {
-    let bytes = parse_size(&args.bytes)?;
+    let bytes = args.bytes.get();
     let show = async |path: FsPath| {
         let reader = fs.open_with(&path, OpenOptions::default()).await?;
         match args.lines {
@@ -90,7 +83,7 @@ pub(crate) async fn head(fs: &Client, out: &mut Output, args: PartArgs) -> Resul
 
 /// Runs `fs tail`, which writes the last bytes or lines of each file to stdout.
 pub(crate) async fn tail(fs: &Client, out: &mut Output, args: PartArgs) -> Result<u8, FsError> {
-    let bytes = parse_size(&args.bytes)?;
+    let bytes = args.bytes.get();
     let show = async |path: FsPath| {
         let reader = fs.open_with(&path, OpenOptions::default()).await?;
         // The first read switches to the current version if the file was replaced in the store.
@@ -166,11 +159,8 @@ pub(crate) async fn checksum(
             hash.update(&bytes);
         }
         let digest: String = hash.finalize().iter().map(|b| format!("{b:02x}")).collect();
-        if out.is_json() {
-            out.object(&json!({"path": path.as_str(), "sha256": digest}))
-        } else {
-            out.line(&format!("{digest}  {}", printable(path.as_str())))
-        }
+        let text = format!("{digest}  {}", printable(path.as_str()));
+        out.result(&json!({"path": path.as_str(), "sha256": digest}), &text)
     };
     for_each_match(fs, paths, print_checksum).await
 }

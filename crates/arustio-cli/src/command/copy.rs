@@ -1,12 +1,12 @@
 //! `cp`, `copy-from-local`, `copy-to-local`, `mirror` and `mv`: run the tree operations of
 //! `arustio_tree` and print their progress and results.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use arustio_client::{Client, FsError, RenameOptions};
+use arustio_client::{Client, FsError, ObjectsMove, RenameOptions};
 use arustio_tree::copy::CopyOptions;
 use arustio_tree::mirror::MirrorOptions;
 use arustio_tree::pattern::Filter;
@@ -16,7 +16,7 @@ use arustio_tree::{TreeEvent, TreeRunner, TreeSummary};
 use serde_json::json;
 
 use super::batch::{exit_code, expand_args};
-use crate::args::{CopyArgs, Global, MirrorArgs};
+use crate::args::{CopyArgs, Global, MirrorArgs, MvArgs};
 use crate::command::contents::format_read_sources;
 use crate::output::{Output, counted, printable, size};
 use crate::path_args::{fs_paths, means_directory, parse_location, suggest_local_prefix};
@@ -181,15 +181,18 @@ pub(crate) async fn mirror(
 }
 
 /// Runs `fs mv`. If the destination is a directory, the sources are moved into it.
-pub(crate) async fn mv(
-    fs: &Client,
-    global: &Global,
-    from: &[OsString],
-    to: &OsStr,
-    options: RenameOptions,
-) -> Result<u8, FsError> {
-    let (sources, mut summary) = expand_args(fs, from, "move").await;
-    let target = Direction::Inside.target(to)?;
+pub(crate) async fn mv(fs: &Client, global: &Global, args: MvArgs) -> Result<u8, FsError> {
+    let objects = if args.wait {
+        ObjectsMove::BeforeReturn
+    } else {
+        ObjectsMove::ByServer
+    };
+    let options = RenameOptions::new()
+        .replace(args.force)
+        .parents(true)
+        .objects(objects);
+    let (sources, mut summary) = expand_args(fs, &args.from, "move").await;
+    let target = Direction::Inside.target(&args.to)?;
     let runner = TreeRunner::new(fs, None, &|_| {});
     runner
         .rename(sources, &target, options, &mut summary)

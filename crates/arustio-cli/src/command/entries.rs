@@ -19,7 +19,7 @@ use serde_json::json;
 
 use super::batch::{exit_code, for_each_literal, for_each_match};
 use super::freshness;
-use crate::args::{LsArgs, SortKey};
+use crate::args::{LsArgs, RmArgs, SortKey, TestArgs};
 use crate::connect::Connection;
 use crate::output::{self, Output, printable};
 use crate::path_args::{fs_path, fs_paths};
@@ -97,7 +97,7 @@ async fn ls_path(
     while let Some(batch) = batches.next().await {
         let count = batch.len();
         let batch = batch.into_iter().collect::<Result<Vec<_>, _>>();
-        show_all(fs, out, path, &batch?, style).await?;
+        out.lines(rows(fs, out.is_json(), path, &batch?, style).await?)?;
         if (shown + count as u64).ilog2() > shown.max(1).ilog2() || shown == 0 {
             out.flush()?;
         }
@@ -122,18 +122,6 @@ async fn show_names(
         }
     }
     Ok(())
-}
-
-/// Prints a batch of entries, with their cached size if the format includes it.
-async fn show_all(
-    fs: &Client,
-    out: &mut Output,
-    base: &FsPath,
-    entries: &[FileStatus],
-    style: ListingStyle,
-) -> Result<(), FsError> {
-    let rows = rows(fs, out.is_json(), base, entries, style).await?;
-    rows.iter().try_for_each(|row| out.line(row))
 }
 
 /// Formats a sorted directory listing. Returns one string with all rows, and a vector with each
@@ -354,28 +342,22 @@ fn exists(error: &FsError) -> bool {
 
 /// Runs `fs test`, which returns exit code 0 if the path exists and meets the selected condition
 /// (it is a `directory`, is a `file`, or is `empty`), and 1 otherwise.
-pub(crate) async fn test(
-    fs: &Client,
-    path: &OsStr,
-    directory: bool,
-    file: bool,
-    empty: bool,
-) -> Result<u8, FsError> {
-    let path = fs_path(path)?;
+pub(crate) async fn test(fs: &Client, args: TestArgs) -> Result<u8, FsError> {
+    let path = fs_path(&args.path)?;
     let status = match fs.stat(&path, StatOptions::default()).await {
         Ok(status) => status,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(1),
         Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(1),
         Err(error) => return Err(error),
     };
-    let holds = if directory {
+    let holds = if args.directory {
         status.is_dir()
-    } else if file {
+    } else if args.file {
         !status.is_dir()
-    } else if empty && status.is_dir() {
+    } else if args.empty && status.is_dir() {
         let mut entries = fs.list(&path, ListOptions::default());
         entries.try_next().await?.is_none()
-    } else if empty {
+    } else if args.empty {
         status.size == 0
     } else {
         true
@@ -384,16 +366,14 @@ pub(crate) async fn test(
 }
 
 /// Runs `fs rm`. With `force`, paths that do not exist are ignored.
-pub(crate) async fn rm(
-    fs: &Client,
-    args: &[OsString],
-    options: DeleteOptions,
-    force: bool,
-) -> Result<u8, FsError> {
-    let is_missing = |error: &FsError| force && error.kind() == ErrorKind::NotFound;
+pub(crate) async fn rm(fs: &Client, args: RmArgs) -> Result<u8, FsError> {
+    let options = DeleteOptions::new()
+        .recursive(args.recursive)
+        .arustio_only(args.arustio_only);
+    let is_missing = |error: &FsError| args.force && error.kind() == ErrorKind::NotFound;
     let mut rejected = TreeSummary::default();
     let mut paths = Vec::new();
-    for arg in args {
+    for arg in &args.paths {
         match fs_paths(fs, arg).await {
             Ok(found) => paths.extend(found),
             Err(error) if is_missing(&error) => {}
@@ -401,7 +381,7 @@ pub(crate) async fn rm(
         }
     }
     let runner = TreeRunner::new(fs, None, &|_| {});
-    let mut summary = runner.remove(paths, &options, force).await;
+    let mut summary = runner.remove(paths, &options, args.force).await;
     summary.add_failures(rejected);
     exit_code(summary)
 }

@@ -58,9 +58,6 @@ fn print_if_matching(
     if !has_name || !has_kind {
         return Ok(());
     }
-    if out.is_json() {
-        out.object(&output::entry_json(entry, None))
-    } else {
-        out.line(&printable(entry.path.as_str()))
-    }
+    let object = output::entry_json(entry, None);
+    out.result(&object, &printable(entry.path.as_str()))
 }

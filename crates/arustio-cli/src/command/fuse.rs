@@ -102,11 +102,8 @@ fn status(dir: &Path, out: &mut Output) -> Result<(), FsError> {
             "the process that served this mount has died; mount it again",
         );
     }
-    if out.is_json() {
-        out.object(&json!({"dir": dir.to_string_lossy(), "mounted": true}))?;
-    } else {
-        out.line(&format!("{} is mounted", dir.display()))?;
-    }
+    let object = json!({"dir": dir.to_string_lossy(), "mounted": true});
+    out.result(&object, &format!("{} is mounted", dir.display()))?;
     out.flush()
 }
 
@@ -194,7 +191,7 @@ async fn serve(
     let cache_dir = config.cache_dir.clone();
     let owns_mount_point = matches!(point, MountPoint::Directory(_));
     let is_passthrough_limited = config.passthrough == Passthrough::ReadOnly && !config.read_only;
-    let mount = Mount::start(Arc::new(connection.client()), point, config).await;
+    let mount = Mount::start(Arc::new(connection.fs().clone()), point, config).await;
     let mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
         arustio_fuse::MountError::CacheDir(_, _) => {
@@ -223,7 +220,7 @@ async fn serve(
         let address = listener.local_addr().map_err(mount_error)?;
         metrics_url = format!("; metrics at http://{address}/metrics");
         let sources = MountMetrics {
-            client: connection.client(),
+            client: connection.fs().clone(),
             mount: mount.monitor(),
             slow_log,
         };

@@ -62,7 +62,7 @@ fn by_node(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
                 .map_or("-".to_owned(), |bytes| size(bytes, true)),
         ]);
     }
-    columns(&rows).iter().try_for_each(|line| out.line(line))
+    out.lines(columns(&rows))
 }
 
 fn share_object(location: &FileLocation, share: &NodeShare) -> Value {

@@ -36,9 +36,7 @@ pub(crate) async fn list(fs: &Client, out: &mut Output) -> Result<u8, FsError> {
         }
     }
     if rows.len() > 1 {
-        for line in columns(&rows) {
-            out.line(&line)?;
-        }
+        out.lines(columns(&rows))?;
     } else if !out.is_json() {
         out.line("no locks")?;
     }

@@ -177,11 +177,8 @@ pub(crate) async fn update(
     request.options.extend(options(&args.options)?);
     let result = fs.update_mount(request).await?;
     print_warnings(&result.entry);
-    if out.is_json() {
-        out.object(&mount_json(&result.entry))?;
-    } else {
-        out.line(&format!("updated {}", summary(&result.entry)))?;
-    }
+    let text = format!("updated {}", summary(&result.entry));
+    out.result(&mount_json(&result.entry), &text)?;
     Ok(0)
 }
 
@@ -197,11 +194,8 @@ pub(crate) async fn unmount(
     for line in &result.abandoned {
         eprintln!("abandoned: {}", printable(line));
     }
-    if out.is_json() {
-        out.object(&json!({"path": path.as_str(), "abandoned": result.abandoned}))?;
-    } else {
-        out.line(&format!("unmounted {path}"))?;
-    }
+    let object = json!({"path": path.as_str(), "abandoned": result.abandoned});
+    out.result(&object, &format!("unmounted {path}"))?;
     Ok(0)
 }
 

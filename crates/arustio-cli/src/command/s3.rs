@@ -137,11 +137,8 @@ async fn revoke(
     }
     for id in ids {
         client.revoke_s3_key(&id).await?;
-        if out.is_json() {
-            out.object(&json!({"access_key_id": id, "revoked": true}))?;
-        } else {
-            out.line(&printable(&format!("revoked the S3 key {id}")))?;
-        }
+        let text = printable(&format!("revoked the S3 key {id}"));
+        out.result(&json!({"access_key_id": id, "revoked": true}), &text)?;
     }
     Ok(())
 }
@@ -172,7 +169,7 @@ fn print_keys(out: &mut Output, keys: &[S3KeyInfo]) -> Result<(), FsError> {
             is_default.to_owned(),
         ]
     }));
-    columns(&rows).iter().try_for_each(|line| out.line(line))
+    out.lines(columns(&rows))
 }
 
 fn key_json(key: &S3KeyInfo) -> Value {

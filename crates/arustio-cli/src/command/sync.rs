@@ -31,11 +31,11 @@ pub(crate) async fn sync(
         let mut is_empty = true;
         while let Some(finding) = findings.try_next().await? {
             is_empty = false;
-            if out.is_json() {
-                out.object(&json!({"key": finding.key, "reason": finding.reason}))?;
-            } else {
-                out.line(&format!("{}\t{}", printable(&finding.key), finding.reason))?;
-            }
+            let text = format!("{}\t{}", printable(&finding.key), finding.reason);
+            out.result(
+                &json!({"key": finding.key, "reason": finding.reason}),
+                &text,
+            )?;
         }
         if is_empty && !quiet && !out.is_json() {
             eprintln!(

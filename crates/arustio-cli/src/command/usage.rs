@@ -17,43 +17,29 @@ use serde_json::json;
 use super::batch::for_each_match;
 use super::cached::{self, CacheUsage};
 use super::freshness;
+use crate::args::DuArgs;
 use crate::output::{self, Output, printable};
 
-/// The options of `du`.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct DuOptions {
-    /// The maximum depth of the entries to print; 0 prints only the total.
-    pub(crate) depth: u8,
-    pub(crate) human: bool,
-    pub(crate) cached: bool,
-    pub(crate) stale_ok: bool,
-}
-
 /// Runs `fs du`, which prints the size of each entry down to `depth`, followed by the total.
-pub(crate) async fn du(
-    fs: &Client,
-    out: &mut Output,
-    paths: &[OsString],
-    du_options: DuOptions,
-) -> Result<u8, FsError> {
+pub(crate) async fn du(fs: &Client, out: &mut Output, args: &DuArgs) -> Result<u8, FsError> {
     let show = async |path: FsPath| {
-        if du_options.depth > 0 {
-            each_entry(fs, out, &path, du_options).await?;
+        if !args.summary && args.max_depth > 0 {
+            each_entry(fs, out, &path, args).await?;
         }
-        let path_usage = tree_usage(fs, &path, du_options).await?;
-        du_line(out, &path, &path_usage, du_options)
+        let path_usage = tree_usage(fs, &path, args).await?;
+        du_line(out, &path, &path_usage, args)
     };
-    for_each_match(fs, paths, show).await
+    for_each_match(fs, &args.paths, show).await
 }
 
 async fn each_entry(
     fs: &Client,
     out: &mut Output,
     path: &FsPath,
-    du_options: DuOptions,
+    args: &DuArgs,
 ) -> Result<(), FsError> {
     let list = |path: &FsPath| {
-        let options = ListOptions::new().freshness(freshness(du_options.stale_ok));
+        let options = ListOptions::new().freshness(freshness(args.stale_ok));
         (path.clone(), fs.list(path, options))
     };
     let mut stack = vec![list(path)];
@@ -65,15 +51,10 @@ async fn each_entry(
         let finished = match entries.try_next().await {
             Ok(Some(entry)) if entry.path == *dir => continue,
             Ok(Some(entry)) if !entry.is_dir() => {
-                du_line(
-                    out,
-                    &entry.path,
-                    &file_usage(fs, &entry, du_options).await?,
-                    du_options,
-                )?;
+                du_line(out, &entry.path, &file_usage(fs, &entry, args).await?, args)?;
                 continue;
             }
-            Ok(Some(entry)) if depth < du_options.depth.into() => {
+            Ok(Some(entry)) if depth < args.max_depth.into() => {
                 stack.push(list(&entry.path));
                 continue;
             }
@@ -91,9 +72,9 @@ async fn each_entry(
             }
             Err(error) => return Err(error),
         };
-        match tree_usage(fs, &finished, du_options).await {
+        match tree_usage(fs, &finished, args).await {
             Err(error) if is_deleted(&error) => {}
-            path_usage => du_line(out, &finished, &path_usage?, du_options)?,
+            path_usage => du_line(out, &finished, &path_usage?, args)?,
         }
     }
 }
@@ -110,35 +91,27 @@ struct PathUsage {
     cached: CacheUsage,
 }
 
-async fn tree_usage(
-    fs: &Client,
-    path: &FsPath,
-    du_options: DuOptions,
-) -> Result<PathUsage, FsError> {
-    let stale_ok = du_options.stale_ok;
+async fn tree_usage(fs: &Client, path: &FsPath, args: &DuArgs) -> Result<PathUsage, FsError> {
+    let stale_ok = args.stale_ok;
     let usage = fs
         .usage(path, UsageOptions::new().stale_ok(stale_ok))
         .await?;
-    let cached = if du_options.cached {
+    let cached = if args.no_cached {
+        CacheUsage::default()
+    } else {
         // Computing the usage has just synced the tree, so a stale read from the nearest server is
         // equally fresh.
         cached::cache_usage(fs, path, true).await?
-    } else {
-        CacheUsage::default()
     };
     Ok(PathUsage { usage, cached })
 }
 
 /// Returns the usage of one file, taking the size from its status without another metadata request.
-async fn file_usage(
-    fs: &Client,
-    entry: &FileStatus,
-    du_options: DuOptions,
-) -> Result<PathUsage, FsError> {
-    let cached = if du_options.cached {
-        fs.cached_bytes(std::slice::from_ref(entry)).await?
-    } else {
+async fn file_usage(fs: &Client, entry: &FileStatus, args: &DuArgs) -> Result<PathUsage, FsError> {
+    let cached = if args.no_cached {
         Vec::new()
+    } else {
+        fs.cached_bytes(std::slice::from_ref(entry)).await?
     };
     let mut usage = Usage::default();
     usage.files = 1;
@@ -156,7 +129,7 @@ fn du_line(
     out: &mut Output,
     path: &FsPath,
     path_usage: &PathUsage,
-    du_options: DuOptions,
+    args: &DuArgs,
 ) -> Result<(), FsError> {
     let PathUsage { usage, cached } = path_usage;
     if out.is_json() {
@@ -168,15 +141,12 @@ fn du_line(
             "cached_bytes": cached.json(),
         }));
     }
-    let size = output::size(usage.bytes, du_options.human);
+    let size = output::size(usage.bytes, args.human);
     let name = printable(path.as_str());
-    if du_options.cached {
-        out.line(&format!(
-            "{size}\t{}\t{name}",
-            cached.format(du_options.human)
-        ))
-    } else {
+    if args.no_cached {
         out.line(&format!("{size}\t{name}"))
+    } else {
+        out.line(&format!("{size}\t{}\t{name}", cached.format(args.human)))
     }
 }
 

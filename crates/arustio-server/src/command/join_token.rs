@@ -8,7 +8,7 @@ use arustio_auth::join_token::{self, JoinClaims, JoinRole};
 use arustio_service::auth::keys::Keys;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::data_dir::{effective_key_file, read_keys};
-use arustio_service::error::ServerError;
+use arustio_service::error::{ServerError, invalid_setting};
 use arustio_service::random::random;
 use arustio_types::{SystemClock, WallClock as _};
 
@@ -53,12 +53,8 @@ pub(super) fn offline(
     roles: &[Role],
     lifetime: Duration,
 ) -> Result<String, ServerError> {
-    let invalid = |setting: &str, reason: &str| ServerError::Setting {
-        setting: setting.to_owned(),
-        reason: reason.to_owned(),
-    };
     if lifetime.is_zero() {
-        return Err(invalid(
+        return Err(invalid_setting(
             "--expires",
             "must be greater than 0s; for no expiry, pass never",
         ));
@@ -66,7 +62,7 @@ pub(super) fn offline(
     let roles = roles.iter().map(|role| match role {
         Role::Block => Ok(JoinRole::Block),
         Role::S3 => Ok(JoinRole::S3),
-        Role::Metadata => Err(invalid(
+        Role::Metadata => Err(invalid_setting(
             "--role",
             "create a token for metadata servers with: arustio admin join-token --role metadata",
         )),
@@ -75,7 +71,7 @@ pub(super) fn offline(
     let path = match (key_file, &settings.server.data_dir) {
         (Some(path), _) => path.to_owned(),
         (None, Some(data)) => effective_key_file(data, settings.cluster.key_file.as_deref())?,
-        (None, None) => return Err(invalid("cluster.key_file", "pass --key-file FILE")),
+        (None, None) => return Err(invalid_setting("cluster.key_file", "pass --key-file FILE")),
     };
     let ring = read_keys(&path)?.ring();
     let keys = Arc::new(Keys::new(ring.clone()));
@@ -83,7 +79,7 @@ pub(super) fn offline(
         ServerTls::for_metadata_server(keys, &settings.tls_settings(), Arc::new(SystemClock))?;
     let reason = "with certificates from files, a server needs its own tls.* files, not a token";
     if tls.authority().is_none() {
-        return Err(invalid("tls.cert_file", reason));
+        return Err(invalid_setting("tls.cert_file", reason));
     }
     let claims = JoinClaims {
         id: u64::from_be_bytes(random()?),

@@ -50,7 +50,7 @@ fn print(out: &mut Output, list: &ClientList, now: Timestamp) -> Result<(), FsEr
         let mut clients = list.clients.iter();
         return clients.try_for_each(|client| out.object(&client_json(client, now)));
     }
-    table(list).iter().try_for_each(|line| out.line(line))
+    out.lines(table(list))
 }
 
 fn table(list: &ClientList) -> Vec<String> {

@@ -55,7 +55,7 @@ async fn list(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
             token.uses.to_string(),
         ]
     }));
-    columns(&rows).iter().try_for_each(|line| out.line(line))
+    out.lines(columns(&rows))
 }
 
 /// Prints a new join token. Stdout gets only the token, so that it can be redirected to a file.

@@ -65,7 +65,7 @@ pub(super) async fn report(admin: &Admin, out: &mut Output) -> Result<(), FsErro
     if out.is_json() {
         return tiers(&nodes).try_for_each(|(node, tier)| out.object(&tier_object(node, tier)));
     }
-    capacity(&nodes).iter().try_for_each(|line| out.line(line))
+    out.lines(capacity(&nodes))
 }
 
 /// Converts a command-line argument to a node ID, rejecting 0.
@@ -101,7 +101,7 @@ fn list(out: &mut Output, nodes: &BlockNodes) -> Result<(), FsError> {
     if out.is_json() {
         print_json(out, nodes)
     } else {
-        table(nodes).iter().try_for_each(|line| out.line(line))
+        out.lines(table(nodes))
     }
 }
 

@@ -270,7 +270,7 @@ pub(super) async fn list_grants(admin: &Admin, out: &mut Output) -> Result<(), F
     if out.is_json() {
         return (grants.iter()).try_for_each(|grant| out.object(&grant_json(grant)));
     }
-    (grant_table(&grants).iter()).try_for_each(|line| out.line(line))
+    out.lines(grant_table(&grants))
 }
 
 pub(crate) fn grant_json(grant: &Grant) -> Value {
@@ -365,7 +365,7 @@ fn print_users(out: &mut Output, users: &[UserSummary]) -> Result<(), FsError> {
             list(&tokens.collect::<Vec<_>>()),
         ]);
     }
-    columns(&rows).iter().try_for_each(|line| out.line(line))
+    out.lines(columns(&rows))
 }
 
 fn user_json(user: &UserSummary) -> Value {

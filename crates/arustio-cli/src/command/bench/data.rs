@@ -1,14 +1,12 @@
 //! The `bench read` and `bench write` workloads.
 
 use std::hint::black_box;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arustio_client::{
     CacheControl as _, Client, ClientConfig, CreateOptions, DeleteOptions, FileReader,
     FileSystem as _, FsError, OpenOptions, ReadStats, StatOptions,
 };
-use arustio_types::meta::mount::WriteType;
 use arustio_types::{ByteSize, ErrorKind, FsPath, SystemClock};
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -19,56 +17,18 @@ use serde_json::{Value, json};
 
 use super::rate::Schedule;
 use super::{Measurement, micros_since};
+use crate::args::{BenchRead, BenchWrite};
 use crate::connect::Connection;
 
-/// The parameters of `bench read`.
-#[derive(Debug)]
-pub(super) struct ReadPlan {
-    pub(super) path: FsPath,
-    pub(super) request: u64,
-    pub(super) streams: usize,
-    pub(super) order: Order,
-    pub(super) total: Option<u64>,
-    /// A fixed request rate per second, independent of responses. With `None`, each stream waits
-    /// for a response before it sends its next request.
-    pub(super) rate: Option<u64>,
-    /// Whether to read through the block cache.
-    pub(super) cache: bool,
-    /// Whether to fill the cache with data read from the store.
-    pub(super) fill: bool,
-    /// Whether to evict the file from the cache before each pass (one timed read through the file).
-    pub(super) cold: bool,
-    /// Whether to read blocks cached on this host through file descriptors that the block node
-    /// shares, instead of a socket. `None` uses the `local.enabled` setting.
-    pub(super) local: Option<bool>,
-}
-
-/// The access pattern of a reader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
-    /// Reads the whole file as a stream.
-    Stream,
-    /// Reads the whole file sequentially, one `read_at` request at a time.
-    Offsets,
-    /// Reads at random offsets, one request at a time.
-    Random,
-}
-
-impl Order {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Stream => "stream",
-            Self::Offsets => "offsets",
-            Self::Random => "random",
-        }
+impl BenchRead {
+    fn is_local(&self, config: &ClientConfig) -> bool {
+        self.local || (config.local.enabled && !self.no_local)
     }
-}
 
-impl ReadPlan {
     fn apply_to(&self, config: &mut ClientConfig) {
-        config.read.cache = self.cache;
-        config.local.enabled = self.local.unwrap_or(config.local.enabled);
-        if !self.fill {
+        config.read.cache = !self.no_cache;
+        config.local.enabled = self.is_local(config);
+        if self.no_fill {
             config.read.fill_buffer = ByteSize(0);
             config.read.fill_wait = Duration::ZERO;
         }
@@ -80,9 +40,9 @@ impl ReadPlan {
     /// `size` bytes.
     fn passes(&self, size: u64) -> Vec<Option<u64>> {
         if !self.cold {
-            return vec![self.total];
+            return vec![self.total.map(ByteSize::get)];
         }
-        let mut left = self.total.unwrap_or(size);
+        let mut left = self.total.map_or(size, ByteSize::get);
         let mut passes = Vec::new();
         while left > 0 {
             passes.push(Some(left.min(size)));
@@ -92,17 +52,22 @@ impl ReadPlan {
     }
 
     fn params(&self, config: &ClientConfig, totals: &PassTotals) -> Value {
+        let order = match (self.random, self.read_at) {
+            (true, _) => "random",
+            (false, true) => "offsets",
+            (false, false) => "stream",
+        };
         json!({
             "path": self.path.as_str(),
-            "request": self.request,
+            "request": self.request.get(),
             "streams": self.streams,
-            "random": self.order == Order::Random,
-            "order": self.order.name(),
-            "cache": self.cache,
-            "fill": self.cache && self.fill,
+            "random": self.random,
+            "order": order,
+            "cache": !self.no_cache,
+            "fill": !self.no_cache && !self.no_fill,
             "cold": self.cold,
             "transport": "framed",
-            "local": self.local.unwrap_or(config.local.enabled),
+            "local": self.is_local(config),
             "cache_bytes": totals.sum(|stats| stats.cache_bytes),
             "ufs_bytes": totals.sum(|stats| stats.ufs_bytes),
             "ufs_requests": totals.sum(|stats| stats.ufs_requests),
@@ -129,26 +94,26 @@ impl PassTotals {
 }
 
 /// Runs `bench read`: reads one file with several readers, each using its own handle.
-pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Measurement, FsError> {
-    let stat = connection.fs().stat(&plan.path, StatOptions::default());
+pub(super) async fn read(connection: &Connection, args: BenchRead) -> Result<Measurement, FsError> {
+    let stat = connection.fs().stat(&args.path, StatOptions::default());
     let status = stat.await?;
-    if status.size < plan.request.max(1) {
+    if status.size < args.request.get().max(1) {
         let message =
             "the file is smaller than one request; use a larger file or a smaller --request";
-        return Err(FsError::on(ErrorKind::InvalidArgument, &plan.path, message));
+        return Err(FsError::on(ErrorKind::InvalidArgument, &args.path, message));
     }
     let mut totals = PassTotals::default();
-    for total in plan.passes(status.size) {
+    for total in args.passes(status.size) {
         // Use a new client for each pass: closing it ensures that no cache fills are still in
         // flight.
         let fs = connection
-            .connect_with(|config| plan.apply_to(config))
+            .connect_with(|config| args.apply_to(config))
             .await?;
-        let done = pass(&fs, &plan, total, &mut totals).await;
+        let done = pass(&fs, &args, total, &mut totals).await;
         fs.close().await?;
         done?;
     }
-    let params = plan.params(connection.config(), &totals);
+    let params = args.params(connection.config(), &totals);
     Ok(Measurement {
         workload: "read",
         params,
@@ -162,21 +127,21 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
 
 async fn pass(
     fs: &Client,
-    plan: &ReadPlan,
+    args: &BenchRead,
     total: Option<u64>,
     totals: &mut PassTotals,
 ) -> Result<(), FsError> {
-    if plan.cold {
-        fs.free(&plan.path).await?;
+    if args.cold {
+        fs.free(&args.path).await?;
     }
     let mut readers = Vec::new();
-    for _ in 0..plan.streams {
-        readers.push(fs.open_with(&plan.path, OpenOptions::default()).await?);
+    for _ in 0..args.streams {
+        readers.push(fs.open_with(&args.path, OpenOptions::default()).await?);
     }
     let started = Instant::now();
-    match plan.rate {
-        Some(rate) => open_loop(&readers, plan, rate, total, totals).await?,
-        None => closed_loop(&readers, plan, total, totals).await?,
+    match args.rate {
+        Some(rate) => open_loop(&readers, args, rate, total, totals).await?,
+        None => closed_loop(&readers, args, total, totals).await?,
     }
     totals.elapsed += started.elapsed();
     totals
@@ -192,15 +157,15 @@ type BytesAndLatencies = (u64, Vec<u32>);
 /// previous one completes, and adds the results to `totals`.
 async fn closed_loop(
     readers: &Readers,
-    plan: &ReadPlan,
+    args: &BenchRead,
     total: Option<u64>,
     totals: &mut PassTotals,
 ) -> Result<(), FsError> {
     let work = readers.iter().zip(0..).map(|(reader, seed)| async move {
-        match plan.order {
-            Order::Stream => sequential(&**reader, total).await,
-            Order::Offsets => offsets(&**reader, plan, total).await,
-            Order::Random => random(&**reader, plan, total, seed).await,
+        match (args.random, args.read_at) {
+            (false, false) => sequential(&**reader, total).await,
+            (false, true) => offsets(&**reader, args, total).await,
+            (true, _) => random(&**reader, args, total, seed).await,
         }
     });
     for (bytes, latencies) in try_join_all(work).await? {
@@ -214,18 +179,18 @@ async fn closed_loop(
 /// the next free stream, and adds the results to `totals`.
 async fn open_loop(
     readers: &Readers,
-    plan: &ReadPlan,
+    args: &BenchRead,
     rate: u64,
     total: Option<u64>,
     totals: &mut PassTotals,
 ) -> Result<(), FsError> {
     let size = readers.first().map_or(0, |reader| reader.status().size);
-    let requests = total.unwrap_or(size) / plan.request;
+    let requests = total.unwrap_or(size) / args.request.get();
     let schedule = Schedule::start(rate, requests, &SystemClock);
     let work = readers.iter().zip(0..).map(|(reader, seed)| {
         let schedule = &schedule;
         async move {
-            let mut random_reader = RandomReader::new(&**reader, plan.request, seed);
+            let mut random_reader = RandomReader::new(&**reader, args.request.get(), seed);
             let mut done = (0, Vec::new());
             while let Some(scheduled) = schedule.next().await {
                 done.0 += random_reader.read().await?;
@@ -271,12 +236,12 @@ const PAGE_SIZE: usize = 4096;
 /// Reads `total` bytes with consecutive `read_at` requests, wrapping around at the end of the file.
 async fn offsets(
     reader: &dyn FileReader,
-    plan: &ReadPlan,
+    args: &BenchRead,
     total: Option<u64>,
 ) -> Result<BytesAndLatencies, FsError> {
     let size = reader.status().size;
     let wanted = total.unwrap_or(size);
-    let length = usize::try_from(plan.request).unwrap_or(usize::MAX);
+    let length = usize::try_from(args.request.get()).unwrap_or(usize::MAX);
     let mut done = (0, Vec::new());
     let mut offset = 0;
     while done.0 < wanted {
@@ -328,12 +293,12 @@ impl<'a> RandomReader<'a> {
 /// Reads this stream's share of `total` bytes at random offsets, one request at a time.
 async fn random(
     reader: &dyn FileReader,
-    plan: &ReadPlan,
+    args: &BenchRead,
     total: Option<u64>,
     seed: u64,
 ) -> Result<BytesAndLatencies, FsError> {
-    let wanted = total.unwrap_or(reader.status().size) / plan.streams as u64;
-    let mut random_reader = RandomReader::new(reader, plan.request, seed);
+    let wanted = total.unwrap_or(reader.status().size) / args.streams as u64;
+    let mut random_reader = RandomReader::new(reader, args.request.get(), seed);
     let mut done = (0, Vec::new());
     while done.0 < wanted {
         let started = Instant::now();
@@ -343,53 +308,43 @@ async fn random(
     Ok(done)
 }
 
-/// The parameters of `bench write`.
-#[derive(Debug)]
-pub(super) struct WritePlan {
-    pub(super) directory: FsPath,
-    pub(super) bytes: u64,
-    pub(super) streams: usize,
-    pub(super) write_type: WriteType,
-    pub(super) keep: bool,
-}
-
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 /// Runs `bench write`: writes and commits one file per stream, then deletes the files unless `keep`
 /// is set.
 pub(super) async fn write(
     connection: &Connection,
-    plan: WritePlan,
+    args: BenchWrite,
 ) -> Result<Measurement, FsError> {
     let fs = connection.fs();
     let run_id: u32 = rand::random();
     let mut content = vec![0; WRITE_BUFFER_BYTES];
     SmallRng::seed_from_u64(1).fill_bytes(&mut content);
-    let content = Arc::new(Bytes::from(content));
-    let paths = (0..plan.streams)
-        .map(|n| plan.directory.join(&format!("bench-{run_id:08x}-{n}")))
+    let content = Bytes::from(content);
+    let paths = (0..args.streams)
+        .map(|n| args.path.join(&format!("bench-{run_id:08x}-{n}")))
         .collect::<Result<Vec<_>, _>>()?;
     let started = Instant::now();
     let work = paths
         .iter()
-        .map(|path| write_one(fs, path, &plan, Bytes::clone(&content)));
+        .map(|path| write_one(fs, path, &args, Bytes::clone(&content)));
     let requests: u64 = try_join_all(work).await?.into_iter().sum();
     let elapsed = started.elapsed();
-    if !plan.keep {
+    if !args.keep {
         for path in &paths {
             fs.delete(path, DeleteOptions::default()).await?;
         }
     }
     let params = json!({
-        "size": plan.bytes,
-        "streams": plan.streams,
-        "write_type": plan.write_type.name(),
+        "size": args.size.get(),
+        "streams": args.streams,
+        "write_type": args.write_type.name(),
         "ufs_requests": requests,
     });
     Ok(Measurement {
         workload: "write",
         params,
-        amount: plan.bytes * plan.streams as u64,
+        amount: args.size.get() * args.streams as u64,
         unit: "B/s",
         elapsed,
         cpu: None,
@@ -400,12 +355,12 @@ pub(super) async fn write(
 async fn write_one(
     fs: &Client,
     path: &FsPath,
-    plan: &WritePlan,
+    args: &BenchWrite,
     content: Bytes,
 ) -> Result<u64, FsError> {
-    let options = CreateOptions::new().write_type(plan.write_type);
+    let options = CreateOptions::new().write_type(args.write_type);
     let mut writer = fs.create_with(path, options).await?;
-    let mut left = plan.bytes;
+    let mut left = args.size.get();
     while left > 0 {
         let part = left.min(WRITE_BUFFER_BYTES as u64);
         let end = usize::try_from(part).unwrap_or(WRITE_BUFFER_BYTES);

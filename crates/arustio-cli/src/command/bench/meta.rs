@@ -4,7 +4,7 @@
 //! tasks of an application would. The workload runs in a scratch directory, which is removed
 //! afterward unless `--keep` is given. Setup happens before timing starts.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arustio_client::{
     Client, DeleteOptions, FileSystem as _, FsError, ListOptions, MkdirOptions, RenameOptions,
@@ -18,28 +18,15 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::{Measurement, micros_since};
-use crate::args::MetaOp;
+use crate::args::{BenchMeta, MetaOp};
 use crate::connect::Connection;
-
-/// The parameters of `bench meta`.
-#[derive(Debug)]
-pub(super) struct Plan {
-    pub(super) op: MetaOp,
-    pub(super) directory: FsPath,
-    pub(super) clients: usize,
-    pub(super) connections: Option<usize>,
-    pub(super) files: usize,
-    pub(super) duration: Duration,
-    pub(super) count: Option<u64>,
-    pub(super) keep: bool,
-}
 
 /// The default number of clients that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 16;
 /// The number of directory entries created concurrently during setup.
 const SETUP_CONCURRENCY: usize = 256;
 
-impl Plan {
+impl BenchMeta {
     fn connections(&self) -> usize {
         let default = self.clients.div_ceil(CLIENTS_PER_CONNECTION);
         self.connections.unwrap_or(default).clamp(1, self.clients)
@@ -54,14 +41,14 @@ impl Plan {
     }
 }
 
-/// Runs `bench meta`: `plan.clients` concurrent loops in a scratch directory, for `plan.duration`.
-pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Measurement, FsError> {
+/// Runs `bench meta`: `args.clients` concurrent loops in a scratch directory, for `args.duration`.
+pub(super) async fn run(connection: &Connection, args: BenchMeta) -> Result<Measurement, FsError> {
     let fs = connection.fs();
     let run_id: u32 = rand::random();
-    let scratch = plan.directory.join(&format!("bench-{run_id:08x}"))?;
+    let scratch = args.path.join(&format!("bench-{run_id:08x}"))?;
     fs.mkdir(&scratch, MkdirOptions::default()).await?;
-    let result = measure(connection, &plan, &scratch).await;
-    if plan.keep {
+    let result = measure(connection, &args, &scratch).await;
+    if args.keep {
         return result;
     }
     let options = DeleteOptions::new().recursive(true).arustio_only(false);
@@ -72,22 +59,22 @@ pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Measureme
 
 async fn measure(
     connection: &Connection,
-    plan: &Plan,
+    args: &BenchMeta,
     scratch: &FsPath,
 ) -> Result<Measurement, FsError> {
     let mut connections = Vec::new();
-    for _ in 0..plan.connections() {
+    for _ in 0..args.connections() {
         connections.push(connection.connect_with(|_| {}).await?);
     }
     let mut clients = Vec::new();
-    for number in 0..plan.clients {
+    for number in 0..args.clients {
         let fs = &connections[number % connections.len()];
-        clients.push(BenchClient::prepare(fs, plan, scratch, number).await?);
+        clients.push(BenchClient::prepare(fs, args, scratch, number).await?);
     }
     let cpu = crate::process::resource_usage().cpu;
     let started = Instant::now();
-    let end = started + plan.duration;
-    let loops = clients.into_iter().map(|client| client.work(plan, end));
+    let end = started + args.duration;
+    let loops = clients.into_iter().map(|client| client.work(args, end));
     let done = try_join_all(loops).await;
     let elapsed = started.elapsed();
     let cpu = crate::process::resource_usage().cpu.saturating_sub(cpu);
@@ -96,14 +83,14 @@ async fn measure(
     }
     let latencies: Vec<u32> = done?.into_iter().flatten().collect();
     Ok(Measurement {
-        workload: match plan.op {
+        workload: match args.op {
             MetaOp::Stat => "stat",
             MetaOp::Create => "create",
             MetaOp::Rename => "rename",
             MetaOp::List => "list",
             MetaOp::Mix => "mix",
         },
-        params: plan.params(),
+        params: args.params(),
         amount: latencies.len() as u64,
         unit: "op/s",
         elapsed,
@@ -128,14 +115,14 @@ impl<'a> BenchClient<'a> {
     /// Creates a client and the directories that its operations need.
     async fn prepare(
         fs: &'a Client,
-        plan: &Plan,
+        args: &BenchMeta,
         scratch: &FsPath,
         number: usize,
     ) -> Result<Self, FsError> {
         let listed = scratch.join("listed")?;
         let moved = scratch.join(&format!("moved-{number}-a"))?;
         let back = scratch.join(&format!("moved-{number}-b"))?;
-        let (lists, renames) = match plan.op {
+        let (lists, renames) = match args.op {
             MetaOp::Stat | MetaOp::Create => (false, false),
             MetaOp::Rename => (false, true),
             MetaOp::List => (true, false),
@@ -143,10 +130,10 @@ impl<'a> BenchClient<'a> {
         };
         // Listing is read-only, so all clients share one directory.
         if lists && number == 0 {
-            fill(fs, &listed, plan.files).await?;
+            fill(fs, &listed, args.files).await?;
         }
         if renames {
-            fill(fs, &moved, plan.files).await?;
+            fill(fs, &moved, args.files).await?;
         }
         Ok(Self {
             fs,
@@ -159,17 +146,17 @@ impl<'a> BenchClient<'a> {
         })
     }
 
-    /// Runs operations until `end` or until `plan.count` is reached, and returns their latencies in
+    /// Runs operations until `end` or until `args.count` is reached, and returns their latencies in
     /// microseconds.
-    async fn work(mut self, plan: &Plan, end: Instant) -> Result<Vec<u32>, FsError> {
+    async fn work(mut self, args: &BenchMeta, end: Instant) -> Result<Vec<u32>, FsError> {
         let mut latencies = Vec::new();
-        let max_ops = plan.count.unwrap_or(u64::MAX);
+        let max_ops = args.count.unwrap_or(u64::MAX);
         while (latencies.len() as u64) < max_ops {
             let started = Instant::now();
             if started >= end {
                 break;
             }
-            self.run_one(plan.op).await?;
+            self.run_one(args.op).await?;
             latencies.push(micros_since(started));
         }
         Ok(latencies)
@@ -236,12 +223,14 @@ async fn fill(fs: &Client, dir: &FsPath, entries: usize) -> Result<(), FsError> 
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    fn plan(clients: usize, connections: Option<usize>) -> Plan {
-        Plan {
+    fn args(clients: usize, connections: Option<usize>) -> BenchMeta {
+        BenchMeta {
             op: MetaOp::Stat,
-            directory: FsPath::root(),
+            path: FsPath::root(),
             clients,
             connections,
             files: 10,
@@ -253,17 +242,17 @@ mod tests {
 
     #[test]
     fn every_connection_has_a_client_and_every_client_a_connection() {
-        assert_eq!(plan(1, None).connections(), 1);
-        assert_eq!(plan(17, None).connections(), 2);
-        assert_eq!(plan(4, Some(64)).connections(), 4);
-        assert_eq!(plan(4, Some(0)).connections(), 1);
+        assert_eq!(args(1, None).connections(), 1);
+        assert_eq!(args(17, None).connections(), 2);
+        assert_eq!(args(4, Some(64)).connections(), 4);
+        assert_eq!(args(4, Some(0)).connections(), 1);
     }
 
     #[test]
     fn params_include_files_only_for_operations_that_use_them() {
-        let mut plan = plan(1, None);
-        assert!(plan.params().get("files").is_none());
-        plan.op = MetaOp::Rename;
-        assert_eq!(plan.params()["files"], 10);
+        let mut args = args(1, None);
+        assert!(args.params().get("files").is_none());
+        args.op = MetaOp::Rename;
+        assert_eq!(args.params()["files"], 10);
     }
 }

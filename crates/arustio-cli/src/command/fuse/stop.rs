@@ -43,7 +43,7 @@ pub(super) async fn wait_for_open_files(mount: &MountMonitor) {
 /// Waits until the mount's renames have reached the store, and closes its client. Fails if a move
 /// stalls or is rejected, or at Ctrl-C.
 pub(super) async fn close_client(connection: &Connection) -> Result<(), FsError> {
-    let client = connection.client();
+    let client = connection.fs();
     let root = FsPath::root();
     let error = tokio::select! {
         moved = client.wait_for_moves(&root) => match moved {

@@ -235,9 +235,9 @@ async fn every_benchmark_reports_its_rate_and_removes_its_files() {
         !listed.contains("bench-"),
         "the benchmark's files should have been removed: {listed}"
     );
-    env.run(&["bench", "meta", "--clients", "0", "/data"])
-        .await
-        .fails("InvalidArgument", 2, &["--clients"]);
+    let output = env.run(&["bench", "meta", "--clients", "0", "/data"]).await;
+    assert_eq!(output.code, 2);
+    assert!(output.stderr.contains("--clients"), "{output:?}");
 }
 
 /// Returns the value of a server metric. `name` includes the labels.
