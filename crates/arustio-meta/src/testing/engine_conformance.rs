@@ -32,7 +32,7 @@ type Case<B> = fn(&B, &Path);
 
 /// Runs every conformance case, each in its own subdirectory of `scratch`. Panics if one fails.
 pub fn run<B: EngineFactory>(factory: &B, scratch: &Path) {
-    let cases: [(&str, Case<B>); 10] = [
+    let cases: [(&str, Case<B>); 9] = [
         ("values", values),
         ("families", families),
         ("scans", scans),

@@ -1,6 +1,7 @@
 //! Tests specific to the RocksDB engine: directories, locking, corruption and formats.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::perf::{PerfContext, PerfMetric};
 
