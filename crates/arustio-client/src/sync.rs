@@ -162,7 +162,7 @@ impl SyncServices {
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
             merger: Arc::clone(&merger),
-            neighbors: Arc::clone(&neighbors),
+            neighbors,
             delegator: Arc::clone(&delegator),
             new_paths: Arc::clone(&new_paths),
             miss_alignment: if config.read.cache {
@@ -175,7 +175,6 @@ impl SyncServices {
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
             merger: Arc::clone(&merger),
-            neighbors,
             entry_sync: Arc::clone(&entry_sync),
             new_paths: Arc::clone(&new_paths),
         });

@@ -238,14 +238,7 @@ impl EntrySync {
             let Some(lock) = lock.await? else {
                 return Ok(SyncOutcome::Updated);
             };
-            let dir = SyncDir {
-                path: parent,
-                inode: dir,
-                mount: mounted.id(),
-                seen: lock.seen,
-                status: None,
-                restamp: false,
-            };
+            let dir = SyncDir::new(parent, dir, mounted.id(), lock.seen);
             let result = self
                 .merger
                 .probe_and_merge(mounted, &dir, name, Some(known), check)
@@ -330,10 +323,18 @@ impl EntrySync {
         } else {
             max_age_of_absence(absent)
         };
+        let first = absent.dir.join(&absent.name)?;
+        let mut lookup = self
+            .neighbors
+            .describe(mounted, &first, LookupKind::Missing, max_age);
+        lookup.unloaded_since = absent.unloaded_since;
         // A listing cannot save a `GET` whose data the caller needs.
+        lookup.unit.take_if(|_| read.is_some());
+        let target = SyncTarget::entry(absent.dir_inode, &absent.name);
+        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
         let lock = self
             .neighbors
-            .lock_unknown(mounted, absent, max_age, read.is_none());
+            .lock_or_list_neighbors(mounted, target, &lookup, check, 1);
         let Some(lock) = lock.await? else {
             return Ok(Discovery::Superseded);
         };
@@ -347,7 +348,7 @@ impl EntrySync {
         } else {
             self.request_file(mounted, path, read).await
         };
-        let is_conclusive = wanted == Wanted::Any && path.depth() == absent.dir.depth() + 1;
+        let is_conclusive = wanted == Wanted::Any && *path == first;
         let discovery = match response {
             Ok((ProbeResult::Missing, _)) if is_conclusive => {
                 self.new_paths.record_empty(mounted.id(), path, started);

@@ -302,15 +302,8 @@ impl HeadResolver {
         let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
         let resolved = own.is_some();
         entries.extend(own);
-        let dir = SyncDir {
-            restamp: false,
-            path: parent.clone(),
-            inode,
-            mount,
-            // This kind of merge compares versions instead of log positions.
-            seen: LogIndex::default(),
-            status: None,
-        };
+        // This kind of merge compares versions instead of log positions.
+        let dir = SyncDir::new(parent.clone(), inode, mount, LogIndex::default());
         if !entries.is_empty() {
             self.merger.merge(&dir, KeyRange::none(), entries).await?;
         }

@@ -151,14 +151,7 @@ impl DirSync {
                 // Only ranges that are merged in order mark a directory as loaded.
                 None => self.locks.force_acquire_lock(&dir.path, dir.inode).await?,
             };
-            let target_dir = SyncDir {
-                path: dir.path.clone(),
-                inode: dir.inode,
-                mount,
-                seen: lock.seen,
-                status: Some(dir.clone()),
-                restamp: false,
-            };
+            let target_dir = SyncDir::for_listing(dir.clone(), mount, lock.seen);
             if prefix.is_empty() {
                 return Ok(Some((target_dir, lock)));
             }

@@ -46,6 +46,27 @@ pub(crate) struct SyncDir {
     pub(crate) restamp: bool,
 }
 
+impl SyncDir {
+    /// Describes a directory of which single entries are merged.
+    pub(super) fn new(path: FsPath, inode: InodeId, mount: MountId, seen: LogIndex) -> Self {
+        Self {
+            path,
+            inode,
+            mount,
+            seen,
+            status: None,
+            restamp: false,
+        }
+    }
+
+    /// Describes the directory `status`, which is about to be listed.
+    pub(super) fn for_listing(status: FileStatus, mount: MountId, seen: LogIndex) -> Self {
+        let mut dir = Self::new(status.path.clone(), status.inode, mount, seen);
+        dir.status = Some(status);
+        dir
+    }
+}
+
 /// The result of syncing one directory entry: what the store has, and whether the namespace was
 /// updated.
 #[derive(Debug)]
@@ -115,14 +136,7 @@ impl Merger {
             .page(dir, None, 1, Consistency::Linearizable)
             .await?;
         let mount = page.dir.mount.ok_or_else(|| unmounted_error(dir))?;
-        Ok(SyncDir {
-            path: dir.clone(),
-            inode: page.dir.inode,
-            mount,
-            seen: page.position,
-            status: Some(page.dir),
-            restamp: false,
-        })
+        Ok(SyncDir::for_listing(page.dir, mount, page.position))
     }
 
     /// Returns the current status of the directory `dir`, which must still be in its mount.
@@ -235,14 +249,7 @@ impl Merger {
         let (target_dir, known) = match self.metadata.query_stat(&path).await? {
             QueryResponse::Absent(absent) if absent.dir == *dir && absent.name == name => {
                 let mount = absent.mount.ok_or_else(|| unmounted_error(&path))?;
-                let target_dir = SyncDir {
-                    path: absent.dir,
-                    inode: absent.dir_inode,
-                    mount,
-                    seen: absent.position,
-                    status: None,
-                    restamp: false,
-                };
+                let target_dir = SyncDir::new(absent.dir, absent.dir_inode, mount, absent.position);
                 (target_dir, None)
             }
             QueryResponse::Status(status) => (self.resolve_dir(dir).await?, Some(status)),

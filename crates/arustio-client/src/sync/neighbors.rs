@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{Result, is_not_found};
-use arustio_types::meta::query::Absent;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncCompletion, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
 };
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 
 use super::UNLIMITED_AGE;
 use super::lock::{SyncLock, SyncLocks};
-use super::merge::{EntryCheck, HeaderCheck, Merger};
+use super::merge::{EntryCheck, Merger};
 use super::walk::{DirWalk, WalkScope};
 use crate::mounts::OpenedMount;
 
@@ -88,26 +87,6 @@ impl NeighborLister {
                 Duration::ZERO
             },
         }
-    }
-
-    /// Acquires the sync lock of the name that `absent` describes. Returns `None` if a sync within
-    /// `max_age` has covered it. With `may_list`, that can be a listing that this call runs.
-    pub(super) async fn lock_unknown(
-        &self,
-        mounted: &OpenedMount,
-        absent: &Absent,
-        max_age: Duration,
-        may_list: bool,
-    ) -> Result<Option<SyncLock>> {
-        let path = absent.dir.join(&absent.name)?;
-        let lookup = SyncLookup {
-            unloaded_since: absent.unloaded_since,
-            ..self.describe(mounted, &path, LookupKind::Missing, max_age)
-        };
-        let target = SyncTarget::entry(absent.dir_inode, &absent.name);
-        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
-        self.lock_or_list_neighbors(mounted, target, &lookup, check, usize::from(may_list))
-            .await
     }
 
     /// Acquires the sync lock of `target`, after up to `max_listings` listings of its neighbors that

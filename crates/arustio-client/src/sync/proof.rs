@@ -3,13 +3,13 @@
 //! A store rejects the creation of a key that already exists, so a write does not need to check its
 //! own key. But no store rejects an object `a` when there are objects under `a/`. That prefix is
 //! known to be empty if a sync has covered the name within `sync.interval`, or if an ancestor
-//! was found missing, as is the case throughout a tree that this client creates. Otherwise one
-//! `LIST` request for a single key checks it, so writing one file never requires listing ten
+//! was found missing, as is the case throughout a tree that this client creates. Otherwise
+//! a probe checks it, so writing one file never requires listing ten
 //! million entries. Objects that others put under the prefix after the check hide the file, but its
 //! data is kept (U3).
 //!
 //! A write that may replace a file must not fail because of an object that the namespace lacks, so it
-//! also sends a `HEAD` for its own key. Each unknown parent directory is probed first.
+//! always checks its own key. Each unknown parent directory is probed first.
 
 use std::sync::Arc;
 
@@ -26,9 +26,8 @@ use tokio::time::Instant;
 
 use super::entry::{Discovery, EntrySync, max_age_of_absence};
 use super::merge::Merger;
-use super::neighbors::NeighborLister;
 use super::new_paths::{CheckStart, NewPaths};
-use super::probe::{ProbeResult, link_target, probe_prefix};
+use super::probe::{ProbeResult, link_target};
 use super::walk::stale_tree::remove_stale_tree;
 use crate::mounts::{MountTable, OpenedMount};
 
@@ -38,7 +37,6 @@ pub(crate) struct AbsenceProver {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) mounts: Arc<MountTable>,
     pub(super) merger: Arc<Merger>,
-    pub(super) neighbors: Arc<NeighborLister>,
     pub(super) entry_sync: Arc<EntrySync>,
     pub(super) new_paths: Arc<NewPaths>,
 }
@@ -174,10 +172,6 @@ impl AbsenceProver {
             if synced_depth.replace(missing.depth()) >= Some(missing.depth()) {
                 return Ok(None);
             }
-            if mode == CreateMode::Exclusive && missing == *path {
-                let is_free = self.is_prefix_free(&mounted, path, &absent).await?;
-                return Ok(is_free.then_some(absent));
-            }
             // This checks the key too. An object may have the name of a missing directory, and no
             // precondition would detect that.
             if let Discovery::Missing = self.entry_sync.sync_missing(&absent, false).await? {
@@ -210,27 +204,5 @@ impl AbsenceProver {
                 .await?;
         }
         Ok(true)
-    }
-
-    /// Returns whether the store has no keys under `path`, whose parent is in the namespace.
-    async fn is_prefix_free(
-        &self,
-        mounted: &OpenedMount,
-        path: &FsPath,
-        absent: &Absent,
-    ) -> Result<bool> {
-        let prefix = mounted.directory_key(path)?;
-        let max_age = max_age_of_absence(absent);
-        let lock = self.neighbors.lock_unknown(mounted, absent, max_age, true);
-        let Some(lock) = lock.await? else {
-            // The command fails if that sync has added an entry.
-            return Ok(true);
-        };
-        // Do not cache this: the key itself was not checked, and no precondition protects it if it
-        // is later used as a directory.
-        let (below, ()) =
-            tokio::join!(probe_prefix(&*mounted.ufs, prefix.as_str()), lock.release());
-        let below = below.map_err(|error| self.mounts.ufs_failed(mounted, path, error))?;
-        Ok(below.is_none())
     }
 }

@@ -241,15 +241,9 @@ impl ReadHeaders {
 
 /// Returns the directory of `file`, and the entry that records it as a regular file.
 fn to_merge_entry(file: FileStatus) -> Option<(SyncDir, MergeEntry)> {
-    let dir = SyncDir {
-        path: file.path.parent()?,
-        inode: file.freshness?.dir?,
-        mount: file.mount?,
-        // This kind of merge compares versions instead of log positions.
-        seen: LogIndex::default(),
-        status: None,
-        restamp: false,
-    };
+    let inode = file.freshness?.dir?;
+    // This kind of merge compares versions instead of log positions.
+    let dir = SyncDir::new(file.path.parent()?, inode, file.mount?, LogIndex::default());
     let entry = MergeEntry {
         name: file.path.name()?.to_owned(),
         kind: MergeKind::File {

@@ -696,14 +696,8 @@ impl<'a> DirWalk<'a> {
         if !status.is_dir() || !same {
             return Ok(OpenResult::Changed);
         }
-        let target_dir = SyncDir {
-            path: path.clone(),
-            inode: status.inode,
-            mount,
-            seen: self.seen.0,
-            status: Some(status),
-            restamp: self.restamp,
-        };
+        let mut target_dir = SyncDir::for_listing(status, mount, self.seen.0);
+        target_dir.restamp = self.restamp;
         let mut dir = OpenDir::new(target_dir, prefix);
         if let Some(scan) = &self.scan {
             dir.start_scan_at(scan.start_in(&dir.prefix));

@@ -216,8 +216,8 @@ impl StoreIssuers {
             return Ok(Arc::clone(issuer));
         }
         let request = mount.open_request(&self.allowed_stores, &self.environment)?;
-// The seed is irrelevant, because this registry opens no store.
-let store = UfsRegistry::with_all(0).issuer(&request);
+        // The seed is irrelevant, because this registry opens no store.
+        let store = UfsRegistry::with_all(0).issuer(&request);
         let Some(store) = store.map_err(rejection)? else {
             let message = "this kind of store has no signatures or temporary credentials";
             let path = &mount.entry.spec.path;

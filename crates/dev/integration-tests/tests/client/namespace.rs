@@ -283,7 +283,6 @@ struct NoXattrProvider {
 }
 
 impl UfsProvider for NoXattrProvider {
-
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         self.opens.fetch_add(1, Ordering::Relaxed);
         let root = PathBuf::from(format!("/{}", request.uri.path()));
@@ -320,7 +319,8 @@ async fn concurrent_first_calls_share_one_open_store() {
 #[tokio::test]
 async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let cluster = TestCluster::start().await;
-    let registry = Arc::new(UfsRegistry::new(1).with(Scheme::File, Arc::new(NoXattrProvider::default())));
+    let registry =
+        Arc::new(UfsRegistry::new(1).with(Scheme::File, Arc::new(NoXattrProvider::default())));
     let builder = Builder::isolated()
         .config(cluster.client_config())
         .registry(registry);

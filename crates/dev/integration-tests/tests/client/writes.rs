@@ -323,12 +323,10 @@ async fn w6_writing_an_existing_file_replaces_all_of_its_contents() {
 async fn l3_l5_absence_check_for_a_file_does_not_permit_creating_a_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("taken", "theirs");
-    // The intent for a new file is recorded without checking its key, because the store's
-    // precondition protects it.
     let writer = fs
         .create_with(&p("/data/taken"), CreateOptions::default())
         .await;
-    writer.unwrap().abort().await.unwrap();
+    assert_fails(writer, ErrorKind::AlreadyExists);
     let parents = CreateOptions::new().parents(true);
     let below = fs.create_with(&p("/data/taken/below"), parents).await;
     assert_fails(below, ErrorKind::NotADirectory);

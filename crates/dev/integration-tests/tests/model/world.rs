@@ -20,8 +20,8 @@ use arustio_types::meta::FileStatus;
 use arustio_types::{BlockSize, ByteSize, SystemClock};
 use arustio_ufs::memory::MemoryProvider;
 use arustio_ufs::memory::MemoryUfs;
-use arustio_ufs::uri::Scheme;
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
+use arustio_ufs::uri::Scheme;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
