@@ -15,7 +15,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{
     FeatureLevel, LogEntry, LogPosition, ReplicatedTime, StateMachine as _,
 };
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, MkdirArgs, RenameArgs};
 use arustio_types::meta::{Command, Outcome, Query, RequestContext};
 use arustio_types::{ClusterId, FsPath, Incarnation, LogIndex, RequestId, SessionId, WriteId};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
@@ -41,7 +41,7 @@ fn path(text: &str) -> FsPath {
 }
 
 fn mkdir(text: &str) -> Command {
-    Command::Mkdir {
+    Command::Mkdir(MkdirArgs {
         path: path(text),
         parents: false,
         exist_ok: false,
@@ -49,7 +49,7 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    }
+    })
 }
 
 impl Fixture {
@@ -122,7 +122,7 @@ impl Fixture {
             1 => (full_path, new_path),
             _ => (new_path, full_path),
         };
-        let rename = Command::Rename {
+        let rename = Command::Rename(RenameArgs {
             from,
             to,
             replace: false,
@@ -131,7 +131,7 @@ impl Fixture {
             guards: Vec::new(),
             keep_parent: None,
             may_queue: false,
-        };
+        });
         vec![self.encode(&rename)]
     }
 

@@ -15,7 +15,7 @@ use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::{ClusterIdentity, MetadataClient, RemoteMetadata};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as wire;
-use arustio_types::meta::command::{AttributeChange, Principal};
+use arustio_types::meta::command::{AttributeChange, MkdirArgs, Principal};
 use arustio_types::meta::merge::{KeyRange, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{
     Command, Consistency, FileStatus, Outcome, Query, QueryResponse, RequestContext,
@@ -272,7 +272,7 @@ impl Session<'_> {
 }
 
 fn mkdir(path: &FsPath) -> Command {
-    Command::Mkdir {
+    Command::Mkdir(MkdirArgs {
         path: path.clone(),
         parents: false,
         exist_ok: true,
@@ -280,7 +280,7 @@ fn mkdir(path: &FsPath) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    }
+    })
 }
 
 fn name(n: u64) -> String {

@@ -20,11 +20,11 @@ use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::content::Identity;
 use arustio_types::headers::ObjectHeaders;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
-    Rejection, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, MkdirArgs, PendingOn, PendingOp,
+    Principal, Proof, Rejection, RenameArgs, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, ObjectRename, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
@@ -404,21 +404,23 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
             (write_id(), inode(), path(), path()),
             (any::<u64>(), any::<u64>(), of(TEXT)),
         )
-            .prop_map(|(objects, names, progress)| EffectKind::Rename {
-                from: objects.0,
-                version: objects.1,
-                to: objects.2,
-                expected: objects.3,
-                write_id: names.0,
-                inode: names.1,
-                old_path: names.2,
-                new_path: names.3,
-                progress: MoveProgress {
-                    size: progress.0,
-                    copied: progress.1,
-                    upload_id: progress.2,
-                },
-            }),
+            .prop_map(
+                |(objects, names, progress)| EffectKind::Rename(ObjectRename {
+                    from: objects.0,
+                    version: objects.1,
+                    to: objects.2,
+                    expected: objects.3,
+                    write_id: names.0,
+                    inode: names.1,
+                    old_path: names.2,
+                    new_path: names.3,
+                    progress: MoveProgress {
+                        size: progress.0,
+                        copied: progress.1,
+                        upload_id: progress.2,
+                    },
+                })
+            ),
         (
             (key(), key(), inode(), write_id()),
             (path(), path(), of(TEXT), any::<u64>(), any::<bool>()),
@@ -638,15 +640,17 @@ fn namespace_command() -> impl Strategy<Value = Command> {
             (path(), any::<bool>(), any::<bool>()),
             (write_id(), attribute_change(), proofs(), guards()),
         )
-            .prop_map(|((path, parents, exist_ok), last)| Command::Mkdir {
-                path,
-                parents,
-                exist_ok,
-                write_id: last.0,
-                attributes: last.1,
-                proofs: last.2,
-                guards: last.3,
-            }),
+            .prop_map(
+                |((path, parents, exist_ok), last)| Command::Mkdir(MkdirArgs {
+                    path,
+                    parents,
+                    exist_ok,
+                    write_id: last.0,
+                    attributes: last.1,
+                    proofs: last.2,
+                    guards: last.3,
+                })
+            ),
         (path(), of(write_id()), any::<bool>(), proofs(), guards()).prop_map(
             |(path, write_id, exclusive, proofs, guards)| Command::SetMarker {
                 path,
@@ -696,7 +700,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
         )
             .prop_map(
                 |(from, to, replace, write_id, proofs, guards, (keep_parent, may_queue))| {
-                    Command::Rename {
+                    Command::Rename(RenameArgs {
                         may_queue,
                         guards,
                         keep_parent,
@@ -705,7 +709,7 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                         replace,
                         write_id,
                         proofs,
-                    }
+                    })
                 }
             ),
         (path(), attribute_change(), attribute_change(), guards()).prop_map(

@@ -74,16 +74,7 @@ pub(crate) struct MountTable {
     /// long a session lasts without contact with the metadata service.
     revalidate_after: Duration,
     tasks: ClientTasks,
-    registry: Arc<UfsRegistry>,
-    pub(crate) retry: StoreRetryConfig,
-    environment: Environment,
-    /// This client's overrides of store endpoints and credentials.
-    overrides: UfsConfig,
-    /// The stores that this process may access with its own credentials, or `None` for all stores.
-    /// A recovery service sets this, because it finishes operations that other clients started.
-    trusted_stores: Option<Vec<UfsUri>>,
-    /// See [`StoreAccess::uses_leader_identity`].
-    uses_leader_identity: bool,
+    pub(crate) access: StoreAccess,
     /// This machine's host name, to which `file://` mounts are bound.
     host: String,
     /// A text that identifies this process, to which `mem://` mounts are bound.
@@ -189,12 +180,7 @@ impl MountTable {
             tasks,
             process: format!("process {} of {host}", std::process::id()),
             host: host.into(),
-            registry: access.registry,
-            retry: access.retry,
-            environment: access.environment,
-            overrides: access.overrides,
-            trusted_stores: access.trusted_stores,
-            uses_leader_identity: access.uses_leader_identity,
+            access,
             open: Mutex::default(),
             usage_counters,
         }
@@ -217,22 +203,23 @@ impl MountTable {
         uri: &str,
         options: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<OpenRequest> {
-        self.registry
+        self.access
+            .registry
             .check_scheme(uri)
             .map_err(FsError::caused_by)?;
         let parsed = OpenRequest::parse(uri, options, Environment::default());
         let mut request = parsed.map_err(FsError::caused_by)?;
-        request.retry = self.retry.clone();
-        request.environment = match self.overrides.environment_of(&request.uri) {
-            Some(variables) => self.environment.with_overrides(variables),
-            None => self.environment.clone(),
+        request.retry = self.access.retry.clone();
+        request.environment = match self.access.overrides.environment_of(&request.uri) {
+            Some(variables) => self.access.environment.with_overrides(variables),
+            None => self.access.environment.clone(),
         };
         Ok(request)
     }
 
     /// Returns whether `store` may be accessed with this process's own credentials and files.
     fn may_use_own_credentials(&self, store: &UfsUri) -> bool {
-        let trusted_stores = self.trusted_stores.as_ref();
+        let trusted_stores = self.access.trusted_stores.as_ref();
         trusted_stores
             .is_none_or(|trusted_stores| trusted_stores.iter().any(|item| item.covers(store)))
     }
@@ -247,7 +234,7 @@ impl MountTable {
         guess.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
         self.pin_location(&mut guess, None)?;
         let guess = self.with_mapped_endpoint(&guess);
-        let discovered = self.registry.discover_region(&guess).await;
+        let discovered = self.access.registry.discover_region(&guess).await;
         if let Some(region) = discovered.map_err(FsError::caused_by)? {
             request.pin_option("region".to_owned(), region);
         }
@@ -263,6 +250,7 @@ impl MountTable {
         existing: Option<&MountSpec>,
     ) -> Result<()> {
         let location = self
+            .access
             .registry
             .location(request)
             .map_err(FsError::caused_by)?;
@@ -293,7 +281,7 @@ impl MountTable {
             options.remove(COMMIT_OPTION);
         }
         let mapped_request = self.with_mapped_endpoint(request);
-        let resolved = self.registry.resolve_commit(&mapped_request).await;
+        let resolved = self.access.registry.resolve_commit(&mapped_request).await;
         if let Some(commit) = resolved.map_err(FsError::caused_by)? {
             let options = &mut request.options.plain;
             options.insert(COMMIT_OPTION.to_owned(), commit);
@@ -304,7 +292,7 @@ impl MountTable {
     /// Adds the properties of the store that all clients must know to the options of `request`.
     pub(crate) async fn detect_options(&self, request: &mut OpenRequest) -> Result<()> {
         let mapped_request = self.with_mapped_endpoint(request);
-        let detected = self.registry.detect_options(&mapped_request).await;
+        let detected = self.access.registry.detect_options(&mapped_request).await;
         let mut options = detected.map_err(FsError::caused_by)?;
         // The mount records the original endpoint.
         options.extend(request.options.plain.remove_entry(ENDPOINT));
@@ -323,19 +311,20 @@ impl MountTable {
     pub(crate) fn probe_access(&self, request: &OpenRequest) -> (Arc<UfsRegistry>, OpenRequest) {
         let mut request = self.with_mapped_endpoint(request).into_owned();
         request.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
-        (Arc::clone(&self.registry), request)
+        (Arc::clone(&self.access.registry), request)
     }
 
     fn open_store(&self, request: &OpenRequest) -> Result<OpenedUfs, UfsError> {
         let mapped_request = self.with_mapped_endpoint(request);
-        self.registry.open(mapped_request.as_ref())
+        self.access.registry.open(mapped_request.as_ref())
     }
 
     /// Returns `request` with its endpoint replaced according to `ufs.endpoint_map`. The result is
     /// only used to open the store; the mount is recorded with the original endpoint.
     fn with_mapped_endpoint<'a>(&self, request: &'a OpenRequest) -> Cow<'a, OpenRequest> {
         let endpoint = request.options.get(ENDPOINT);
-        let Some(mapped) = endpoint.and_then(|endpoint| self.overrides.mapped_endpoint(endpoint))
+        let Some(mapped) =
+            endpoint.and_then(|endpoint| self.access.overrides.mapped_endpoint(endpoint))
         else {
             return Cow::Borrowed(request);
         };
@@ -433,22 +422,25 @@ impl MountTable {
         mode: StoreAccessMode,
     ) -> Result<OpenedMount> {
         let spec = &entry.spec;
-        let store_environment = |store: &UfsUri| self.overrides.environment_of(store).cloned();
-        let request = OpenRequest::from_mount(spec, &secrets, &self.environment, store_environment);
+        let store_environment =
+            |store: &UfsUri| self.access.overrides.environment_of(store).cloned();
+        let request =
+            OpenRequest::from_mount(spec, &secrets, &self.access.environment, store_environment);
         let mut request = request.map_err(|error| FsError::caused_by(error).at(&spec.path))?;
         self.check_host_binding(&request.uri, spec)?;
         request.mount_credentials_only = !self.may_use_own_credentials(&request.uri);
         let usage = self.usage_counters.mount(entry.id);
         request.metrics = Arc::clone(&usage.ufs);
-        request.retry = self.retry.clone();
+        request.retry = self.access.retry.clone();
         let mut issued = None;
         let needs_cloud_identity = request.needs_process_credentials()
             && matches!(
                 request.uri.scheme(),
                 Scheme::S3 | Scheme::Gcs | Scheme::Azure
             );
-        let needs_leader =
-            needs_cloud_identity && request.mount_credentials_only && self.uses_leader_identity;
+        let needs_leader = needs_cloud_identity
+            && request.mount_credentials_only
+            && self.access.uses_leader_identity;
         let effective_mode = match mode {
             StoreAccessMode::Direct if needs_leader && spec.readonly => StoreAccessMode::Reader,
             StoreAccessMode::Direct if needs_leader => StoreAccessMode::Issued,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
+use arustio_types::meta::command::{DeleteArgs, MkdirArgs, RenameArgs};
 use arustio_types::meta::{Command, FileStatus, Outcome};
 use arustio_types::{FsPath, ObjectHeaders};
 use parking_lot::Mutex;
@@ -165,14 +166,14 @@ impl Drop for CommandInvalidation<'_> {
             Command::BeginWrite(write) | Command::BeginCompletion(write) => {
                 cache.invalidate(&write.path);
             }
-            Command::Mkdir { path, .. }
+            Command::Mkdir(MkdirArgs { path, .. })
             | Command::SetMarker { path, .. }
             | Command::SetAttributes { path, .. } => cache.invalidate(path),
-            Command::Delete { path, .. }
+            Command::Delete(DeleteArgs { path, .. })
             | Command::SetConf { path, .. }
             | Command::Unmount { path, .. } => cache.invalidate_tree(path),
             Command::Mount(spec) | Command::UpdateMount(spec) => cache.invalidate_tree(&spec.path),
-            Command::Rename { from, to, .. } => {
+            Command::Rename(RenameArgs { from, to, .. }) => {
                 cache.invalidate_tree(from);
                 cache.invalidate_tree(to);
             }

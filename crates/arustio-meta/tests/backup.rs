@@ -20,7 +20,7 @@ use arustio_meta::state_machine::{
     FeatureLevel, LogEntry, LogPosition, ReplicatedTime, StateMachine,
 };
 use arustio_meta::{ConsensusBuilder, MemberIdentity, MetaConfig, MetadataStore};
-use arustio_types::meta::command::{AttributeChange, PendingOp};
+use arustio_types::meta::command::{AttributeChange, MkdirArgs, PendingOp};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{
@@ -162,7 +162,7 @@ impl DirectClient {
 }
 
 fn mkdir(path: &str) -> Command {
-    Command::Mkdir {
+    Command::Mkdir(MkdirArgs {
         path: FsPath::new(path).unwrap(),
         parents: false,
         exist_ok: false,
@@ -170,7 +170,7 @@ fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    }
+    })
 }
 
 #[test]

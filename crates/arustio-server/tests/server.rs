@@ -16,7 +16,7 @@ use arustio_proto::raft::v1 as raft;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_server::{Engine, Role, Server, ServerConfig, ServerError};
 use arustio_transport::net::{self, Channel};
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, MkdirArgs};
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
@@ -111,7 +111,7 @@ fn path(text: &str) -> FsPath {
 }
 
 fn mkdir(text: &str) -> Command {
-    Command::Mkdir {
+    Command::Mkdir(MkdirArgs {
         path: path(text),
         parents: true,
         exist_ok: false,
@@ -119,7 +119,7 @@ fn mkdir(text: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    }
+    })
 }
 
 fn mount(text: &str) -> Command {

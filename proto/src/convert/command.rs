@@ -2,7 +2,8 @@
 
 use arustio_types::meta::Command;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, MAX_PROOFS,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, DeleteArgs, MAX_PROOFS, MkdirArgs,
+    RenameArgs,
 };
 use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use arustio_types::meta::guard::MAX_GUARDS;
@@ -70,22 +71,14 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             path: path.as_str().to_owned(),
             force: *force,
         }),
-        Command::Mkdir {
-            path,
-            parents,
-            exist_ok,
-            write_id,
-            attributes,
-            proofs,
-            guards,
-        } => Kind::Mkdir(wire::Mkdir {
-            guards: messages(guards),
-            path: path.as_str().to_owned(),
-            parents: *parents,
-            exist_ok: *exist_ok,
-            write_id: bits(write_id.get()),
-            proofs: messages(proofs),
-            attributes: encode_attribute_change(attributes),
+        Command::Mkdir(mkdir) => Kind::Mkdir(wire::Mkdir {
+            guards: messages(&mkdir.guards),
+            path: mkdir.path.as_str().to_owned(),
+            parents: mkdir.parents,
+            exist_ok: mkdir.exist_ok,
+            write_id: bits(mkdir.write_id.get()),
+            proofs: messages(&mkdir.proofs),
+            attributes: encode_attribute_change(&mkdir.attributes),
         }),
         Command::BeginWrite(begin) => Kind::BeginWrite(begin.into()),
         Command::BeginCompletion(begin) => Kind::BeginCompletion(begin.into()),
@@ -124,41 +117,24 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             proofs: messages(proofs),
             guards: messages(guards),
         }),
-        Command::Delete {
-            path,
-            recursive,
-            arustio_only,
-            proofs,
-            guards,
-            keep_parent,
-            version,
-        } => Kind::Delete(wire::Delete {
-            version: version.as_ref().map(Into::into),
-            guards: messages(guards),
-            keep_parent: keep_parent.and_then(|id| bits(id.get())),
-            path: path.as_str().to_owned(),
-            recursive: *recursive,
-            arustio_only: *arustio_only,
-            proofs: messages(proofs),
+        Command::Delete(delete) => Kind::Delete(wire::Delete {
+            version: delete.version.as_ref().map(Into::into),
+            guards: messages(&delete.guards),
+            keep_parent: delete.keep_parent.and_then(|id| bits(id.get())),
+            path: delete.path.as_str().to_owned(),
+            recursive: delete.recursive,
+            arustio_only: delete.arustio_only,
+            proofs: messages(&delete.proofs),
         }),
-        Command::Rename {
-            from,
-            to,
-            replace,
-            write_id,
-            proofs,
-            guards,
-            keep_parent,
-            may_queue,
-        } => Kind::Rename(wire::Rename {
-            may_queue: *may_queue,
-            guards: messages(guards),
-            keep_parent: keep_parent.and_then(|id| bits(id.get())),
-            from: from.as_str().to_owned(),
-            to: to.as_str().to_owned(),
-            replace: *replace,
-            write_id: bits(write_id.get()),
-            proofs: messages(proofs),
+        Command::Rename(rename) => Kind::Rename(wire::Rename {
+            may_queue: rename.may_queue,
+            guards: messages(&rename.guards),
+            keep_parent: rename.keep_parent.and_then(|id| bits(id.get())),
+            from: rename.from.as_str().to_owned(),
+            to: rename.to.as_str().to_owned(),
+            replace: rename.replace,
+            write_id: bits(rename.write_id.get()),
+            proofs: messages(&rename.proofs),
         }),
         Command::SetAttributes {
             path,
@@ -169,10 +145,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             expected: encode_attribute_change(expected),
             guards: messages(guards),
             path: path.as_str().to_owned(),
-            mode: change.mode,
-            owner: change.owner.clone(),
-            group: change.group.clone(),
-            modified: change.modified.map(|at| at.millis()),
+            change: encode_attribute_change(change),
         }),
         Command::SetConf { path, set, unset } => Kind::SetConf(wire::SetConf {
             path: path.as_str().to_owned(),
@@ -302,7 +275,7 @@ impl TryFrom<wire::Command> for Command {
                 path: path(&unmount.path, "unmount.path")?,
                 force: unmount.force,
             },
-            Kind::Mkdir(mkdir) => Self::Mkdir {
+            Kind::Mkdir(mkdir) => Self::Mkdir(MkdirArgs {
                 path: path(&mkdir.path, "mkdir.path")?,
                 parents: mkdir.parents,
                 exist_ok: mkdir.exist_ok,
@@ -310,7 +283,7 @@ impl TryFrom<wire::Command> for Command {
                 attributes: decode_attribute_change(mkdir.attributes)?,
                 proofs: list(mkdir.proofs, MAX_PROOFS, "mkdir.proofs")?,
                 guards: list(mkdir.guards, MAX_GUARDS, "mkdir.guards")?,
-            },
+            }),
             Kind::SetMarker(set) => Self::SetMarker {
                 path: path(&set.path, "set_marker.path")?,
                 write_id: set.write_id.map(|id| WriteId::new(id.into())),
@@ -338,18 +311,16 @@ impl TryFrom<wire::Command> for Command {
                 in_doubt_for: required_duration(note.at_most, "note_unanswered.at_most")?,
                 release: note.release,
             },
-            Kind::Delete(delete) => Self::Delete {
+            Kind::Delete(delete) => Self::Delete(DeleteArgs {
                 path: path(&delete.path, "delete.path")?,
                 recursive: delete.recursive,
                 arustio_only: delete.arustio_only,
                 proofs: list(delete.proofs, MAX_PROOFS, "delete.proofs")?,
                 guards: list(delete.guards, MAX_GUARDS, "delete.guards")?,
                 keep_parent: delete.keep_parent.map(|id| WriteId::new(id.into())),
-                version: (delete.version)
-                    .map(|it| version(Some(it), "delete.version"))
-                    .transpose()?,
-            },
-            Kind::Rename(rename) => Self::Rename {
+                version: optional(delete.version)?,
+            }),
+            Kind::Rename(rename) => Self::Rename(RenameArgs {
                 from: path(&rename.from, "rename.from")?,
                 to: path(&rename.to, "rename.to")?,
                 replace: rename.replace,
@@ -358,8 +329,13 @@ impl TryFrom<wire::Command> for Command {
                 guards: list(rename.guards, MAX_GUARDS, "rename.guards")?,
                 keep_parent: rename.keep_parent.map(|id| WriteId::new(id.into())),
                 may_queue: rename.may_queue,
+            }),
+            Kind::SetAttributes(set) => Self::SetAttributes {
+                path: path(&set.path, "set_attributes.path")?,
+                guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
+                expected: decode_attribute_change(set.expected)?,
+                change: decode_attribute_change(set.change)?,
             },
-            Kind::SetAttributes(set) => decode_set_attributes(set)?,
             Kind::SetConf(conf) => Self::SetConf {
                 path: path(&conf.path, "set_conf.path")?,
                 set: message(conf.set, "set_conf.set")?,
@@ -460,20 +436,6 @@ fn restore_mode(original_modes: bool) -> RestoreMode {
     } else {
         RestoreMode::Private
     }
-}
-
-fn decode_set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {
-    Ok(Command::SetAttributes {
-        path: path(&set.path, "set_attributes.path")?,
-        guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
-        expected: decode_attribute_change(set.expected)?,
-        change: AttributeChange {
-            mode: set.mode,
-            owner: optional_text(set.owner, "set_attributes.owner")?,
-            group: optional_text(set.group, "set_attributes.group")?,
-            modified: set.modified.map(timestamp),
-        },
-    })
 }
 
 impl From<&BeginWrite> for wire::BeginWrite {

@@ -5,7 +5,7 @@
 //! here.
 
 use arustio_types::meta::command::{PendingOp, Proof};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, ObjectRename, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::{
     ContentMd5, EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey,
@@ -170,28 +170,18 @@ impl From<&EffectKind> for wire::effect::Kind {
                 prefix: prefix.as_str().to_owned(),
                 root: root.get(),
             }),
-            EffectKind::Rename {
-                from,
-                version,
-                to,
-                expected,
-                write_id,
-                inode,
-                old_path,
-                new_path,
-                progress,
-            } => Self::Rename(wire::EffectRename {
-                size: progress.size,
-                copied: progress.copied,
-                upload_id: progress.upload_id.clone(),
-                from: from.as_str().to_owned(),
-                version: Some(version.into()),
-                to: to.as_str().to_owned(),
-                expected: expected.as_ref().map(Into::into),
-                write_id: bits(write_id.get()),
-                inode: inode.get(),
-                old_path: old_path.as_str().to_owned(),
-                new_path: new_path.as_str().to_owned(),
+            EffectKind::Rename(rename) => Self::Rename(wire::EffectRename {
+                size: rename.progress.size,
+                copied: rename.progress.copied,
+                upload_id: rename.progress.upload_id.clone(),
+                from: rename.from.as_str().to_owned(),
+                version: Some((&rename.version).into()),
+                to: rename.to.as_str().to_owned(),
+                expected: rename.expected.as_ref().map(Into::into),
+                write_id: bits(rename.write_id.get()),
+                inode: rename.inode.get(),
+                old_path: rename.old_path.as_str().to_owned(),
+                new_path: rename.new_path.as_str().to_owned(),
             }),
             EffectKind::RenameTree(tree) => Self::RenameTree(wire::EffectRenameTree {
                 from: tree.from.as_str().to_owned(),
@@ -237,7 +227,7 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 prefix: UfsKey::new(&tree.prefix),
                 root: InodeId::new(tree.root),
             },
-            Kind::Rename(rename) => Self::Rename {
+            Kind::Rename(rename) => Self::Rename(ObjectRename {
                 from: UfsKey::new(&rename.from),
                 version: version(rename.version, "effect.rename.version")?,
                 to: UfsKey::new(&rename.to),
@@ -251,7 +241,7 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                     copied: rename.copied,
                     upload_id: rename.upload_id,
                 },
-            },
+            }),
             Kind::RenameTree(tree) => Self::RenameTree(TreeRename {
                 from: UfsKey::new(&tree.from),
                 to: UfsKey::new(&tree.to),

@@ -12,8 +12,8 @@ use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::content::{ObjectVersion, UfsKey, WriteId};
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
-    Rejection, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, DeleteArgs, MkdirArgs, PendingOn,
+    PendingOp, Principal, Proof, Rejection, RenameArgs, WriteGrant,
 };
 use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, RestoreMode, TreeRename};
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
@@ -235,7 +235,7 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
     for (_, mut command) in namespace_commands() {
         let marker = Some(WriteId::new(9));
         let (name, guards) = match &mut command {
-            Command::Mkdir { guards, .. } => ("guarded_mkdir", guards),
+            Command::Mkdir(MkdirArgs { guards, .. }) => ("guarded_mkdir", guards),
             Command::SetMarker {
                 guards, write_id, ..
             } => {
@@ -243,19 +243,19 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
                 ("guarded_delete_marker", guards)
             }
             Command::SetAttributes { guards, .. } => ("guarded_set_attributes", guards),
-            Command::Delete {
+            Command::Delete(DeleteArgs {
                 guards,
                 keep_parent,
                 ..
-            } => {
+            }) => {
                 *keep_parent = marker;
                 ("guarded_delete", guards)
             }
-            Command::Rename {
+            Command::Rename(RenameArgs {
                 guards,
                 keep_parent,
                 ..
-            } => {
+            }) => {
                 *keep_parent = marker;
                 ("guarded_rename", guards)
             }
@@ -304,7 +304,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "mkdir",
-            Command::Mkdir {
+            Command::Mkdir(MkdirArgs {
                 path: path("/data/d"),
                 parents: true,
                 exist_ok: false,
@@ -312,7 +312,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: AttributeChange::default(),
                 proofs: proofs(),
                 guards: Vec::new(),
-            },
+            }),
         ),
         (
             "begin_write",
@@ -370,7 +370,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "mkdir_described",
-            Command::Mkdir {
+            Command::Mkdir(MkdirArgs {
                 path: path("/data/d"),
                 parents: false,
                 exist_ok: false,
@@ -378,7 +378,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 attributes: sample_attributes(),
                 proofs: Vec::new(),
                 guards: Vec::new(),
-            },
+            }),
         ),
         (
             "commit_link",
@@ -411,7 +411,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "delete",
-            Command::Delete {
+            Command::Delete(DeleteArgs {
                 path: path("/data/d"),
                 recursive: true,
                 arustio_only: false,
@@ -419,11 +419,11 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 guards: Vec::new(),
                 keep_parent: None,
                 version: None,
-            },
+            }),
         ),
         (
             "rename",
-            Command::Rename {
+            Command::Rename(RenameArgs {
                 from: path("/data/a"),
                 to: path("/data/b"),
                 replace: true,
@@ -432,7 +432,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
                 guards: Vec::new(),
                 keep_parent: None,
                 may_queue: false,
-            },
+            }),
         ),
         (
             "set_attributes",

@@ -1,6 +1,7 @@
 //! Proptest strategies for the commands that record or complete pending operations.
 
 use arustio_types::meta::Command;
+use arustio_types::meta::command::DeleteArgs;
 use arustio_types::meta::effect::{HeldDecision, RestoreMode};
 use proptest::collection::vec;
 use proptest::option::of;
@@ -75,7 +76,7 @@ pub(super) fn delete() -> impl Strategy<Value = Command> {
     )
         .prop_map(
             |(path, recursive, arustio_only, proofs, guards, keep_parent, version)| {
-                Command::Delete {
+                Command::Delete(DeleteArgs {
                     guards,
                     keep_parent,
                     path,
@@ -83,7 +84,7 @@ pub(super) fn delete() -> impl Strategy<Value = Command> {
                     arustio_only,
                     proofs,
                     version,
-                }
+                })
             },
         )
 }

@@ -12,7 +12,7 @@ use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRet
 use arustio_meta_client::session::{SentRequest, Sessions};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::{PendingOn, PendingOp};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{
     EffectId, ErrorKind, FsPath, ObjectHeaders, ObjectVersion, SessionId, Source, UfsKey, WriteId,
@@ -146,48 +146,24 @@ impl EffectExecutor {
 
     // ---- renames ----
 
-    /// Copies the object of the rename `effect` to its new key, and returns what to record.
-    pub(super) async fn copy_object(&self, effect: &Effect) -> Result<End> {
-        let EffectKind::Rename {
-            from,
-            version,
-            to,
-            expected,
-            write_id,
-            old_path,
-            new_path,
-            progress,
-            ..
-        } = &effect.kind
-        else {
-            return Err(unexpected("moving an object", effect));
-        };
-        let object = ObjectMove {
-            from,
-            version,
-            to,
-            expected: expected.as_ref(),
-            write_id: *write_id,
-            old_path,
-            new_path,
-            has_real_directories: self.has_real_directories(),
-        };
+    /// Copies the object of `rename` to its new key, and returns what to record.
+    pub(super) async fn copy_object(&self, rename: &ObjectRename, recorded_at: u64) -> Result<End> {
         let request = CopyRequest {
             route: CopyRoute {
                 ufs: Arc::clone(&self.mounted.ufs),
                 source: Source {
-                    key: from.clone(),
-                    version: version.clone(),
+                    key: rename.from.clone(),
+                    version: rename.version.clone(),
                 },
-                target: to.clone(),
+                target: rename.to.clone(),
             },
-            size: progress.size,
-            write_id: *write_id,
+            size: rename.progress.size,
+            write_id: rename.write_id,
             headers: None,
             source_headers: None,
             tags: None,
             storage: StorageOptions {
-                class: kept_class(version),
+                class: kept_class(&rename.version),
                 // Clients rely on the encryption to know that the file's ETag is not an MD5 hash.
                 keep_kms_key: true,
                 ..Default::default()
@@ -200,7 +176,7 @@ impl EffectExecutor {
             self.context.waits.store_retry()
         };
         let copy = StoreCopy::new(Arc::clone(&self.mounted), request, retry);
-        let end = self.run_rename(object, &copy, progress, effect.recorded_time);
+        let end = self.run_rename(rename, &copy, recorded_at);
         let end = Box::pin(end).await;
         copy.abort().await;
         end
@@ -208,29 +184,32 @@ impl EffectExecutor {
 
     async fn run_rename(
         &self,
-        object: ObjectMove<'_>,
+        object: &ObjectRename,
         copy: &StoreCopy,
-        progress: &MoveProgress,
         recorded_at: u64,
     ) -> Result<End> {
         use rename::{Action, Event};
         let assignment = &self.assignment;
         let mut retry = assignment.retry.clone();
+        let moved = ObjectMove {
+            rename: object,
+            has_real_directories: self.has_real_directories(),
+        };
         let (mut steps, mut action) =
-            RenameSteps::start(object, assignment.origin, assignment.is_resumed);
+            RenameSteps::start(moved, assignment.origin, assignment.is_resumed);
         loop {
             action = steps.step(match action {
                 // A listing would include this executor's own upload, whose parts it still needs.
                 Action::AbortUploads if copy.has_upload() => Event::UploadsAborted(Ok(())),
                 Action::AbortUploads => {
-                    let aborted = self.abort_uploads(object.to, progress, recorded_at);
+                    let aborted = self.abort_uploads(object, recorded_at);
                     Event::UploadsAborted(aborted.await)
                 }
-                Action::CheckDestination => Event::DestinationChecked(self.head(object.to).await),
-                Action::CheckSource => Event::SourceChecked(self.head(object.from).await),
+                Action::CheckDestination => Event::DestinationChecked(self.head(&object.to).await),
+                Action::CheckSource => Event::SourceChecked(self.head(&object.from).await),
                 Action::Copy(mode) => self.send_copy(object, copy, mode).await?,
                 Action::AwaitExpiry => {
-                    self.await_expiry(object.to).await?;
+                    self.await_expiry(&object.to).await?;
                     Event::RequestExpired
                 }
                 Action::Backoff(error) if retry.backoff(&error).await => Event::Retrying,
@@ -244,26 +223,22 @@ impl EffectExecutor {
         }
     }
 
-    /// Aborts the uploads to `key` that were started since `recorded_at`, in milliseconds on the
+    /// Aborts the uploads to the new key that were started since `recorded_at`, in milliseconds on the
     /// metadata service's clock. Their sender died, or the store's response was lost.
-    async fn abort_uploads(
-        &self,
-        key: &UfsKey,
-        progress: &MoveProgress,
-        recorded_at: u64,
-    ) -> Result<()> {
+    async fn abort_uploads(&self, rename: &ObjectRename, recorded_at: u64) -> Result<()> {
         let uploads = &self.context.uploads;
         let max_age = uploads.max_upload_age(recorded_at).await?;
-        let known = progress.upload_id.as_slice();
+        let known = rename.progress.upload_id.as_slice();
+        let session = self.assignment.session;
         uploads
-            .abort_uploads(&self.mounted, key, known, max_age, self.assignment.session)
+            .abort_uploads(&self.mounted, &rename.to, known, max_age, session)
             .await
     }
 
     /// Creates the object at the destination. Fails only if the session's lease has expired.
     async fn send_copy(
         &self,
-        object: ObjectMove<'_>,
+        object: &ObjectRename,
         copy: &StoreCopy,
         mode: WriteMode,
     ) -> Result<rename::Event> {
@@ -286,7 +261,7 @@ impl EffectExecutor {
                     write_id: object.write_id,
                     deadline: sent.deadline,
                 };
-                ufs.rename(object.from, object.to, options).await
+                ufs.rename(&object.from, &object.to, options).await
             }
             Ok(()) => copy.commit(mode, sent.deadline).await,
         };

@@ -153,9 +153,7 @@ fn is_queued(work: &PendingOpEntry) -> bool {
 /// Returns the old and new path of a move, or the path of a delete.
 fn paths_of(work: &PendingOpEntry) -> Vec<FsPath> {
     match &work.effect {
-        Some(EffectKind::Rename {
-            old_path, new_path, ..
-        }) => vec![old_path.clone(), new_path.clone()],
+        Some(EffectKind::Rename(rename)) => vec![rename.old_path.clone(), rename.new_path.clone()],
         Some(EffectKind::RenameTree(tree)) => vec![tree.old_path.clone(), tree.new_path.clone()],
         _ => FsPath::new(&work.item.subject).into_iter().collect(),
     }
@@ -164,11 +162,7 @@ fn paths_of(work: &PendingOpEntry) -> Vec<FsPath> {
 /// Returns whether an object at the key `to` that has `write_id` is the copy of `from` by `effect`.
 fn is_copy_by(effect: &EffectKind, from: &UfsKey, to: &UfsKey, write_id: WriteId) -> bool {
     match effect {
-        EffectKind::Rename {
-            from: source,
-            write_id: own,
-            ..
-        } => source == from && *own == write_id,
+        EffectKind::Rename(rename) => rename.from == *from && rename.write_id == write_id,
         // The write IDs of a tree's copies count up from a random one.
         EffectKind::RenameTree(tree) => {
             effect.covers(from)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, MountId, UfsKey};
 use parking_lot::Mutex;
 
@@ -158,7 +158,9 @@ impl Moves {
 fn belongs_to(kind: &EffectKind, tree: &TreeRename) -> bool {
     let is_under = |key: &UfsKey, prefix: &UfsKey| key.as_str().starts_with(prefix.as_str());
     match kind {
-        EffectKind::Rename { from, to, .. } => is_under(from, &tree.from) && is_under(to, &tree.to),
+        EffectKind::Rename(ObjectRename { from, to, .. }) => {
+            is_under(from, &tree.from) && is_under(to, &tree.to)
+        }
         EffectKind::Delete { key, .. } => is_under(key, &tree.from),
         _ => false,
     }

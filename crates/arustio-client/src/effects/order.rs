@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use arustio_types::UfsKey;
-use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::effect::{EffectKind, ObjectRename};
 use arustio_types::meta::mount::MountSpec;
 
 /// The depth of a file, which is processed before all directories.
@@ -31,7 +31,7 @@ pub(super) fn deepest_first<T>(
 /// Returns the depth of the directory that `effect` moves, or [`FILE_DEPTH`] if it moves none.
 pub(super) fn depth_of(effect: &EffectKind) -> usize {
     match effect {
-        EffectKind::Rename { from, .. } => depth_of_key(from),
+        EffectKind::Rename(ObjectRename { from, .. }) => depth_of_key(from),
         _ => FILE_DEPTH,
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_client_core::error::Result;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
@@ -82,7 +82,7 @@ impl PendingOpEntry {
             age: time_between(effect.recorded_time, now),
             last_error: effect.last_error,
             progress: match &effect.kind {
-                EffectKind::Rename { progress, .. } => Some(progress.clone()),
+                EffectKind::Rename(ObjectRename { progress, .. }) => Some(progress.clone()),
                 _ => None,
             },
         };
@@ -228,9 +228,9 @@ fn describe(kind: &EffectKind) -> (String, String) {
             prefix.to_string(),
             format!("deletion of everything under {prefix}"),
         ),
-        EffectKind::Rename {
+        EffectKind::Rename(ObjectRename {
             from, to, new_path, ..
-        } => (new_path.to_string(), format!("move of {from} to {to}")),
+        }) => (new_path.to_string(), format!("move of {from} to {to}")),
         EffectKind::RenameTree(tree) => {
             let mut what = format!("move of everything under {} to {}", tree.from, tree.to);
             if tree.queued {

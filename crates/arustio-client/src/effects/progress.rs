@@ -11,7 +11,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
 use arustio_types::{EffectId, MountId};
 use tokio::time::Instant;
 
@@ -46,7 +46,7 @@ impl EffectProgress {
                 mount: effect.mount,
                 step: effect.kind.name(),
                 done: match &effect.kind {
-                    EffectKind::Rename { progress, .. } => progress.copied,
+                    EffectKind::Rename(ObjectRename { progress, .. }) => progress.copied,
                     EffectKind::RenameTree(tree) => tree.moved,
                     _ => 0,
                 },
@@ -54,7 +54,7 @@ impl EffectProgress {
             };
             if known.is_some_and(|it| it.step != observation.step || it.done < observation.done) {
                 record_advance(effect.mount, effect.id);
-                if matches!(effect.kind, EffectKind::Rename { .. }) {
+                if matches!(effect.kind, EffectKind::Rename(_)) {
                     copying_executors.insert((effect.mount, effect.executor));
                 }
             }
@@ -91,7 +91,7 @@ impl EffectProgress {
 fn can_wait_for_newer(effect: &Effect) -> bool {
     match &effect.kind {
         EffectKind::RenameTree(_) => true,
-        EffectKind::Rename { from, .. } => from.as_str().ends_with('/'),
+        EffectKind::Rename(rename) => rename.is_marker(),
         _ => effect.last_error.is_none(),
     }
 }
@@ -128,7 +128,7 @@ pub(super) mod tests {
     }
 
     fn partial_copy(id: u64, from: &str, to: &str, copied: u64) -> Effect {
-        let kind = EffectKind::Rename {
+        let kind = EffectKind::Rename(ObjectRename {
             progress: MoveProgress {
                 copied,
                 ..MoveProgress::new(100 << 30)
@@ -141,7 +141,7 @@ pub(super) mod tests {
             inode: InodeId::new(id),
             old_path: path(from),
             new_path: path(to),
-        };
+        });
         effect(id, kind)
     }
 

@@ -397,9 +397,9 @@ impl EffectScheduler {
                 key: key.clone(),
                 version: version.clone(),
             })),
-            EffectKind::Rename { new_path, .. } => {
-                copied_to = Some(new_path.clone());
-                let end = executor.copy_object(&effect).await;
+            EffectKind::Rename(rename) => {
+                copied_to = Some(rename.new_path.clone());
+                let end = executor.copy_object(rename, effect.recorded_time).await;
                 self.record_end(&executor, end).await
             }
             EffectKind::PutMarker { key, write_id, .. } => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result};
 use arustio_meta_client::MetadataClient;
 use arustio_types::meta::QueryResponse;
-use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::effect::{EffectKind, ObjectRename};
 use arustio_types::{ErrorKind, FsPath};
 use tokio::time::Instant;
 
@@ -102,9 +102,9 @@ impl UndoRequests {
         for work in pending::list_with_paths(&self.metadata).await? {
             let is_covered = match &work.effect {
                 Some(
-                    EffectKind::Rename {
+                    EffectKind::Rename(ObjectRename {
                         old_path, new_path, ..
-                    }
+                    })
                     | EffectKind::LostFile {
                         old_path, new_path, ..
                     },

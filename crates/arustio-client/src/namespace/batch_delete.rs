@@ -15,6 +15,7 @@ use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_client_core::fs::{DeleteOutcome, DeleteTarget};
 use arustio_client_core::runtime::cancellation::{self, Proposal};
 use arustio_meta_client::{MetadataClient, unexpected};
+use arustio_types::meta::command::DeleteArgs;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, ObjectVersion, SessionId, UfsKey};
 use arustio_ufs::key::common_prefix;
@@ -525,7 +526,7 @@ fn delete_command(status: &FileStatus, target: &DeleteTarget) -> Command {
             guards,
         };
     }
-    Command::Delete {
+    Command::Delete(DeleteArgs {
         path,
         recursive: false,
         arustio_only: false,
@@ -533,5 +534,5 @@ fn delete_command(status: &FileStatus, target: &DeleteTarget) -> Command {
         guards,
         keep_parent: None,
         version: status.source.as_ref().map(|source| source.version.clone()),
-    }
+    })
 }

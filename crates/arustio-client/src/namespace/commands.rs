@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_meta_client::session::Sessions;
-use arustio_types::meta::command::{PendingOn, Proof};
+use arustio_types::meta::command::{DeleteArgs, PendingOn, Proof, RenameArgs};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::TryStreamExt as _;
@@ -166,7 +166,9 @@ impl CommandRunner {
                 let guards = command.guards().to_vec();
                 let unguarded = |error: FsError| error.unguarded(&guards);
                 let rename = match &command {
-                    Command::Rename { from, to, .. } => Some((from.clone(), to.clone())),
+                    Command::Rename(RenameArgs { from, to, .. }) => {
+                        Some((from.clone(), to.clone()))
+                    }
                     _ => None,
                 };
                 let whole_dir = required_whole_dir(&command);
@@ -235,13 +237,15 @@ pub(super) fn guard_of(entry: &FileStatus) -> Vec<Guard> {
 fn required_whole_dir(command: &Command) -> Option<(FsPath, ErrorKind)> {
     match command {
         // As for any rename that the store rejects. `mv` misreports `EINVAL`, and copies after `EXDEV`.
-        Command::Rename { from, .. } => Some((from.clone(), ErrorKind::PermissionDenied)),
-        Command::Delete {
+        Command::Rename(RenameArgs { from, .. }) => {
+            Some((from.clone(), ErrorKind::PermissionDenied))
+        }
+        Command::Delete(DeleteArgs {
             path,
             recursive: false,
             arustio_only: false,
             ..
-        } => Some((path.clone(), ErrorKind::NotEmpty)),
+        }) => Some((path.clone(), ErrorKind::NotEmpty)),
         _ => None,
     }
 }

@@ -8,6 +8,7 @@ use arustio_client_core::fs::{DeleteOptions, DeleteSummary, Freshness};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::unexpected;
+use arustio_types::meta::command::DeleteArgs;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
@@ -91,14 +92,16 @@ impl Deleter {
             self.checks.discover_siblings(path).await;
         }
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
-        let build_command = |proofs| Command::Delete {
-            guards: guards.clone(),
-            keep_parent,
-            path: path.clone(),
-            recursive: options.recursive,
-            arustio_only: options.arustio_only,
-            proofs,
-            version: options.version.clone(),
+        let build_command = |proofs| {
+            Command::Delete(DeleteArgs {
+                guards: guards.clone(),
+                keep_parent,
+                path: path.clone(),
+                recursive: options.recursive,
+                arustio_only: options.arustio_only,
+                proofs,
+                version: options.version.clone(),
+            })
         };
         let removed = match self.commands.execute(depth, &build_command).await {
             Err(error)

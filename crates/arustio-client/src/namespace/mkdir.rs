@@ -8,7 +8,7 @@ use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
-use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::command::{CreateMode, MkdirArgs};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 
 use super::NamespaceDependencies;
@@ -38,14 +38,16 @@ impl DirCreator {
     /// Creates a directory and, inside a mount, its marker object in the store.
     pub(crate) async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         let write_id = self.entropy.write_id();
-        let build_command = |proofs| Command::Mkdir {
-            path: path.clone(),
-            parents: options.parents,
-            exist_ok: options.exist_ok,
-            write_id,
-            attributes: options.attributes.clone(),
-            guards: options.guards.clone(),
-            proofs,
+        let build_command = |proofs| {
+            Command::Mkdir(MkdirArgs {
+                path: path.clone(),
+                parents: options.parents,
+                exist_ok: options.exist_ok,
+                write_id,
+                attributes: options.attributes.clone(),
+                guards: options.guards.clone(),
+                proofs,
+            })
         };
         let mut executed = self
             .commands

@@ -10,7 +10,7 @@ use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
-use arustio_types::meta::command::{PendingOn, PendingOp};
+use arustio_types::meta::command::{PendingOn, PendingOp, RenameArgs};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId, UfsKey};
@@ -190,15 +190,17 @@ impl PreflightChecks {
         // Renaming a path to itself changes nothing. Before it reports that the path is missing,
         // it waits for the pending operations on its keys and has the store checked (P2, L3).
         let write_id = self.entropy.write_id();
-        let build_command = |proofs| Command::Rename {
-            from: path.clone(),
-            to: path.clone(),
-            replace: false,
-            write_id,
-            proofs,
-            keep_parent: None,
-            may_queue: false,
-            guards: Vec::new(),
+        let build_command = |proofs| {
+            Command::Rename(RenameArgs {
+                from: path.clone(),
+                to: path.clone(),
+                replace: false,
+                write_id,
+                proofs,
+                keep_parent: None,
+                may_queue: false,
+                guards: Vec::new(),
+            })
         };
         let is_write = |blocker: &PendingOn| matches!(blocker.pending_op, PendingOp::Intent(_));
         let commands = &self.commands;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arustio_client_core::error::{Result, is_not_found};
 use arustio_client_core::runtime::cancellation;
 use arustio_meta_client::MetadataClient;
-use arustio_types::meta::command::CreateMode;
+use arustio_types::meta::command::{CreateMode, DeleteArgs};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Command, Consistency, FileStatus, Outcome};
 use arustio_types::{ErrorKind, FsPath, MountId};
@@ -258,14 +258,16 @@ impl DirPruner {
     /// Removes the real directory `dir`, which has no entries in the namespace, unless it has entries
     /// in the store or pending operations. Returns whether it was removed.
     async fn prune_dir(&self, dir: &FileStatus) -> Result<bool> {
-        let build_command = |proofs| Command::Delete {
-            path: dir.path.clone(),
-            recursive: false,
-            arustio_only: false,
-            proofs,
-            guards: guard_of(dir),
-            keep_parent: None,
-            version: None,
+        let build_command = |proofs| {
+            Command::Delete(DeleteArgs {
+                path: dir.path.clone(),
+                recursive: false,
+                arustio_only: false,
+                proofs,
+                guards: guard_of(dir),
+                keep_parent: None,
+                version: None,
+            })
         };
         let commands = &self.commands;
         let deleted =

@@ -9,6 +9,7 @@ use arustio_client_core::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSu
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::{MetadataClient, unexpected};
+use arustio_types::meta::command::RenameArgs;
 use arustio_types::meta::{Command, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
@@ -138,15 +139,17 @@ impl Renamer {
     ) -> Result<RenameSummary> {
         let write_id = self.entropy.write_id();
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
-        let build_command = |proofs| Command::Rename {
-            guards: options.guards.clone(),
-            keep_parent,
-            from: from.clone(),
-            to: to.clone(),
-            replace: options.replace,
-            may_queue,
-            write_id,
-            proofs,
+        let build_command = |proofs| {
+            Command::Rename(RenameArgs {
+                guards: options.guards.clone(),
+                keep_parent,
+                from: from.clone(),
+                to: to.clone(),
+                replace: options.replace,
+                may_queue,
+                write_id,
+                proofs,
+            })
         };
         let ExecutedCommand {
             outcome, session, ..

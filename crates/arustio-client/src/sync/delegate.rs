@@ -58,7 +58,7 @@ impl SyncDelegator {
                 hint: hint.clone(),
             })
         };
-        let retry = &self.mounts.retry;
+        let retry = &self.mounts.access.retry;
         // A check for a link must not delay cached reads during an outage (R10).
         if retry.timeout.is_zero() || matches!(scope, RefreshScope::Link(_)) {
             return refresh().await;

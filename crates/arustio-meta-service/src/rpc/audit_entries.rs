@@ -5,7 +5,7 @@ use arustio_service::auth::audit::{Audit, AuditOutcome, PendingRecord, Privilege
 use arustio_service::auth::caller::Caller;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
-use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::command::{DeleteArgs, MkdirArgs, PendingOp, RenameArgs};
 use arustio_types::meta::effect::HeldDecision;
 use arustio_types::meta::join_tokens::JoinTokenChange;
 use arustio_types::meta::s3_keys::S3KeyChange;
@@ -110,7 +110,7 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::ResealCredential { mount, .. } => ("mount.reseal", format!("mount {mount}")),
         Command::ReserveNodeId { at_least, .. } => ("node.reserve", at_least.to_string()),
         Command::Unmount { path, .. } => ("unmount", path.to_string()),
-        Command::Mkdir { path, .. } => ("mkdir", path.to_string()),
+        Command::Mkdir(MkdirArgs { path, .. }) => ("mkdir", path.to_string()),
         Command::SetMarker { path, write_id, .. } => match write_id {
             Some(_) => ("marker.write", path.to_string()),
             None => ("marker.delete", path.to_string()),
@@ -132,8 +132,8 @@ fn describe_command(command: &Command) -> (&'static str, String) {
         Command::AbortWrite { intent: id } => intent("write.abort", id),
         Command::NoteInDoubt { pending_op, .. } => ("pending.in_doubt", pending(*pending_op)),
         Command::Claim { pending_op } => ("pending.claim", pending(*pending_op)),
-        Command::Delete { path, .. } => ("delete", path.to_string()),
-        Command::Rename { from, to, .. } => ("rename", format!("{from} -> {to}")),
+        Command::Delete(DeleteArgs { path, .. }) => ("delete", path.to_string()),
+        Command::Rename(RenameArgs { from, to, .. }) => ("rename", format!("{from} -> {to}")),
         Command::SetAttributes { path, .. } => ("set_attributes", path.to_string()),
         Command::SetConf { path, .. } => ("set_conf", path.to_string()),
         Command::Pin(request) => ("pin", request.path.to_string()),

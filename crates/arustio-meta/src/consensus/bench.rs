@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, MkdirArgs};
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ClusterId, FsPath, Incarnation, NodeId, RequestId, SessionId, WriteId};
 use parking_lot::{Mutex, RwLock};
@@ -118,7 +118,7 @@ impl SteppedGroup {
     fn next_mkdir(&mut self) -> Vec<u8> {
         self.sequence += 1;
         let path = format!("/entry-{:012}", self.sequence);
-        let command = Command::Mkdir {
+        let command = Command::Mkdir(MkdirArgs {
             path: FsPath::new(&path).expect("the generated path is valid"),
             parents: false,
             exist_ok: false,
@@ -126,7 +126,7 @@ impl SteppedGroup {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
-        };
+        });
         let id = RequestId {
             session: self.session,
             sequence: self.sequence,

@@ -205,11 +205,6 @@ impl<'e> Overlay<'e> {
         Ok(())
     }
 
-    /// Returns whether the overlay has no pending changes.
-    pub fn is_empty(&self) -> bool {
-        self.pending.values().all(BTreeMap::is_empty)
-    }
-
     /// Returns every key whose value has changed, with its old and new values, ordered by column
     /// family and key.
     pub fn into_changes(self) -> Result<Vec<Change>, EngineError> {

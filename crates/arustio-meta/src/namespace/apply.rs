@@ -8,10 +8,7 @@ use arustio_types::meta::upload::UploadStep;
 use arustio_types::{ErrorKind, Incarnation, LogIndex};
 
 use super::caller::Caller;
-use super::delete::DeleteArgs;
-use super::directory::MkdirArgs;
 use super::limits::Limits;
-use super::rename::RenameArgs;
 use super::session::{Admission, locks};
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::work::WorkBudget;
@@ -139,13 +136,13 @@ pub(crate) fn growth(command: &Command) -> Growth {
         // A write whose parts are already in the store must be able to finish.
         Command::BeginWrite(request) if request.resumes.is_some() => Growth::Needed,
         Command::Mount(_)
-        | Command::Mkdir { .. }
+        | Command::Mkdir(_)
         | Command::SetMarker {
             write_id: Some(_), ..
         }
         | Command::BeginWrite(_)
         | Command::BeginCompletion(_)
-        | Command::Rename { .. }
+        | Command::Rename(_)
         | Command::Pin(_)
         | Command::SetConf { .. } => Growth::New,
         Command::ChangeUpload(change) if matches!(change.step, UploadStep::Create { .. }) => {
@@ -172,7 +169,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::CommitWrite(_)
         | Command::AbortWrite { .. }
         | Command::NoteInDoubt { .. }
-        | Command::Delete { .. }
+        | Command::Delete(_)
         | Command::SetMarker { write_id: None, .. }
         | Command::SetAttributes { .. }
         | Command::Claim { .. }
@@ -238,25 +235,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
         Command::ResealCredential { mount, old, new } => credential::reseal(txn, *mount, old, new),
         Command::ReserveNodeId { instance, at_least } => nodes::reserve(txn, *instance, *at_least),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
-        Command::Mkdir {
-            path,
-            parents,
-            exist_ok,
-            write_id,
-            attributes,
-            proofs,
-            guards: _,
-        } => {
-            let request = MkdirArgs {
-                path,
-                parents: *parents,
-                exist_ok: *exist_ok,
-                write_id: *write_id,
-                attributes,
-                proofs,
-            };
-            directory::mkdir(txn, ctx, &request)
-        }
+        Command::Mkdir(request) => directory::mkdir(txn, ctx, request),
         Command::SetMarker {
             path,
             write_id,
@@ -286,46 +265,8 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             in_doubt_for: at_most,
             release,
         } => pending_ops::record_in_doubt(txn, ctx, *pending_op, *at_most, *release),
-        Command::Delete {
-            path,
-            recursive,
-            arustio_only,
-            proofs,
-            guards: _,
-            keep_parent,
-            version,
-        } => {
-            let request = DeleteArgs {
-                version: version.as_ref(),
-                keep_parent: *keep_parent,
-                path,
-                recursive: *recursive,
-                arustio_only: *arustio_only,
-                proofs,
-            };
-            delete::delete(txn, ctx, &request)
-        }
-        Command::Rename {
-            from,
-            to,
-            replace,
-            write_id,
-            proofs,
-            guards: _,
-            keep_parent,
-            may_queue,
-        } => {
-            let request = RenameArgs {
-                may_queue: *may_queue,
-                keep_parent: *keep_parent,
-                from,
-                to,
-                replace: *replace,
-                write_id: *write_id,
-                proofs,
-            };
-            rename::rename(txn, ctx, &request)
-        }
+        Command::Delete(request) => delete::delete(txn, ctx, request),
+        Command::Rename(request) => rename::rename(txn, ctx, request),
         Command::SetAttributes {
             path,
             change,

@@ -5,7 +5,9 @@
 //! applies. A denial never reveals more than the same command would for a target that does not
 //! exist, with one exception: a writer cannot use or move a path that leads to a nested mount.
 
-use arustio_types::meta::command::{BeginWrite, CommitWrite, PendingOp};
+use arustio_types::meta::command::{
+    BeginWrite, CommitWrite, DeleteArgs, MkdirArgs, PendingOp, RenameArgs,
+};
 use arustio_types::meta::join_tokens::JoinTokenChange;
 use arustio_types::meta::merge::{KeyRange, MergeKind, MergeReport};
 use arustio_types::meta::mount::MountEntry;
@@ -79,8 +81,10 @@ fn requirement(command: &Command) -> Requirement<'_> {
         },
         Command::ChangeAccess(_) => Admin("change users and grants"),
         Command::RegisterNode { .. } => AdminOrBlockNode,
-        Command::Mkdir { path, exist_ok, .. } if *exist_ok => Path(path, PathUse::EnsureDir),
-        Command::Mkdir { path, .. } | Command::BeginWrite(BeginWrite { path, .. }) => {
+        Command::Mkdir(MkdirArgs { path, exist_ok, .. }) if *exist_ok => {
+            Path(path, PathUse::EnsureDir)
+        }
+        Command::Mkdir(MkdirArgs { path, .. }) | Command::BeginWrite(BeginWrite { path, .. }) => {
             Path(path, PathUse::Create)
         }
         Command::SetMarker { path, write_id, .. } => match write_id {
@@ -91,13 +95,13 @@ fn requirement(command: &Command) -> Requirement<'_> {
         Command::BeginCompletion(request) => Path(&request.path, PathUse::Create),
         Command::ChangeUpload(change) => Path(&change.path, PathUse::Create),
         Command::SetAttributes { path, .. } => Path(path, PathUse::Modify),
-        Command::Delete { path, .. } => Path(path, PathUse::Remove),
+        Command::Delete(DeleteArgs { path, .. }) => Path(path, PathUse::Remove),
         Command::Pin(_) | Command::Unpin { .. } => Admin("pin and unpin files"),
         Command::SetConf { set, unset, .. } if changes_quota(set, unset) => {
             Admin("change a cache quota")
         }
         Command::SetConf { path, .. } => Path(path, PathUse::Configure),
-        Command::Rename { from, to, .. } => Rename(from, to),
+        Command::Rename(RenameArgs { from, to, .. }) => Rename(from, to),
         Command::Merge(merge) => Listing(merge.mount),
         Command::RecordUpload { intent, .. }
         | Command::ReleasePath { intent, .. }

@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use arustio_types::meta::command::{Outcome, Proof, Rejection};
+use arustio_types::meta::command::{DeleteArgs, Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, WriteId};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId};
 
 use super::detached::DetachedTree;
 use super::proof::Proofs;
@@ -20,43 +20,33 @@ use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, tree, undo_record};
 use crate::engine::record::UndoRecord;
 
-/// The arguments of a command that deletes a file or directory.
-#[derive(Debug)]
-pub(crate) struct DeleteArgs<'c> {
-    pub(crate) path: &'c FsPath,
-    pub(crate) recursive: bool,
-    pub(crate) arustio_only: bool,
-    pub(crate) proofs: &'c [Proof],
-    pub(crate) keep_parent: Option<WriteId>,
-    pub(crate) version: Option<&'c ObjectVersion>,
-}
-
 /// Deletes a file, an empty directory or a whole tree from the namespace, and records effects to
 /// delete its objects.
-pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>) -> Step<Outcome> {
-    let resolved = match resolve::lookup(txn, request.path)? {
+pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs) -> Step<Outcome> {
+    let resolved = match resolve::lookup(txn, &request.path)? {
         Ok(resolved) => resolved,
         Err(missing) => {
-            return Err(reject_not_found(txn, ctx, request.path, &missing, request.proofs)?.into());
+            let rejection = reject_not_found(txn, ctx, &request.path, &missing, &request.proofs)?;
+            return Err(rejection.into());
         }
     };
     reject_root_or_mount(txn, &resolved, "deleted")?;
     if let Some(mount_ctx) = &resolved.mount_ctx {
         if !request.arustio_only {
-            permission::check_writable(mount_ctx, request.path)?;
+            permission::check_writable(mount_ctx, &request.path)?;
         }
         // An entry that is deleted only from the namespace must be found at the same path by the
         // next sync, so its object has to finish moving first.
         if request.arustio_only || (request.recursive && resolved.dir().is_some()) {
-            pending_ops::await_name(txn, ctx, mount_ctx, request.path)?
+            pending_ops::await_name(txn, ctx, mount_ctx, &request.path)?
         } else {
-            move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?
+            move_conflicts::await_name(txn, ctx, mount_ctx, &request.path)?
         }
     }
     let version = resolved.file().and_then(|file| file.version.as_ref());
-    if request.version.is_some() && request.version != version {
+    if request.version.is_some() && request.version.as_ref() != version {
         let message = "the file has another version; look it up again";
-        return Err(Rejection::on(ErrorKind::Moved, request.path, message).into());
+        return Err(Rejection::on(ErrorKind::Moved, &request.path, message).into());
     }
     let mut outcome = match (&resolved.inode.kind(), request.recursive) {
         (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, request, &resolved),
@@ -67,7 +57,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>)
         effects.extend(directory::keep_parent(
             txn,
             ctx,
-            request.path,
+            &request.path,
             request.keep_parent,
         )?);
     }
@@ -129,7 +119,7 @@ pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb:
 fn delete_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &DeleteArgs<'_>,
+    request: &DeleteArgs,
     resolved: &ResolvedPath,
 ) -> Step<Outcome> {
     let source = match (&resolved.mount_ctx, resolved.file()) {
@@ -169,7 +159,7 @@ pub(crate) fn record_delete_effect(
 fn delete_empty(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &DeleteArgs<'_>,
+    request: &DeleteArgs,
     resolved: &ResolvedPath,
 ) -> Step<Outcome> {
     let Some(dir) = resolved.dir() else {
@@ -178,14 +168,14 @@ fn delete_empty(
     if dir.children > 0 {
         let message = "the directory is not empty; delete it recursively (library: \
                        `remove_dir_all`, CLI: --recursive)";
-        return Err(Rejection::on(ErrorKind::NotEmpty, request.path, message).into());
+        return Err(Rejection::on(ErrorKind::NotEmpty, &request.path, message).into());
     }
     let mut marker = None;
     if let Some(mount_ctx) = &resolved.mount_ctx {
-        move_conflicts::await_empty_dir(txn, ctx, mount_ctx, request.path)?;
+        move_conflicts::await_empty_dir(txn, ctx, mount_ctx, &request.path)?;
         if !request.arustio_only {
-            Proofs(request.proofs).require_dir_sync(ctx, request.path)?;
-            marker = inode::marker_of(dir, request.path, mount_ctx);
+            Proofs(&request.proofs).require_dir_sync(ctx, &request.path)?;
+            marker = inode::marker_of(dir, &request.path, mount_ctx);
         }
     }
     dentry::unlink_resolved(txn, ctx, resolved)?;
@@ -197,27 +187,27 @@ fn delete_empty(
 fn delete_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &DeleteArgs<'_>,
+    request: &DeleteArgs,
     resolved: &ResolvedPath,
 ) -> Step<Outcome> {
     let survey = tree::survey(
         txn,
         resolved.id,
-        request.path,
+        &request.path,
         ctx.limits.max_surveyed_entries,
     )?;
     let mut effects = Vec::new();
     match &resolved.mount_ctx {
         Some(mount_ctx) => {
-            pending_ops::await_below(txn, ctx, mount_ctx, request.path)?;
+            pending_ops::await_below(txn, ctx, mount_ctx, &request.path)?;
             let deletes_objects = !request.arustio_only;
             if deletes_objects {
                 // Only known objects are deleted (P3), and cached metadata can be arbitrarily old,
                 // so the caller must have just synced the tree. If the survey found a directory
                 // that was never listed completely, request a sync of that directory too.
-                Proofs(request.proofs).require_dir_sync(ctx, request.path)?;
+                Proofs(&request.proofs).require_dir_sync(ctx, &request.path)?;
                 if let Some(dir) = &survey.unloaded {
-                    Proofs(request.proofs).require_dir_sync(ctx, dir)?;
+                    Proofs(&request.proofs).require_dir_sync(ctx, dir)?;
                 }
             }
             dentry::unlink_resolved(txn, ctx, resolved)?;

@@ -1,7 +1,7 @@
 //! Creates directories, including the missing parents of a path.
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Rejection};
+use arustio_types::meta::command::{MkdirArgs, Outcome, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, Incarnation, WriteId};
 
@@ -11,21 +11,10 @@ use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, inode, move_conflicts, pending_ops, settings, tree};
 use crate::engine::record::{InodeRecord, Loaded};
 
-/// The arguments of a command that creates a directory.
-#[derive(Debug)]
-pub(crate) struct MkdirArgs<'c> {
-    pub(crate) path: &'c FsPath,
-    pub(crate) parents: bool,
-    pub(crate) exist_ok: bool,
-    pub(crate) write_id: WriteId,
-    pub(crate) attributes: &'c AttributeChange,
-    pub(crate) proofs: &'c [Proof],
-}
-
 /// Creates a directory. Under a mount, also records an effect to write the marker object that
 /// represents the directory in the store (guarantee U2).
-pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -> Step<Outcome> {
-    match resolve::lookup(txn, request.path)? {
+pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs) -> Step<Outcome> {
+    match resolve::lookup(txn, &request.path)? {
         Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),
         Err(missing) => mkdir_missing(txn, ctx, request, &missing),
     }
@@ -34,16 +23,16 @@ pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -
 fn mkdir_existing(
     txn: &Txn<'_>,
     ctx: &Context,
-    request: &MkdirArgs<'_>,
+    request: &MkdirArgs,
     resolved: &ResolvedPath,
 ) -> Step<Outcome> {
     if let Some(mount_ctx) = &resolved.mount_ctx
         && !resolved.is_mount_point()
     {
-        move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?;
+        move_conflicts::await_name(txn, ctx, mount_ctx, &request.path)?;
     }
     let already_exists =
-        |message: &str| Rejection::on(ErrorKind::AlreadyExists, request.path, message);
+        |message: &str| Rejection::on(ErrorKind::AlreadyExists, &request.path, message);
     if resolved.dir().is_none() {
         return Err(already_exists(
             "a file with this name already exists; choose another name or delete the file",
@@ -61,26 +50,30 @@ fn mkdir_existing(
 fn mkdir_missing(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &MkdirArgs<'_>,
+    request: &MkdirArgs,
     missing: &MissingPath,
 ) -> Step<Outcome> {
     let loaded = move_conflicts::await_creatable(
         txn,
         ctx,
-        request.path,
+        &request.path,
         FileKind::Directory,
         missing,
-        request.proofs,
+        &request.proofs,
     )?;
     if !request.parents {
-        require_parent(request.path, missing)?;
+        require_parent(&request.path, missing)?;
     }
     let count = missing.names.len();
     let mut created_dirs = create_missing(txn, ctx, missing, count, &loaded)?;
     if let Some(dir) = created_dirs.last_mut() {
         // The stored record has the parent pointer.
         dir.inode = txn.linked_inode(dir.id)?;
-        inode::change_attributes(dir.inode.attributes_mut(), request.attributes, request.path)?;
+        inode::change_attributes(
+            dir.inode.attributes_mut(),
+            &request.attributes,
+            &request.path,
+        )?;
         txn.put_inode(dir.id, &dir.inode);
     }
     let mut effects = Vec::new();

@@ -6,7 +6,7 @@
 //! been deleted.
 
 use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename, RestoreMode};
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::{
     EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, SessionId, Source, UfsKey,
@@ -23,18 +23,6 @@ use crate::engine::{Family, key};
 /// operation.
 const MAX_ERROR_CHARS: usize = 1_000;
 
-/// The fields of a pending object rename (`EffectKind::Rename`) that are needed to complete, undo
-/// or drop it.
-struct RenameParts {
-    from: UfsKey,
-    version: ObjectVersion,
-    to: UfsKey,
-    expected: Option<ObjectVersion>,
-    inode: InodeId,
-    old_path: FsPath,
-    new_path: FsPath,
-}
-
 /// Returns the effect `id` and its mount if the caller is allowed to complete it. Aborts the
 /// command if the caller's session does not hold the effect, or if a store request for it got no
 /// response and could still execute.
@@ -46,26 +34,9 @@ fn completable_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effec
     Ok((effect, mount_ctx))
 }
 
-fn rename_parts(effect: &Effect) -> Step<RenameParts> {
+fn as_rename(effect: &Effect) -> Step<ObjectRename> {
     match &effect.kind {
-        EffectKind::Rename {
-            from,
-            version,
-            to,
-            expected,
-            inode,
-            old_path,
-            new_path,
-            ..
-        } => Ok(RenameParts {
-            from: from.clone(),
-            version: version.clone(),
-            to: to.clone(),
-            expected: expected.clone(),
-            inode: *inode,
-            old_path: old_path.clone(),
-            new_path: new_path.clone(),
-        }),
+        EffectKind::Rename(rename) => Ok(rename.clone()),
         other => {
             let message = format!(
                 "this effect is a {} and not, or no longer, a rename; fetch it again",
@@ -85,25 +56,25 @@ pub(crate) fn complete_copy(
     version: &ObjectVersion,
 ) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
-    let parts = rename_parts(&effect)?;
-    if mount_ctx.directories_are_real() && parts.from.as_str().ends_with('/') {
-        await_dir_emptied(txn, ctx, &mount_ctx, &parts.from)?;
+    let rename = as_rename(&effect)?;
+    if mount_ctx.directories_are_real() && rename.from.as_str().ends_with('/') {
+        await_dir_emptied(txn, ctx, &mount_ctx, &rename.from)?;
     }
     let mut undo = undo_record::load(txn, id)?;
     undo.replaced = None;
-    set_source(txn, parts.inode, &parts.new_path, &parts.to, version)?;
+    set_source(txn, rename.inode, &rename.new_path, &rename.to, version)?;
     pending_ops::delete_effect(txn, &effect);
     undo_record::put(txn, id, &undo);
     let effect = Effect {
         kind: EffectKind::Delete {
-            key: parts.from.clone(),
-            version: parts.version.clone(),
+            key: rename.from.clone(),
+            version: rename.version.clone(),
         },
         last_error: None,
         ..effect
     };
     pending_ops::put_effect(txn, &effect);
-    dentry::touch_path(txn, ctx, &parts.new_path)?;
+    dentry::touch_path(txn, ctx, &rename.new_path)?;
     Ok(Outcome::CopyCompleted(effect))
 }
 
@@ -118,7 +89,8 @@ fn await_dir_emptied(
     let limit = 2 * ctx.limits.max_entries_per_move_step;
     for other in pending_ops::effects_below(txn, mount_ctx.id(), dir, limit)? {
         // An effect waits only for those on longer keys, so there is no cycle.
-        if let EffectKind::Rename { from: key, .. } | EffectKind::Delete { key, .. } = &other.kind
+        if let EffectKind::Rename(ObjectRename { from: key, .. }) | EffectKind::Delete { key, .. } =
+            &other.kind
             && key != dir
             && key.as_str().starts_with(dir.as_str())
         {
@@ -193,7 +165,7 @@ pub(crate) fn finish(
             }
             dentry::touch(txn, ctx, &mount_ctx, key)?;
         }
-        EffectKind::Rename { .. } | EffectKind::RenameTree(_) => {
+        EffectKind::Rename(_) | EffectKind::RenameTree(_) => {
             let message = "a rename cannot be finished with this command; complete its copy, \
                            undo it or drop it";
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
@@ -226,8 +198,8 @@ pub(crate) fn undo(
         dentry::touch(txn, ctx, &mount_ctx, &source.key)?;
         return Ok(Outcome::Done);
     }
-    let parts = rename_parts(&effect)?;
-    move_conflicts::reject_queued_destination(txn, &mount_ctx, &parts.from)?;
+    let rename = as_rename(&effect)?;
+    move_conflicts::reject_queued_destination(txn, &mount_ctx, &rename.from)?;
     // With the original mode, the caller of the rename is still waiting, and gets the error.
     if mode == RestoreMode::Private {
         let mut mount = MountEntry::clone(&mount_ctx.entry);
@@ -235,24 +207,24 @@ pub(crate) fn undo(
         txn.put(Family::Mounts, key::mount(mount.id), &mount);
     }
     let source = Source {
-        key: parts.from.clone(),
-        version: parts.version.clone(),
+        key: rename.from.clone(),
+        version: rename.version.clone(),
     };
-    match txn.inode(parts.inode)? {
+    match txn.inode(rename.inode)? {
         Some(InodeRecord::File(file)) => {
-            unlink_new(txn, ctx, &parts)?;
-            if !restorer.link_file(txn, &source, parts.inode, file, &undo.source.dirs)? {
-                txn.delete_inode(parts.inode);
+            unlink_new(txn, ctx, &rename)?;
+            if !restorer.link_file(txn, &source, rename.inode, file, &undo.source.dirs)? {
+                txn.delete_inode(rename.inode);
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
-            txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
+            txn.put_inode(rename.inode, &InodeRecord::Dir(dir));
             restorer.restore(txn, &source, undo.source)?;
         }
         None => {}
     }
-    end_without_copy(txn, &restorer, &parts, undo.replaced)
+    end_without_copy(txn, &restorer, &rename, undo.replaced)
 }
 
 /// Drops a pending rename whose source object disappeared from the store before it was copied. If
@@ -267,23 +239,23 @@ pub(crate) fn drop_rename(
     mode: RestoreMode,
 ) -> Step<Outcome> {
     let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
-    let parts = rename_parts(&effect)?;
+    let rename = as_rename(&effect)?;
     let undo = undo_record::load(txn, id)?;
     pending_ops::delete_effect(txn, &effect);
-    match txn.inode(parts.inode)? {
+    match txn.inode(rename.inode)? {
         Some(InodeRecord::File(_)) => {
-            unlink_new(txn, ctx, &parts)?;
-            txn.delete_inode(parts.inode);
+            unlink_new(txn, ctx, &rename)?;
+            txn.delete_inode(rename.inode);
             if report {
-                let old_path = parts.old_path.clone();
-                let new_path = parts.new_path.clone();
+                let old_path = rename.old_path.clone();
+                let new_path = rename.new_path.clone();
                 let reason = "its object was replaced or deleted in the store before it was copied";
                 pending_ops::report_lost_file(txn, ctx, effect.mount, old_path, new_path, reason)?;
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
-            txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
+            txn.put_inode(rename.inode, &InodeRecord::Dir(dir));
         }
         None => {}
     }
@@ -292,12 +264,12 @@ pub(crate) fn drop_rename(
         mount_ctx: &mount_ctx,
         mode,
     };
-    end_without_copy(txn, &restorer, &parts, undo.replaced)
+    end_without_copy(txn, &restorer, &rename, undo.replaced)
 }
 
-fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
-    if let Resolution::Exists(resolved) = resolve::find(txn, &parts.new_path)?
-        && resolved.id == parts.inode
+fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, rename: &ObjectRename) -> Step<()> {
+    if let Resolution::Exists(resolved) = resolve::find(txn, &rename.new_path)?
+        && resolved.id == rename.inode
     {
         dentry::unlink_resolved(txn, ctx, &resolved)?;
     }
@@ -309,19 +281,19 @@ fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()>
 fn end_without_copy(
     txn: &mut Txn<'_>,
     restorer: &Restorer<'_>,
-    parts: &RenameParts,
+    rename: &ObjectRename,
     replaced: Option<FileRecord>,
 ) -> Step<Outcome> {
-    if let Some(version) = parts.expected.clone() {
-        let key = parts.to.clone();
+    if let Some(version) = rename.expected.clone() {
+        let key = rename.to.clone();
         let saved = SavedEntry {
             file: replaced,
             dirs: Vec::new(),
         };
         restorer.restore(txn, &Source { key, version }, saved)?;
     }
-    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &parts.from)?;
-    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &parts.to)?;
+    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &rename.from)?;
+    dentry::touch(txn, restorer.ctx, restorer.mount_ctx, &rename.to)?;
     Ok(Outcome::Done)
 }
 

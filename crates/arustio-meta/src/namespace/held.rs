@@ -22,7 +22,7 @@ pub(crate) fn hold(effect: Effect) -> Effect {
         EffectKind::PutMarker { .. } | EffectKind::LostFile { .. } => released,
         EffectKind::Delete { .. }
         | EffectKind::DeleteTree { .. }
-        | EffectKind::Rename { .. }
+        | EffectKind::Rename(_)
         | EffectKind::RenameTree(_) => Effect {
             held: true,
             // The decision ends the wait for the lost cluster's requests. There is no such wait for
@@ -67,7 +67,7 @@ fn discard(txn: &mut Txn<'_>, ctx: &Context, held: Effect) -> Step<Outcome> {
     };
     pending_ops::put_effect(txn, &claimed);
     match claimed.kind {
-        EffectKind::Delete { .. } | EffectKind::Rename { .. } => {
+        EffectKind::Delete { .. } | EffectKind::Rename(_) => {
             effect::undo(txn, ctx, id, RestoreMode::Private)
         }
         EffectKind::RenameTree(_) => {

@@ -227,7 +227,10 @@ fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeRe
             break;
         }
         let found = listed.remove(&name).unwrap_or_default();
-        work.merge_known(txn, &name, entry, found)?;
+        match entry.kind {
+            FileKind::File => work.merge_known_file(txn, &name, entry, found)?,
+            FileKind::Directory => work.merge_known_dir(txn, &name, entry, found)?,
+        }
     }
     for (name, found) in listed {
         work.merge_new(txn, &name, found)?;
@@ -431,6 +434,11 @@ impl MergeState<'_> {
         Ok(true)
     }
 
+    /// Replaces the record of the existing entry `name`, and marks it as changed by this command.
+    fn relink(&self, txn: &mut Txn<'_>, name: &str, id: InodeId, inode: &InodeRecord) -> Read<()> {
+        dentry::link(txn, self.dir.id, name, id, inode, self.ctx.log_index)
+    }
+
     fn skip(&mut self, name: &str) {
         self.report.skipped.push(name.to_owned());
     }
@@ -487,21 +495,6 @@ impl MergeState<'_> {
         Ok(())
     }
 
-    /// Reconciles an existing directory entry with `found`, which is what the store listing shows
-    /// for its name.
-    fn merge_known(
-        &mut self,
-        txn: &mut Txn<'_>,
-        name: &str,
-        entry: DentryRecord,
-        found: ListedEntry,
-    ) -> Read<()> {
-        match entry.kind {
-            FileKind::File => self.merge_known_file(txn, name, entry, found),
-            FileKind::Directory => self.merge_known_dir(txn, name, entry, found),
-        }
-    }
-
     fn merge_known_file(
         &mut self,
         txn: &mut Txn<'_>,
@@ -547,14 +540,7 @@ impl MergeState<'_> {
             last_modified: file.last_modified.max(replaced_at),
             ..listed.record(file.attributes)
         });
-        dentry::link(
-            txn,
-            self.dir.id,
-            name,
-            entry.child,
-            &inode,
-            self.ctx.log_index,
-        )?;
+        self.relink(txn, name, entry.child, &inode)?;
         self.report.changed += 1;
         Ok(())
     }
@@ -593,8 +579,7 @@ impl MergeState<'_> {
                 file.version = Some(listed.version.clone());
                 inode::advance_last_modified(&mut file, listed.modified.min(self.ctx.now));
                 let inode = InodeRecord::File(file);
-                let index = self.ctx.log_index;
-                return dentry::link(txn, self.dir.id, name, entry.child, &inode, index);
+                return self.relink(txn, name, entry.child, &inode);
             }
             self.skip(name);
         } else if self.restamp
@@ -697,14 +682,7 @@ impl MergeState<'_> {
         }
         record.marker = Some(Marker { version, key: None });
         let inode = InodeRecord::Dir(record);
-        dentry::link(
-            txn,
-            self.dir.id,
-            name,
-            entry.child,
-            &inode,
-            self.ctx.log_index,
-        )?;
+        self.relink(txn, name, entry.child, &inode)?;
         self.report.changed += 1;
         Ok(())
     }

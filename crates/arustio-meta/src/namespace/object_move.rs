@@ -3,7 +3,7 @@
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::Rejection;
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, ObjectRename, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId, WriteId};
 
 use super::resolve::{MountContext, ResolvedPath};
@@ -88,7 +88,7 @@ pub(super) fn pin_source(
         replaced: None,
     };
     let size = resolved.file().map_or(0, |file| file.size);
-    let kind = EffectKind::Rename {
+    let kind = EffectKind::Rename(ObjectRename {
         progress: MoveProgress::new(size),
         from: source.key,
         version: source.version,
@@ -98,7 +98,7 @@ pub(super) fn pin_source(
         inode: resolved.id,
         old_path: resolved.path,
         new_path,
-    };
+    });
     Ok(Some((kind, undo)))
 }
 

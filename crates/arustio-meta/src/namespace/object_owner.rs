@@ -7,7 +7,7 @@
 //! the caller's proof that it had the file open (R8). The ETag proves nothing, because MinIO reports
 //! it in the response to a request with a wrong one.
 
-use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::effect::{EffectKind, ObjectRename};
 use arustio_types::{EffectId, FsPath, MountId, Source, UfsKey};
 
 use super::inode::source_of;
@@ -49,7 +49,7 @@ pub(crate) fn find(txn: &Txn<'_>, mount: MountId, source: &Source) -> Read<Optio
 /// Returns the new path of the object `key`, if `effect` is a rename that moves it.
 fn renamed_path(txn: &Txn<'_>, effect: EffectId, key: &UfsKey) -> Read<Option<FsPath>> {
     Ok(match txn.effect(effect)?.map(|effect| effect.kind) {
-        Some(EffectKind::Rename { new_path, .. }) => Some(new_path),
+        Some(EffectKind::Rename(ObjectRename { new_path, .. })) => Some(new_path),
         Some(EffectKind::RenameTree(tree)) => {
             let relative = key.as_str().strip_prefix(tree.from.as_str());
             relative.and_then(|relative| tree.new_path.join_relative(relative).ok())

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON, ObjectRename, TreeRename};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, IntentId, MountId, SessionId, UfsKey};
 
@@ -120,7 +120,7 @@ pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.delete(Family::Effects, key::pending_op(effect.id.get()));
     if matches!(
         effect.kind,
-        EffectKind::Delete { .. } | EffectKind::Rename { .. }
+        EffectKind::Delete { .. } | EffectKind::Rename(_)
     ) {
         txn.delete(Family::Jobs, key::undo_record(effect.id));
     }
@@ -144,7 +144,7 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
             key::tree_op_by_prefix(mount, &tree.from, id),
             key::tree_op_by_prefix(mount, &tree.to, id),
         ],
-        EffectKind::Rename { from, to, .. } => {
+        EffectKind::Rename(ObjectRename { from, to, .. }) => {
             vec![
                 key::pending_op_by_key(mount, from, id),
                 key::pending_op_by_key(mount, to, id),
@@ -443,7 +443,7 @@ pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
     let key = match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => key,
         EffectKind::DeleteTree { prefix, .. } => prefix,
-        EffectKind::Rename { new_path, .. }
+        EffectKind::Rename(ObjectRename { new_path, .. })
         | EffectKind::LostFile { new_path, .. }
         | EffectKind::RenameTree(TreeRename { new_path, .. }) => {
             return Ok(new_path.to_string());
@@ -526,7 +526,7 @@ pub(crate) fn record_progress(
     copied: u64,
 ) -> Step<Outcome> {
     let mut effect = held_effect(txn, ctx, id)?;
-    if let EffectKind::Rename { progress, .. } = &mut effect.kind {
+    if let EffectKind::Rename(ObjectRename { progress, .. }) = &mut effect.kind {
         progress.upload_id = Some(upload_id.to_owned());
         progress.copied = copied.min(progress.size);
         put_effect(txn, &effect);
@@ -628,19 +628,16 @@ pub(crate) fn list_for_mount(
     for id in ids_of(intent_keys) {
         intents.extend(txn.intent(IntentId::new(id))?);
     }
-    let mut ids = ids_of(txn.keys(Family::Effects, &index, limit)?);
-    ids.extend(ids_of(txn.keys(
-        Family::Effects,
-        &key::tree_ops_under(mount, ""),
-        limit,
-    )?));
-    ids.extend(ids_of(txn.keys(
-        Family::Effects,
-        &key::lost_files(mount),
-        limit,
-    )?));
+    let mut effect_keys = Vec::new();
+    for index in [
+        index,
+        key::tree_ops_under(mount, ""),
+        key::lost_files(mount),
+    ] {
+        effect_keys.extend(txn.keys(Family::Effects, &index, limit)?);
+    }
     let mut effects = Vec::new();
-    for id in ids {
+    for id in ids_of(effect_keys) {
         effects.extend(txn.effect(EffectId::new(id))?);
     }
     Ok((intents, effects))

@@ -12,9 +12,9 @@
 mod large;
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, Proof, Rejection};
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress};
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
+use arustio_types::meta::command::{Outcome, Rejection, RenameArgs};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, ObjectRename};
+use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 
 use super::object_move::{TreeMove, join, pin_source};
 use super::proof::Proofs;
@@ -28,18 +28,6 @@ use crate::engine::record::{InodeRecord, Loaded, UndoRecord};
 
 pub(crate) use large::expand;
 
-/// The arguments of a command that renames a file or directory.
-#[derive(Debug)]
-pub(crate) struct RenameArgs<'c> {
-    pub(crate) from: &'c FsPath,
-    pub(crate) to: &'c FsPath,
-    pub(crate) replace: bool,
-    pub(crate) write_id: WriteId,
-    pub(crate) proofs: &'c [Proof],
-    pub(crate) keep_parent: Option<WriteId>,
-    pub(crate) may_queue: bool,
-}
-
 /// The destination of a rename.
 struct RenameTarget {
     parent: InodeId,
@@ -50,12 +38,12 @@ struct RenameTarget {
 }
 
 /// Renames a file or directory in the namespace, and records effects to move its objects.
-pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>) -> Step<Outcome> {
-    let source = match resolve::lookup(txn, request.from)? {
+pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs) -> Step<Outcome> {
+    let source = match resolve::lookup(txn, &request.from)? {
         Ok(resolved) => resolved,
         Err(missing) => {
             let rejection =
-                delete::reject_not_found(txn, ctx, request.from, &missing, request.proofs)?;
+                delete::reject_not_found(txn, ctx, &request.from, &missing, &request.proofs)?;
             return Err(rejection.into());
         }
     };
@@ -65,24 +53,24 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
             effects: Vec::new(),
         });
     }
-    if request.to.starts_with(request.from) {
+    if request.to.starts_with(&request.from) {
         let message = format!("a directory cannot be moved into itself ({})", request.to);
-        return Err(Rejection::on(ErrorKind::InvalidArgument, request.from, message).into());
+        return Err(Rejection::on(ErrorKind::InvalidArgument, &request.from, message).into());
     }
     if let Some(mount_ctx) = &source.mount_ctx {
-        permission::check_writable(mount_ctx, request.from)?;
+        permission::check_writable(mount_ctx, &request.from)?;
         match source.dir() {
-            Some(_) => pending_ops::await_name(txn, ctx, mount_ctx, request.from)?,
-            None => move_conflicts::await_name(txn, ctx, mount_ctx, request.from)?,
+            Some(_) => pending_ops::await_name(txn, ctx, mount_ctx, &request.from)?,
+            None => move_conflicts::await_name(txn, ctx, mount_ctx, &request.from)?,
         }
     }
     let target = resolve_target(txn, ctx, request, &source)?;
     if let (Some(mount_ctx), Some(_)) = (&source.mount_ctx, source.dir()) {
-        mount_ctx.check_new_key(request.to, FileKind::Directory)?;
-        pending_ops::await_below(txn, ctx, mount_ctx, request.from)?;
+        mount_ctx.check_new_key(&request.to, FileKind::Directory)?;
+        pending_ops::await_below(txn, ctx, mount_ctx, &request.from)?;
         if !target.queued {
-            pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
-            pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
+            pending_ops::await_name(txn, ctx, mount_ctx, &request.to)?;
+            pending_ops::await_below(txn, ctx, mount_ctx, &request.to)?;
         }
     }
     let mut effects = match source.inode.clone() {
@@ -95,7 +83,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
     effects.extend(directory::keep_parent(
         txn,
         ctx,
-        request.from,
+        &request.from,
         request.keep_parent,
     )?);
     Ok(Outcome::Renamed { effects })
@@ -104,10 +92,10 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>)
 fn resolve_target(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
 ) -> Step<RenameTarget> {
-    match resolve::lookup(txn, request.to)? {
+    match resolve::lookup(txn, &request.to)? {
         Ok(resolved) => {
             if resolved.is_mount_point() || resolved.path.is_root() {
                 delete::reject_root_or_mount(txn, &resolved, "replaced")?;
@@ -121,7 +109,7 @@ fn resolve_target(
                 && request.may_queue
                 && source.dir().is_some()
                 && missing.parent_exists()
-                && move_conflicts::can_queue(txn, mount_ctx, request.to)?
+                && move_conflicts::can_queue(txn, mount_ctx, &request.to)?
             {
                 // A sync would only find the departing objects, and would prove nothing (L3).
                 return Ok(RenameTarget {
@@ -136,7 +124,7 @@ fn resolve_target(
 }
 
 fn require_same_mount(
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     target: Option<&MountContext>,
 ) -> Step<()> {
@@ -149,19 +137,19 @@ fn require_same_mount(
          original (arustio fs cp -r, then arustio fs rm -r)",
         request.to
     );
-    Err(Rejection::on(ErrorKind::Unsupported, request.from, message).into())
+    Err(Rejection::on(ErrorKind::Unsupported, &request.from, message).into())
 }
 
 fn existing_target(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     resolved: ResolvedPath,
 ) -> Step<RenameTarget> {
-    let reject = |kind, message: &str| Rejection::on(kind, request.to, message);
+    let reject = |kind, message: &str| Rejection::on(kind, &request.to, message);
     if let Some(mount_ctx) = &resolved.mount_ctx {
-        move_conflicts::await_name(txn, ctx, mount_ctx, request.to)?;
+        move_conflicts::await_name(txn, ctx, mount_ctx, &request.to)?;
     }
     if resolved.dir().is_some() {
         let message = "a directory with this name already exists; specify a path inside it, or \
@@ -182,7 +170,7 @@ fn existing_target(
         return Err(reject(ErrorKind::AlreadyExists, message).into());
     }
     if let Some(mount_ctx) = &resolved.mount_ctx {
-        move_conflicts::await_key_free(txn, ctx, mount_ctx, request.to)?;
+        move_conflicts::await_key_free(txn, ctx, mount_ctx, &request.to)?;
     }
     match resolved.parent {
         Some(parent) => Ok(RenameTarget {
@@ -197,7 +185,7 @@ fn existing_target(
 fn new_target(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     missing: &MissingPath,
 ) -> Step<RenameTarget> {
     // Check a directory as if it were a file: its objects move with it, so no other objects may
@@ -205,12 +193,12 @@ fn new_target(
     move_conflicts::await_creatable(
         txn,
         ctx,
-        request.to,
+        &request.to,
         FileKind::File,
         missing,
-        request.proofs,
+        &request.proofs,
     )?;
-    directory::require_parent(request.to, missing)?;
+    directory::require_parent(&request.to, missing)?;
     Ok(RenameTarget {
         parent: missing.dir.id,
         replaced: None,
@@ -221,16 +209,16 @@ fn new_target(
 fn move_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     target: &RenameTarget,
 ) -> Step<Vec<Effect>> {
     let mut moved = None;
     let mut inode = source.inode.clone();
     if let (InodeRecord::File(file), Some(mount_ctx)) = (&mut inode, &source.mount_ctx)
-        && let Some(object) = inode::source_of(file, request.from, mount_ctx)
+        && let Some(object) = inode::source_of(file, &request.from, mount_ctx)
     {
-        file.content = inode::content_of(file, request.from, mount_ctx, ctx.incarnation);
+        file.content = inode::content_of(file, &request.from, mount_ctx, ctx.incarnation);
         file.key = Some(object.key.clone());
         let replaced = target.replaced.as_ref().and_then(ResolvedPath::file);
         let now = replaced.map_or(ctx.now, |replaced| replaced.last_modified.max(ctx.now));
@@ -242,17 +230,17 @@ fn move_file(
             source: undo_record::save_entry(txn, source, mount_ctx, &object)?,
             replaced: replaced.cloned(),
         };
-        let kind = EffectKind::Rename {
+        let kind = EffectKind::Rename(ObjectRename {
             from: object.key,
             version: object.version,
-            to: mount_ctx.file_key(request.to),
+            to: mount_ctx.file_key(&request.to),
             expected: replaced.and_then(|file| file.version.clone()),
             write_id: request.write_id,
             inode: source.id,
             old_path: object_path.unwrap_or_else(|| request.from.clone()),
             new_path: request.to.clone(),
             progress: MoveProgress::new(file.size),
-        };
+        });
         moved = Some((mount_ctx.id(), (kind, undo)));
     }
     dentry::unlink_resolved(txn, ctx, source)?;
@@ -282,7 +270,7 @@ fn record_effects(
 fn move_dir(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     target: &RenameTarget,
 ) -> Step<Vec<Effect>> {
@@ -315,7 +303,7 @@ fn move_dir(
 fn reject_too_deep(
     txn: &Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
 ) -> Step<()> {
     if request.to.as_str().len() <= request.from.as_str().len() {
@@ -324,8 +312,8 @@ fn reject_too_deep(
     let limit = usize::try_from(ctx.limits.max_surveyed_entries).unwrap_or(usize::MAX);
     for node in tree::walk(txn, source.id).take(limit) {
         let relative = node?.relative;
-        if !resolve::has_path(request.to, &relative) {
-            return join(request.to, &relative).map(drop);
+        if !resolve::has_path(&request.to, &relative) {
+            return join(&request.to, &relative).map(drop);
         }
     }
     Ok(())
@@ -341,15 +329,15 @@ fn entries_if_small(txn: &Txn<'_>, root: InodeId, limit: usize) -> Read<Option<V
 fn move_small_dir(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     mount_ctx: &MountContext,
     nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
     let tree = TreeMove {
         mount_ctx,
-        old: request.from,
-        new: request.to,
+        old: &request.from,
+        new: &request.to,
         write_id: request.write_id,
     };
     let mut moves = Vec::new();
@@ -373,15 +361,15 @@ fn move_small_dir(
 fn loaded_entries(
     txn: &Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     nodes: Vec<TreeEntry>,
 ) -> Step<Vec<ResolvedPath>> {
     // Cached metadata can be arbitrarily old, so always require a fresh sync.
-    Proofs(request.proofs).require_dir_sync(ctx, request.from)?;
+    Proofs(&request.proofs).require_dir_sync(ctx, &request.from)?;
     let mut entries = Vec::with_capacity(nodes.len() + 1);
     for node in nodes {
-        let path = join(request.from, &node.relative)?;
+        let path = join(&request.from, &node.relative)?;
         entries.push(resolve_node(txn, node, path, source.mount_ctx.clone())?);
     }
     // A directory's contents are moved before the directory itself.
@@ -391,7 +379,7 @@ fn loaded_entries(
             .dir()
             .is_some_and(|dir| dir.loaded != Loaded::Complete)
         {
-            Proofs(request.proofs).require_dir_sync(ctx, &resolved.path)?;
+            Proofs(&request.proofs).require_dir_sync(ctx, &resolved.path)?;
         }
     }
     Ok(entries)

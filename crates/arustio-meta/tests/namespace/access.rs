@@ -160,7 +160,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
         Command::ReserveNodeId { .. } => ["DDDDDUA" "reserve 79"],
         Command::ResealCredential { .. } => ["DDDDDUA" "reseal"],
         Command::ChangeNode { .. } => ["DDDDDUA" "remove-node 1"],
-        Command::Mkdir { .. } => [
+        Command::Mkdir(_) => [
             "HDAHDUA" "mkdir /a/new proof=/a/new",
             "HAAHDUA" "mkdir /a/d parents exist_ok",
             "HDAHDUA" "mkdir /a/new proof=/a/new guard=/a@2",
@@ -178,12 +178,12 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
             "HDAHDUA" "multipart abort /a/u 4",
             "HDAHDUA" "multipart remove /a/u 2"
         ],
-        Command::Delete { .. } => [
+        Command::Delete(_) => [
             "HDAHDUA" "rm /a/f",
             "HDAHDUA" "rm /a/f only",
             "HDAHDUA" "rm /a/d r proof=/a/d"
         ],
-        Command::Rename { .. } => ["HDAHDUA" "mv /a/f /a/f2 proof=/a/f2"],
+        Command::Rename(_) => ["HDAHDUA" "mv /a/f /a/f2 proof=/a/f2"],
         Command::SetAttributes { .. } => ["HDAHDUA" "chmod /a/f 600", "DDDDDUA" "chmod / 700"],
         Command::SetConf { .. } => [
             "HDAHDUA" "conf /a/d set=block.size:1MiB",

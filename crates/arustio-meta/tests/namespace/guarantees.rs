@@ -14,7 +14,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{
     FeatureLevel, LogEntry, LogPosition, ReplicatedTime, StateMachine,
 };
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, MkdirArgs};
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
@@ -121,7 +121,7 @@ fn payloads() -> Vec<Vec<u8>> {
             },
             ..RequestContext::default()
         };
-        let command = Command::Mkdir {
+        let command = Command::Mkdir(MkdirArgs {
             path: path(name),
             parents: false,
             exist_ok: false,
@@ -129,7 +129,7 @@ fn payloads() -> Vec<Vec<u8>> {
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
-        };
+        });
         all.push(Namespace::encode(&context, &command));
     }
     all

@@ -6,7 +6,9 @@ use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_proto::convert;
 use arustio_proto::testing::{attribute_change, command};
-use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
+use arustio_types::meta::command::{
+    AttributeChange, CommitWrite, DeleteArgs, MkdirArgs, PendingOp, RenameArgs,
+};
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, Outcome, RequestContext};
@@ -78,9 +80,9 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
     match &mut command {
         Command::Mount(spec) | Command::UpdateMount(spec) => spec.path = path,
         Command::Unmount { path: target, .. }
-        | Command::Mkdir { path: target, .. }
+        | Command::Mkdir(MkdirArgs { path: target, .. })
         | Command::SetMarker { path: target, .. }
-        | Command::Delete { path: target, .. }
+        | Command::Delete(DeleteArgs { path: target, .. })
         | Command::SetAttributes { path: target, .. }
         | Command::Unpin { path: target }
         | Command::SetConf { path: target, .. } => *target = path,
@@ -88,9 +90,9 @@ fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command 
         Command::Lock(request) => request.path = path,
         Command::Pin(request) => request.path = path,
         Command::ChangeUpload(change) => change.path = path,
-        Command::Rename {
+        Command::Rename(RenameArgs {
             from, to: target, ..
-        } => (*from, *target) = (path, to.clone()),
+        }) => (*from, *target) = (path, to.clone()),
         Command::Merge(merge) => merge.dir = path,
         Command::Claim { pending_op: target }
         | Command::NoteInDoubt {

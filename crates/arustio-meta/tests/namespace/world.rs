@@ -29,7 +29,8 @@ use arustio_meta::state_machine::{
 };
 use arustio_types::cluster::NodeChange;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CreateMode, PendingOp, Principal, Proof,
+    AttributeChange, BeginWrite, CreateMode, DeleteArgs, MkdirArgs, PendingOp, Principal, Proof,
+    RenameArgs,
 };
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::merge::{
@@ -503,7 +504,7 @@ impl World {
                 path: path(args.at(2)),
                 force: args.flag("force"),
             },
-            "mkdir" => Command::Mkdir {
+            "mkdir" => Command::Mkdir(MkdirArgs {
                 path: path(args.at(2)),
                 parents: args.flag("parents"),
                 exist_ok: args.flag("exist_ok"),
@@ -511,7 +512,7 @@ impl World {
                 attributes: attributes(args),
                 proofs,
                 guards,
-            },
+            }),
             verb @ ("put-marker" | "rm-marker") => Command::SetMarker {
                 path: path(args.at(2)),
                 write_id: (verb == "put-marker").then(|| self.write_id(args)),
@@ -554,7 +555,7 @@ impl World {
                 }
             }
             "multipart" => upload_change(args),
-            "rm" => Command::Delete {
+            "rm" => Command::Delete(DeleteArgs {
                 path: path(args.at(2)),
                 recursive: args.flag("r"),
                 arustio_only: args.flag("only"),
@@ -562,8 +563,8 @@ impl World {
                 guards,
                 keep_parent,
                 version: None,
-            },
-            "mv" => Command::Rename {
+            }),
+            "mv" => Command::Rename(RenameArgs {
                 from: path(args.at(2)),
                 to: path(args.at(3)),
                 replace: args.flag("replace"),
@@ -572,7 +573,7 @@ impl World {
                 proofs,
                 guards,
                 keep_parent,
-            },
+            }),
             "merge" => Command::Merge(self.merge(args)),
             "conf" => conf(args),
             "chmod" => Command::SetAttributes {

@@ -170,26 +170,7 @@ pub enum Command {
     /// Creates a directory. If the directory is in a mounted store, the command also records that a
     /// marker must be written to that store. A marker is an empty object that represents the
     /// directory (guarantee U2).
-    Mkdir {
-        /// The path of the directory to create.
-        path: FsPath,
-        /// Whether to create missing parent directories.
-        parents: bool,
-        /// Whether to succeed if the directory already exists.
-        exist_ok: bool,
-        /// A random ID to store in the metadata of the object that represents the directory. A
-        /// retry compares the ID to detect that an earlier attempt already wrote that object.
-        write_id: WriteId,
-        /// Attributes, such as the mode and owner, for the new directory. Any parent directories
-        /// that the command creates get the default attributes instead.
-        attributes: AttributeChange,
-        /// Evidence from the sender's recent store requests that the paths to create do not exist
-        /// in the store.
-        proofs: Vec<Proof>,
-        /// Preconditions of the request: each requires that a path still resolves to a given file
-        /// ID.
-        guards: Vec<Guard>,
-    },
+    Mkdir(MkdirArgs),
     /// Writes or deletes a directory's marker, whatever the directory contains (guarantee U10).
     SetMarker {
         /// The path of the directory.
@@ -251,54 +232,10 @@ pub enum Command {
 
     /// Removes a file or directory from the namespace, and records effects that delete its objects
     /// from the store.
-    Delete {
-        /// The path to remove.
-        path: FsPath,
-        /// Whether to also remove a non-empty directory, with its contents.
-        recursive: bool,
-        /// Whether to remove the path from the namespace only, and keep its objects in the store.
-        arustio_only: bool,
-        /// Evidence from the sender's recent store requests that the directory to delete is empty
-        /// in the store.
-        proofs: Vec<Proof>,
-        /// Preconditions of the request: each requires that a path still resolves to a given file
-        /// ID.
-        guards: Vec<Guard>,
-        /// Set this to keep the parent directory from disappearing from the store when its last
-        /// entry is deleted. If no marker object represents the empty parent in the store, one is
-        /// written with this write ID.
-        keep_parent: Option<WriteId>,
-        /// If set, the command fails with `Moved` unless the path is a file with this version. A
-        /// guard cannot require that, because an append keeps the file's ID.
-        version: Option<ObjectVersion>,
-    },
+    Delete(DeleteArgs),
     /// Renames a file or directory within one mount, and records effects that copy its objects to
     /// their new keys and delete the old ones (guarantee U4).
-    Rename {
-        /// The source path.
-        from: FsPath,
-        /// The destination path.
-        to: FsPath,
-        /// Whether to replace an existing file at the destination.
-        replace: bool,
-        /// The seed for the write IDs of the copied objects. Each copy stores its write ID in its
-        /// metadata, so a retry can detect that an earlier attempt already made the copy.
-        write_id: WriteId,
-        /// Evidence from the sender's recent store requests that the destination does not exist in
-        /// the store, or that a directory's entries are fully loaded.
-        proofs: Vec<Proof>,
-        /// Preconditions of the request: each requires that a path still resolves to a given file
-        /// ID.
-        guards: Vec<Guard>,
-        /// Set this to keep the source's parent directory from disappearing from the store when its
-        /// last entry is moved out. If no marker object represents the empty parent in the store,
-        /// one is written with this write ID.
-        keep_parent: Option<WriteId>,
-        /// Whether a directory may take a path that an earlier move has yet to free in the store,
-        /// instead of waiting for that move (guarantee P2). Set this only if the caller does not
-        /// wait for the objects to move.
-        may_queue: bool,
-    },
+    Rename(RenameArgs),
     /// Changes attributes that are stored in the namespace instead of being derived from the store.
     SetAttributes {
         /// The file or directory to change.
@@ -461,12 +398,12 @@ impl Command {
     /// when the command is applied.
     pub fn guards(&self) -> &[Guard] {
         match self {
-            Self::Mkdir { guards, .. }
+            Self::Mkdir(MkdirArgs { guards, .. })
             | Self::SetMarker { guards, .. }
             | Self::BeginWrite(BeginWrite { guards, .. })
             | Self::BeginCompletion(BeginWrite { guards, .. })
-            | Self::Delete { guards, .. }
-            | Self::Rename { guards, .. }
+            | Self::Delete(DeleteArgs { guards, .. })
+            | Self::Rename(RenameArgs { guards, .. })
             | Self::SetAttributes { guards, .. } => guards,
             _ => &[],
         }
@@ -480,6 +417,81 @@ pub enum PendingOp {
     Intent(IntentId),
     /// An effect: a change that still has to be applied to a store.
     Effect(EffectId),
+}
+
+/// The arguments of [`Command::Mkdir`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct MkdirArgs {
+    /// The path of the directory to create.
+    pub path: FsPath,
+    /// Whether to create missing parent directories.
+    pub parents: bool,
+    /// Whether to succeed if the directory already exists.
+    pub exist_ok: bool,
+    /// A random ID to store in the metadata of the object that represents the directory. A
+    /// retry compares the ID to detect that an earlier attempt already wrote that object.
+    pub write_id: WriteId,
+    /// Attributes, such as the mode and owner, for the new directory. Any parent directories
+    /// that the command creates get the default attributes instead.
+    pub attributes: AttributeChange,
+    /// Evidence from the sender's recent store requests that the paths to create do not exist
+    /// in the store.
+    pub proofs: Vec<Proof>,
+    /// Preconditions of the request: each requires that a path still resolves to a given file
+    /// ID.
+    pub guards: Vec<Guard>,
+}
+
+/// The arguments of [`Command::Delete`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct DeleteArgs {
+    /// The path to remove.
+    pub path: FsPath,
+    /// Whether to also remove a non-empty directory, with its contents.
+    pub recursive: bool,
+    /// Whether to remove the path from the namespace only, and keep its objects in the store.
+    pub arustio_only: bool,
+    /// Evidence from the sender's recent store requests that the directory to delete is empty
+    /// in the store.
+    pub proofs: Vec<Proof>,
+    /// Preconditions of the request: each requires that a path still resolves to a given file
+    /// ID.
+    pub guards: Vec<Guard>,
+    /// Set this to keep the parent directory from disappearing from the store when its last
+    /// entry is deleted. If no marker object represents the empty parent in the store, one is
+    /// written with this write ID.
+    pub keep_parent: Option<WriteId>,
+    /// If set, the command fails with `Moved` unless the path is a file with this version. A
+    /// guard cannot require that, because an append keeps the file's ID.
+    pub version: Option<ObjectVersion>,
+}
+
+/// The arguments of [`Command::Rename`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct RenameArgs {
+    /// The source path.
+    pub from: FsPath,
+    /// The destination path.
+    pub to: FsPath,
+    /// Whether to replace an existing file at the destination.
+    pub replace: bool,
+    /// The seed for the write IDs of the copied objects. Each copy stores its write ID in its
+    /// metadata, so a retry can detect that an earlier attempt already made the copy.
+    pub write_id: WriteId,
+    /// Evidence from the sender's recent store requests that the destination does not exist in
+    /// the store, or that a directory's entries are fully loaded.
+    pub proofs: Vec<Proof>,
+    /// Preconditions of the request: each requires that a path still resolves to a given file
+    /// ID.
+    pub guards: Vec<Guard>,
+    /// Set this to keep the source's parent directory from disappearing from the store when its
+    /// last entry is moved out. If no marker object represents the empty parent in the store,
+    /// one is written with this write ID.
+    pub keep_parent: Option<WriteId>,
+    /// Whether a directory may take a path that an earlier move has yet to free in the store,
+    /// instead of waiting for that move (guarantee P2). Set this only if the caller does not
+    /// wait for the objects to move.
+    pub may_queue: bool,
 }
 
 /// The arguments of [`Command::BeginWrite`], which opens a path for writing.

@@ -69,28 +69,7 @@ pub enum EffectKind {
         root: InodeId,
     },
     /// Copies an object to a new key, verifies the copy and then deletes the original.
-    Rename {
-        /// The key of the object to copy.
-        from: UfsKey,
-        /// The version of the object to copy.
-        version: ObjectVersion,
-        /// The destination key.
-        to: UfsKey,
-        /// The version at the destination that may be replaced, or `None` if the destination must
-        /// not exist.
-        expected: Option<ObjectVersion>,
-        /// The ID to store in the copy's metadata, so that a retry can detect that an earlier
-        /// attempt already made the copy. It always differs from the original object's write ID.
-        write_id: WriteId,
-        /// The inode whose object is being moved.
-        inode: InodeId,
-        /// The path before the rename, which is restored if the rename is rolled back.
-        old_path: FsPath,
-        /// The path after the rename.
-        new_path: FsPath,
-        /// How much of the object has been copied.
-        progress: MoveProgress,
-    },
+    Rename(ObjectRename),
     /// Moves every object of a directory that has already been renamed in the namespace.
     ///
     /// The effect is expanded, batch by batch, into one [`Rename`](Self::Rename) per object. Until
@@ -121,6 +100,31 @@ pub enum EffectKind {
     },
 }
 
+/// The parameters and progress of the move of one object.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ObjectRename {
+    /// The key of the object to copy.
+    pub from: UfsKey,
+    /// The version of the object to copy.
+    pub version: ObjectVersion,
+    /// The destination key.
+    pub to: UfsKey,
+    /// The version at the destination that may be replaced, or `None` if the destination must
+    /// not exist.
+    pub expected: Option<ObjectVersion>,
+    /// The ID to store in the copy's metadata, so that a retry can detect that an earlier
+    /// attempt already made the copy. It always differs from the original object's write ID.
+    pub write_id: WriteId,
+    /// The inode whose object is being moved.
+    pub inode: InodeId,
+    /// The path before the rename, which is restored if the rename is rolled back.
+    pub old_path: FsPath,
+    /// The path after the rename.
+    pub new_path: FsPath,
+    /// How much of the object has been copied.
+    pub progress: MoveProgress,
+}
+
 /// The progress of copying one object to its new key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MoveProgress {
@@ -131,6 +135,13 @@ pub struct MoveProgress {
     pub copied: u64,
     /// The store's ID of the multipart upload that receives the parts, once it has been started.
     pub upload_id: Option<String>,
+}
+
+impl ObjectRename {
+    /// Returns whether the object represents a directory.
+    pub fn is_marker(&self) -> bool {
+        self.from.as_str().ends_with('/')
+    }
 }
 
 impl MoveProgress {
@@ -188,7 +199,7 @@ impl EffectKind {
         match self {
             Self::Delete { .. } => "delete",
             Self::DeleteTree { .. } => "delete-tree",
-            Self::Rename { .. } => "rename",
+            Self::Rename(_) => "rename",
             Self::RenameTree(_) => "rename-tree",
             Self::PutMarker { .. } => "marker",
             Self::LostFile { .. } => "lost-file",
@@ -201,7 +212,7 @@ impl EffectKind {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,
             Self::DeleteTree { prefix, .. } => key.as_str().starts_with(prefix.as_str()),
-            Self::Rename { from, to, .. } => from == key || to == key,
+            Self::Rename(ObjectRename { from, to, .. }) => from == key || to == key,
             Self::LostFile { .. } => false,
             Self::RenameTree(tree) => [&tree.from, &tree.to]
                 .iter()

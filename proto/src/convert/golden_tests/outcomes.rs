@@ -1,5 +1,7 @@
 //! The samples of outcomes.
 
+use arustio_types::meta::effect::ObjectRename;
+
 use super::*;
 
 fn effect(kind: EffectKind) -> Effect {
@@ -17,7 +19,7 @@ fn effect(kind: EffectKind) -> Effect {
 }
 
 fn rename_effect() -> Effect {
-    effect(EffectKind::Rename {
+    effect(EffectKind::Rename(ObjectRename {
         from: UfsKey::new("a"),
         version: version(),
         to: UfsKey::new("b"),
@@ -27,7 +29,7 @@ fn rename_effect() -> Effect {
         old_path: path("/data/a"),
         new_path: path("/data/b"),
         progress: MoveProgress::default(),
-    })
+    }))
 }
 
 fn delete_effect() -> Effect {

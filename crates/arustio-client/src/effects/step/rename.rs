@@ -4,9 +4,8 @@
 //! earlier executor may have started it, a `HEAD` of the destination decides how to continue.
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_types::{
-    Classify as _, ErrorKind, FsPath, ObjectVersion, RetryAdvice, UfsKey, WriteId,
-};
+use arustio_types::meta::effect::ObjectRename;
+use arustio_types::{Classify as _, ErrorKind, ObjectVersion, RetryAdvice};
 use arustio_ufs::{EntryKind, ObjectEntry, WriteMode};
 
 use super::end::{End, Lost, MAX_ATTEMPTS, Undo, exhausted_error, rejected_error};
@@ -15,42 +14,30 @@ use crate::effects::origin::EffectOrigin;
 /// One object to move in the store, after its entry was renamed in the namespace.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ObjectMove<'a> {
-    pub(crate) from: &'a UfsKey,
-    pub(crate) version: &'a ObjectVersion,
-    pub(crate) to: &'a UfsKey,
-    /// The version at `to` that the rename replaces.
-    pub(crate) expected: Option<&'a ObjectVersion>,
-    pub(crate) write_id: WriteId,
-    pub(crate) old_path: &'a FsPath,
-    pub(crate) new_path: &'a FsPath,
+    pub(crate) rename: &'a ObjectRename,
     /// Whether the store has real directories, instead of key prefixes and marker objects.
     pub(crate) has_real_directories: bool,
 }
 
 impl ObjectMove<'_> {
-    /// Returns whether the object represents a directory.
-    pub(crate) fn is_marker(&self) -> bool {
-        self.from.as_str().ends_with('/')
-    }
-
     fn is_own_copy(&self, found: &ObjectEntry) -> bool {
         // Any marker will do, since a store may create one as the parent of a moved file.
-        found.write_id == Some(self.write_id) || found.kind == EntryKind::Marker
+        found.write_id == Some(self.rename.write_id) || found.kind == EntryKind::Marker
     }
 
     /// Returns whether `found` is the local file to move. It may lack the write ID: symbolic links
     /// have none, and hard links share theirs.
     fn is_same_file(&self, found: &ObjectEntry) -> bool {
-        found.version.is_same_local_file(self.version)
+        found.version.is_same_local_file(&self.rename.version)
     }
 
     fn is_source(&self, found: &ObjectEntry) -> bool {
-        found.kind == EntryKind::Marker || found.version.matches_despite_links(self.version)
+        found.kind == EntryKind::Marker || found.version.matches_despite_links(&self.rename.version)
     }
 
     fn is_replaced(&self, found: &ObjectEntry) -> bool {
-        self.expected
-            .is_some_and(|expected| found.version.matches_despite_links(expected))
+        let expected = self.rename.expected.as_ref();
+        expected.is_some_and(|expected| found.version.matches_despite_links(expected))
     }
 }
 
@@ -129,7 +116,7 @@ impl<'a> RenameSteps<'a> {
         let first = if is_resumed {
             Action::AbortUploads
         } else {
-            steps.copy(object.expected.cloned())
+            steps.copy(object.rename.expected.clone())
         };
         (steps, first)
     }
@@ -169,7 +156,9 @@ impl<'a> RenameSteps<'a> {
                 Some(error) => error.message().to_owned(),
                 None => "the copy is not at its key".to_owned(),
             };
-            return Action::End(End::Fail(exhausted_error(&cause).at(self.object.new_path)));
+            return Action::End(End::Fail(
+                exhausted_error(&cause).at(&self.object.rename.new_path),
+            ));
         }
         self.attempts += 1;
         Action::Copy(replaced.map_or(WriteMode::CreateOnly, WriteMode::ReplaceIf))
@@ -207,7 +196,7 @@ impl<'a> RenameSteps<'a> {
             (Some(_), None) => {
                 let message = "another writer has created or changed the object at the \
                                destination, which is never replaced";
-                let path = self.object.new_path;
+                let path = &self.object.rename.new_path;
                 self.reject(FsError::on(ErrorKind::Conflict, path, message))
             }
         }
@@ -250,7 +239,7 @@ impl<'a> RenameSteps<'a> {
     /// and hides the object at the destination.
     fn reject(&mut self, cause: FsError) -> Action {
         let may_undo = matches!(self.origin, EffectOrigin::Caller | EffectOrigin::Operator);
-        if self.object.is_marker() && (may_undo || self.object.has_real_directories) {
+        if self.object.rename.is_marker() && (may_undo || self.object.has_real_directories) {
             return self.undo_if_allowed(cause);
         }
         self.obstacle = Some(Obstacle::Rejected(cause));
@@ -276,9 +265,9 @@ impl<'a> RenameSteps<'a> {
     }
 
     fn undo(&self, cause: FsError) -> Action {
-        let ObjectMove {
+        let ObjectRename {
             old_path, new_path, ..
-        } = self.object;
+        } = self.object.rename;
         let message = format!("{}; the old path {old_path} was restored", cause.message());
         let error = FsError::on(cause.kind(), new_path, message);
         Action::End(End::Undo(Undo {
@@ -291,9 +280,9 @@ impl<'a> RenameSteps<'a> {
     }
 
     fn drop_lost(&self) -> Action {
-        let ObjectMove {
+        let ObjectRename {
             old_path, new_path, ..
-        } = self.object;
+        } = self.object.rename;
         let message = format!(
             "the object of {old_path} was replaced or deleted in the store before it could be \
              moved; the file no longer exists (`arustio fs pending` lists all such files)"
@@ -301,7 +290,7 @@ impl<'a> RenameSteps<'a> {
         let error = FsError::on(ErrorKind::Conflict, new_path, message);
         Action::End(End::Drop(Lost {
             mode: self.origin.restore_mode(),
-            file: (!self.object.is_marker()).then(|| (new_path.clone(), error)),
+            file: (!self.object.rename.is_marker()).then(|| (new_path.clone(), error)),
         }))
     }
 
@@ -310,10 +299,12 @@ impl<'a> RenameSteps<'a> {
             "{}; the object stays at {} until a retry succeeds, or `arustio fs pending --undo PATH` \
              restores {}",
             cause.message(),
-            self.object.from,
-            self.object.old_path
+            self.object.rename.from,
+            self.object.rename.old_path
         );
-        Action::End(End::Fail(rejected_error(message).at(self.object.new_path)))
+        Action::End(End::Fail(
+            rejected_error(message).at(&self.object.rename.new_path),
+        ))
     }
 
     fn await_space(&self, cause: &FsError) -> Action {
@@ -321,9 +312,9 @@ impl<'a> RenameSteps<'a> {
             "{}; the object moves when the store has space again, or `arustio fs pending --undo \
              PATH` restores {}",
             cause.message(),
-            self.object.old_path
+            self.object.rename.old_path
         );
-        let error = FsError::on(ErrorKind::NoSpace, self.object.new_path, message);
+        let error = FsError::on(ErrorKind::NoSpace, &self.object.rename.new_path, message);
         Action::End(End::Fail(error))
     }
 

@@ -1,8 +1,8 @@
 //! Runs the state machines against every sequence of responses up to a fixed length.
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_types::meta::effect::RestoreMode;
-use arustio_types::{ErrorKind, FsPath, ObjectVersion, Timestamp, UfsKey, WriteId};
+use arustio_types::meta::effect::{MoveProgress, ObjectRename, RestoreMode};
+use arustio_types::{ErrorKind, FsPath, InodeId, ObjectVersion, Timestamp, UfsKey, WriteId};
 use arustio_ufs::{EntryKind, ObjectEntry, WriteMode};
 
 use super::delete::{self, DeleteSteps, ObjectDelete};
@@ -117,13 +117,17 @@ fn check_undo(end: &End, origin: EffectOrigin, caller_waits: bool) {
 
 fn with_move<T>(run: impl FnOnce(ObjectMove<'_>) -> T) -> T {
     run(ObjectMove {
-        from: &UfsKey::new("a"),
-        version: &ObjectVersion::new("source"),
-        to: &UfsKey::new("b"),
-        expected: Some(&ObjectVersion::new("replaced")),
-        write_id: OWN_WRITE,
-        old_path: &FsPath::new("/a").unwrap(),
-        new_path: &FsPath::new("/b").unwrap(),
+        rename: &ObjectRename {
+            from: UfsKey::new("a"),
+            version: ObjectVersion::new("source"),
+            to: UfsKey::new("b"),
+            expected: Some(ObjectVersion::new("replaced")),
+            write_id: OWN_WRITE,
+            old_path: FsPath::new("/a").unwrap(),
+            new_path: FsPath::new("/b").unwrap(),
+            inode: InodeId::new(2),
+            progress: MoveProgress::default(),
+        },
         has_real_directories: false,
     })
 }
@@ -321,8 +325,11 @@ fn u13_a_local_file_without_the_write_id_has_moved_only_if_its_source_is_gone() 
     let found = || Event::DestinationChecked(Ok(Some(object(identity, None))));
     for kind in [ErrorKind::Stale, ErrorKind::InvalidArgument] {
         let action = with_move(|moved| {
-            let version = &ObjectVersion::new(identity);
-            let moved = ObjectMove { version, ..moved };
+            let rename = &ObjectRename {
+                version: ObjectVersion::new(identity),
+                ..moved.rename.clone()
+            };
+            let moved = ObjectMove { rename, ..moved };
             let (mut steps, _) = RenameSteps::start(moved, EffectOrigin::Background, true);
             assert!(matches!(steps.step(found()), Action::Copy(_)));
             steps.step(Event::Copied {

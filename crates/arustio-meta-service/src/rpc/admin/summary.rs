@@ -45,7 +45,7 @@ impl AdminHandler {
 fn is_move(effect: &Effect) -> bool {
     matches!(
         effect.kind,
-        EffectKind::Rename { .. } | EffectKind::RenameTree(_)
+        EffectKind::Rename(_) | EffectKind::RenameTree(_)
     )
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, DeleteArgs, MkdirArgs};
 use arustio_types::meta::{Command, Consistency, Outcome, RequestContext};
 use arustio_types::{
     ByteSize, Classify as _, ClusterId, ErrorKind, FsPath, Incarnation, LogIndex, SessionId,
@@ -147,7 +147,7 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
         nonce: 1,
         ttl: Duration::from_secs(60),
     };
-    let mkdir = Command::Mkdir {
+    let mkdir = Command::Mkdir(MkdirArgs {
         path: path.clone(),
         parents: false,
         exist_ok: true,
@@ -155,8 +155,8 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    };
-    let remove = Command::Delete {
+    });
+    let remove = Command::Delete(DeleteArgs {
         path,
         recursive: true,
         arustio_only: false,
@@ -164,7 +164,7 @@ async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
         guards: Vec::new(),
         keep_parent: None,
         version: None,
-    };
+    });
     let opened = store.propose(RequestContext::default(), open).await;
     assert_eq!(
         opened.unwrap().outcome,

@@ -9,7 +9,7 @@ use arustio_types::access::Access;
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, TreeRename};
+use arustio_types::meta::effect::{Effect, EffectKind, MoveProgress, ObjectRename, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::intent::PathHold;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -166,7 +166,7 @@ fn effect(kind: EffectKind) -> Effect {
 }
 
 fn rename() -> EffectKind {
-    EffectKind::Rename {
+    EffectKind::Rename(ObjectRename {
         from: UfsKey::new("a"),
         version: ObjectVersion::new("e1"),
         to: UfsKey::new("b"),
@@ -176,7 +176,7 @@ fn rename() -> EffectKind {
         old_path: FsPath::new("/data/a").unwrap(),
         new_path: FsPath::new("/data/b").unwrap(),
         progress: MoveProgress::default(),
-    }
+    })
 }
 
 fn mount() -> MountEntry {

@@ -15,11 +15,11 @@
 //! they have left (ADR 0083).
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, PendingOp};
+use arustio_types::meta::command::{Outcome, PendingOp, RenameArgs};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode, TreeRename};
 use arustio_types::{EffectId, FsPath};
 
-use super::{Proofs, RenameArgs, record_effects, resolve_node};
+use super::{Proofs, record_effects, resolve_node};
 use crate::engine::record::InodeRecord;
 use crate::namespace::object_move::{TreeMove, as_tree_rename, pin_source};
 use crate::namespace::resolve::{MountContext, ResolvedPath};
@@ -34,19 +34,19 @@ use crate::namespace::{dentry, directory, pending_ops};
 pub(super) fn begin(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    request: &RenameArgs<'_>,
+    request: &RenameArgs,
     source: &ResolvedPath,
     mount_ctx: &MountContext,
     queued: bool,
 ) -> Step<Effect> {
-    Proofs(request.proofs).require_dir_sync(ctx, request.from)?;
-    let from = mount_ctx.dir_key(request.from);
+    Proofs(&request.proofs).require_dir_sync(ctx, &request.from)?;
+    let from = mount_ctx.dir_key(&request.from);
     let mut record = dentry::dir_record(txn, source.id)?;
     record.origin = Some(from.clone());
     txn.put_inode(source.id, &InodeRecord::Dir(record));
     let kind = EffectKind::RenameTree(TreeRename {
         from,
-        to: mount_ctx.dir_key(request.to),
+        to: mount_ctx.dir_key(&request.to),
         root: source.id,
         write_id: request.write_id,
         old_path: request.from.clone(),

@@ -1,7 +1,7 @@
 //! Verifies pending operations: each intent and effect refers to records that exist, and is indexed
 //! by its keys.
 
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::{EffectId, MountId, SessionId};
 
@@ -124,7 +124,7 @@ impl Verifier<'_> {
                 self.detached.insert(*root);
                 *root
             }
-            EffectKind::Rename { inode, .. } => {
+            EffectKind::Rename(ObjectRename { inode, .. }) => {
                 self.moving.insert(*inode);
                 *inode
             }

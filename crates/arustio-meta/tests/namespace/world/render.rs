@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
 use arustio_types::meta::setting::Origin;
 use arustio_types::meta::{FileKind, FileStatus, Outcome, QueryResponse};
 
@@ -12,14 +12,14 @@ fn render_effect(effect: &Effect) -> String {
     let description = match &effect.kind {
         EffectKind::Delete { key, version } => format!("delete {key}@{}", version.identity),
         EffectKind::DeleteTree { prefix, root } => format!("delete-tree {prefix} (inode {root})"),
-        EffectKind::Rename {
+        EffectKind::Rename(ObjectRename {
             from,
             version,
             to,
             expected,
             write_id,
             ..
-        } => {
+        }) => {
             let over = expected.as_ref();
             let over = over.map_or(String::new(), |over| format!(" over @{}", over.identity));
             format!(

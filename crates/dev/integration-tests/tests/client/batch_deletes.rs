@@ -182,7 +182,7 @@ async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_t
             let first = keys[0].clone();
             let has_written = AtomicBool::new(false);
             let hook = move |command: &Command| {
-                if matches!(command, Command::Delete { .. }) && !has_written.swap(true, Relaxed) {
+                if matches!(command, Command::Delete(_)) && !has_written.swap(true, Relaxed) {
                     std::thread::sleep(LISTING_PRECISION);
                     bucket.put(BUCKET, &first, "new");
                 }
@@ -213,7 +213,7 @@ async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_
                 let bucket = cluster.bucket();
                 let first = keys[0].clone();
                 let hook = move |command: &Command| {
-                    if matches!(command, Command::Delete { .. }) {
+                    if matches!(command, Command::Delete(_)) {
                         std::thread::sleep(LISTING_PRECISION);
                         bucket.put(BUCKET, &first, bytes);
                     }
@@ -266,7 +266,7 @@ async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_d
     let is_dropped = Arc::clone(&dropped);
     // The hook runs on a thread of the client.
     let hook = move |command: &Command| {
-        if matches!(command, Command::Delete { .. }) {
+        if matches!(command, Command::Delete(_)) {
             abort.abort();
             is_dropped.wait();
             bucket.put(BUCKET, "key", BYTES);

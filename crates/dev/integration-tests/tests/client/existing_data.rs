@@ -96,7 +96,7 @@ async fn p3_a_recursive_delete_reports_the_objects_that_it_spares() {
     cluster.put("d/changed", "old");
     let bucket = cluster.bucket();
     let builder = builder_with_hook(cluster.client_config(), move |command| {
-        if matches!(command, Command::Delete { .. }) {
+        if matches!(command, Command::Delete(_)) {
             bucket.put(BUCKET, "d/changed", "new");
         }
     });

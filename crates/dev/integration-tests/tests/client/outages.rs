@@ -409,7 +409,7 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
     );
     other.wait_until_no_pending_ops().await;
 
-    let fs = losing(|command| matches!(command, Command::Delete { .. }), true).await;
+    let fs = losing(|command| matches!(command, Command::Delete(_)), true).await;
     assert_fails(fs.rm("/data/f").await, ErrorKind::Unknown);
     other.wait_until_no_pending_ops().await;
     assert_eq!(cluster.keys(), Vec::<String>::new());

@@ -179,7 +179,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
         let deleted_tx = parking_lot::Mutex::new(Some(deleted_tx));
         let removing = client_with_hook(&cluster, move |command| {
             // The entries have been removed from the namespace, but no object has been deleted yet.
-            if let Command::Delete { .. } = command
+            if let Command::Delete(_) = command
                 && let Some(deleted_tx) = deleted_tx.lock().take()
             {
                 let _ = deleted_tx.send(());
@@ -219,7 +219,7 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
         }
         let bucket = cluster.bucket();
         let removing = client_with_hook(&cluster, move |command| {
-            if let Command::Delete { .. } = command {
+            if let Command::Delete(_) = command {
                 bucket.put(BUCKET, "d/f07", "replaced");
                 bucket.put(BUCKET, "d/unknown", "put there");
             }

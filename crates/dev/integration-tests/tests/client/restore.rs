@@ -55,7 +55,7 @@ impl Scenario {
         let written = Arc::clone(&backup);
         // The only client waits for this hook, so the state does not change during the backup.
         let fs = client_with_hook(&cluster, move |command| {
-            if matches!(command, Command::Rename { .. } | Command::Delete { .. }) {
+            if matches!(command, Command::Rename(_) | Command::Delete(_)) {
                 let mut bytes = Vec::new();
                 backup::write(&*state, &mut bytes, Timestamp::default()).unwrap();
                 *written.lock() = bytes;

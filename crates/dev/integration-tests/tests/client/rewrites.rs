@@ -22,7 +22,7 @@ const HEADER_PRECISION: Duration = Duration::from_millis(1_002);
 async fn client_with_rewrites(cluster: &TestCluster, keys: Vec<String>) -> Client {
     let bucket = cluster.bucket();
     client_with_hook(cluster, move |command| {
-        if matches!(command, Command::Rename { .. } | Command::Delete { .. }) {
+        if matches!(command, Command::Rename(_) | Command::Delete(_)) {
             std::thread::sleep(LISTING_PRECISION);
             for key in &keys {
                 bucket.put(BUCKET, key, BYTES);

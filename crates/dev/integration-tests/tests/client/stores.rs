@@ -9,6 +9,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
+use arustio_types::meta::command::RenameArgs;
 
 use crate::client::clients::{
     FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
@@ -123,7 +124,7 @@ async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss(
             let bucket = cluster.bucket();
             let options = RenameOptions::new().replace(replace);
             let moved = rename_with_hook(&cluster, options, move |command| {
-                if let Command::Rename { .. } = command {
+                if let Command::Rename(_) = command {
                     bucket.put(BUCKET, "b", "foreign");
                 }
             });
@@ -179,7 +180,7 @@ async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
             fs.write_new("/data/a", "moving").await.unwrap();
             let bucket = cluster.bucket();
             let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
-                if !matches!(command, Command::Rename { .. }) {
+                if !matches!(command, Command::Rename(_)) {
                 } else if replaced {
                     bucket.put(BUCKET, "a", "foreign");
                 } else {
@@ -375,7 +376,7 @@ async fn u4_a_move_onto_a_directory_that_only_the_store_has_is_undone() {
     let dir = tempfile::tempdir().unwrap();
     let obstacle = dir.path().join("b");
     let create_obstacle = move |command: &Command| {
-        if matches!(command, Command::Rename { proofs, .. } if !proofs.is_empty()) {
+        if matches!(command, Command::Rename(RenameArgs { proofs, .. }) if !proofs.is_empty()) {
             std::fs::create_dir_all(&obstacle).unwrap();
         }
     };
@@ -516,7 +517,7 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
     }
     let bucket = cluster.bucket();
     let mover = client_with_hook(&cluster, move |command| {
-        if matches!(command, Command::Rename { proofs, .. } if !proofs.is_empty()) {
+        if matches!(command, Command::Rename(RenameArgs { proofs, .. }) if !proofs.is_empty()) {
             bucket.delete(BUCKET, "d/a");
             bucket.delete(BUCKET, "d/b");
         }

@@ -11,7 +11,7 @@ use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_server::{Server, ServerConfig, http_client};
 use arustio_testkit::test_cluster::{self, TestCluster, TestServer, p};
 use arustio_transport::net::{self, Channel};
-use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::command::{AttributeChange, MkdirArgs};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ByteSize, SessionId, WriteId};
 use tonic::transport::Endpoint;
@@ -151,7 +151,7 @@ pub(crate) fn stat(path: &str) -> Query {
 }
 
 pub(crate) fn mkdir(path: &str) -> Command {
-    Command::Mkdir {
+    Command::Mkdir(MkdirArgs {
         path: p(path),
         parents: true,
         exist_ok: false,
@@ -159,7 +159,7 @@ pub(crate) fn mkdir(path: &str) -> Command {
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
         guards: Vec::new(),
-    }
+    })
 }
 
 /// Returns the server's response to `GET /readyz`.

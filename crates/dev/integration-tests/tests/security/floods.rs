@@ -15,6 +15,7 @@ use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
 use arustio_transport::net::{self, Channel};
 use arustio_types::access::Access;
+use arustio_types::meta::command::RenameArgs;
 use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ByteSize, ErrorKind, SystemClock, WallClock as _};
 use futures::future::{join_all, select_all};
@@ -39,7 +40,7 @@ async fn flood_with_commands(channel: Channel) {
         now: SystemClock.now(),
         ..RequestContext::default()
     };
-    let command = Command::Rename {
+    let command = Command::Rename(RenameArgs {
         from: p(&format!("/{}", "\"".repeat(250)).repeat(9)),
         to: p("/data/b"),
         replace: false,
@@ -48,7 +49,7 @@ async fn flood_with_commands(channel: Channel) {
         guards: Vec::new(),
         keep_parent: None,
         may_queue: false,
-    };
+    });
     let request = wire::ProposeRequest {
         context: Some(wire::RequestContext {
             cluster: hello.cluster,

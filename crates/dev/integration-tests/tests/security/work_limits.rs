@@ -6,6 +6,7 @@ use arustio_proto::meta::v1 as meta;
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
+use arustio_types::meta::command::DeleteArgs;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex};
@@ -44,7 +45,7 @@ async fn applied_index(client: &RawClient) -> u64 {
 }
 
 fn delete(top: &str) -> Command {
-    Command::Delete {
+    Command::Delete(DeleteArgs {
         path: p(&format!("{top}{}", "/a".repeat(2_000))),
         recursive: false,
         arustio_only: false,
@@ -52,7 +53,7 @@ fn delete(top: &str) -> Command {
         guards: Vec::new(),
         keep_parent: None,
         version: None,
-    }
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]

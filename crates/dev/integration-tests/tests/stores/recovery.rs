@@ -51,7 +51,7 @@ async fn die_during_a_directory_rename(store: &Fixture) {
     store.put("from/large", large_content(3)).await;
     store.put("from/sub/small", "small").await;
     store.fs.sync_all("/data/from").await;
-    let is_rename = |command: &Command| matches!(command, Command::Rename { .. });
+    let is_rename = |command: &Command| matches!(command, Command::Rename(_));
     let client = KillableClient::disconnecting_after(&store.cluster, SESSION_TTL, is_rename).await;
     let fs = client.fs.clone();
     drop(client.start(async move { fs.mv("/data/from", "/data/to").await }));

@@ -1,7 +1,7 @@
 //! The workload for directories outside mounts. No store is involved, so the results that clients
 //! see test the consistency of the Raft group alone.
 
-use arustio_types::meta::command::{AttributeChange, Rejection};
+use arustio_types::meta::command::{AttributeChange, DeleteArgs, MkdirArgs, Rejection, RenameArgs};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
@@ -65,7 +65,7 @@ impl Client {
         let command = match call {
             Call::Create(index, token) => {
                 user = token;
-                Command::Mkdir {
+                Command::Mkdir(MkdirArgs {
                     path: name(history, index),
                     parents: true,
                     exist_ok: false,
@@ -73,9 +73,9 @@ impl Client {
                     attributes: AttributeChange::default(),
                     proofs: Vec::new(),
                     guards: Vec::new(),
-                }
+                })
             }
-            Call::Delete(index) => Command::Delete {
+            Call::Delete(index) => Command::Delete(DeleteArgs {
                 path: name(history, index),
                 recursive: self.with_probability(50),
                 arustio_only: false,
@@ -83,8 +83,8 @@ impl Client {
                 guards: Vec::new(),
                 keep_parent: None,
                 version: None,
-            },
-            Call::Rename(from, to) | Call::Replace(from, to) => Command::Rename {
+            }),
+            Call::Rename(from, to) | Call::Replace(from, to) => Command::Rename(RenameArgs {
                 from: name(history, from),
                 to: name(history, to),
                 replace: false,
@@ -93,7 +93,7 @@ impl Client {
                 guards: Vec::new(),
                 keep_parent: None,
                 may_queue: false,
-            },
+            }),
             Call::Write(..) | Call::Stat(_) | Call::List => return CallOutcome::NoEffect,
         };
         let session = self.session().await;

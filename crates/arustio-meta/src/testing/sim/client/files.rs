@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Proof, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, DeleteArgs, PendingOn, PendingOp, Proof,
+    RenameArgs, WriteGrant,
 };
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
@@ -124,14 +125,16 @@ impl Client {
             Call::List => (CallOutcome::NoEffect, Vec::new()),
             Call::Delete(index) => {
                 let path = file(index);
-                self.change(|proofs| Command::Delete {
-                    path: path.clone(),
-                    recursive: false,
-                    arustio_only: false,
-                    proofs,
-                    guards: Vec::new(),
-                    keep_parent: None,
-                    version: None,
+                self.change(|proofs| {
+                    Command::Delete(DeleteArgs {
+                        path: path.clone(),
+                        recursive: false,
+                        arustio_only: false,
+                        proofs,
+                        guards: Vec::new(),
+                        keep_parent: None,
+                        version: None,
+                    })
                 })
                 .await
             }
@@ -139,15 +142,17 @@ impl Client {
                 let from = file(from);
                 let to = file(to);
                 let write_id = WriteId::new(self.shared.next_id());
-                self.change(|proofs| Command::Rename {
-                    from: from.clone(),
-                    to: to.clone(),
-                    replace: matches!(call, Call::Replace(..)),
-                    may_queue: false,
-                    write_id,
-                    proofs,
-                    guards: Vec::new(),
-                    keep_parent: None,
+                self.change(|proofs| {
+                    Command::Rename(RenameArgs {
+                        from: from.clone(),
+                        to: to.clone(),
+                        replace: matches!(call, Call::Replace(..)),
+                        may_queue: false,
+                        write_id,
+                        proofs,
+                        guards: Vec::new(),
+                        keep_parent: None,
+                    })
                 })
                 .await
             }

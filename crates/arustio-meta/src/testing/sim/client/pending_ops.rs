@@ -1,7 +1,7 @@
 //! Executes pending operations on the store, and takes over those whose holder has died.
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
-use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
+use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename, RestoreMode};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
@@ -125,14 +125,14 @@ impl Client {
             EffectKind::Delete { key, version } => {
                 self.remove(&effect, key, version, session).await
             }
-            EffectKind::Rename {
+            EffectKind::Rename(ObjectRename {
                 from,
                 version,
                 to,
                 expected,
                 write_id,
                 ..
-            } => {
+            }) => {
                 let step = RenameStep {
                     effect: &effect,
                     from,
