@@ -57,8 +57,8 @@ pub fn decode_grants(grants: Vec<wire::GrantEntry>) -> Result<Vec<Grant>> {
     grants.into_iter().map(decode).collect()
 }
 
-/// Returns the error for a response of the user service that cannot be decoded.
+/// Returns the error for a response that cannot be decoded.
 pub fn invalid_response(error: impl std::fmt::Display) -> FsError {
-    let message = format!("cannot decode the user service's response: {error}");
+    let message = format!("cannot decode the metadata service's response: {error}");
     FsError::new(ErrorKind::Internal, message)
 }

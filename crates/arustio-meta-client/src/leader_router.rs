@@ -122,6 +122,7 @@ pub struct RoutedResponse<T> {
 pub struct LeaderRouter {
     servers: Mutex<ServerDirectory>,
     connect_timeout: Duration,
+    request_timeout: Duration,
     entropy: Arc<Entropy>,
     /// The total number of retries of all requests.
     retries: AtomicU64,
@@ -335,6 +336,7 @@ impl LeaderRouter {
         Ok(Arc::new(Self {
             servers: Mutex::new(ServerDirectory::new(config, credentials, random)?),
             connect_timeout: config.connect_timeout,
+            request_timeout: config.request_timeout,
             entropy,
             retries: AtomicU64::new(0),
             last_discovery: tokio::sync::Mutex::default(),
@@ -392,6 +394,24 @@ impl LeaderRouter {
             attempts: routed.attempts,
             server: routed.server,
         })
+    }
+
+    /// Sends `message`, which must be idempotent, like [`call`](Self::call) and returns the response.
+    pub(crate) async fn query<M, T, F>(
+        self: &Arc<Self>,
+        target: RouteTarget,
+        message: M,
+        send: impl Fn(Channel, tonic::Request<M>) -> F + Send + Sync,
+    ) -> FsResult<T>
+    where
+        M: Clone + Send + Sync,
+        T: Send + 'static,
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
+    {
+        let call = CallOptions::new(target, RetryPolicy::Always, self.request_timeout);
+        let attempt = |channel, time_left| send(channel, request(message.clone(), time_left));
+        let response = self.call(call, attempt).await;
+        Ok(response.map_err(RequestFailure::into_query_error)?.value)
     }
 
     fn route<'a>(

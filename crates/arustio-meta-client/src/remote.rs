@@ -47,7 +47,7 @@ use super::{
     ClusterIdentity, CommandReply, IssuedBlockToken, MetadataClient, PageResponse, UndecodedPage,
 };
 use crate::epoch::ViewEpochHint;
-use crate::identity::{CallerIdentity, decode_identity};
+use crate::identity::{CallerIdentity, decode_identity, invalid_response};
 use crate::s3_keys::S3KeyControl;
 use s3_keys::S3KeyClient;
 
@@ -137,7 +137,7 @@ impl RemoteMetadata {
         let router = LeaderRouter::new(config, credentials, Arc::clone(&entropy))?;
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
-            store_access: StoreAccessClient::new(&router, config.request_timeout),
+            store_access: StoreAccessClient::new(&router),
             s3_keys: S3KeyClient {
                 router: Arc::clone(&router),
                 request_timeout: config.request_timeout,
@@ -284,14 +284,6 @@ impl RemoteMetadata {
         Ok((reply(&proposed.value)?, others.collect::<Result<_>>()?))
     }
 
-    fn leader_call(&self) -> CallOptions {
-        CallOptions::new(
-            RouteTarget::Leader,
-            RetryPolicy::Always,
-            self.request_timeout,
-        )
-    }
-
     fn caller(&self) -> Caller {
         Caller {
             client: Some(self.client.into()),
@@ -344,14 +336,6 @@ fn service(channel: Channel) -> MetadataServiceClient<Channel> {
     MetadataServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-/// Returns the error for a response that this release cannot decode.
-fn invalid_response(error: impl std::fmt::Display) -> FsError {
-    FsError::new(
-        ErrorKind::Internal,
-        format!("cannot decode the metadata service's response: {error}"),
-    )
-}
-
 #[async_trait]
 impl MetadataClient for RemoteMetadata {
     async fn identity(&self) -> Result<ClusterIdentity> {
@@ -364,18 +348,13 @@ impl MetadataClient for RemoteMetadata {
     }
 
     async fn whoami(&self) -> Result<CallerIdentity> {
-        let call = self.leader_call();
-        let call = CallOptions {
-            target: RouteTarget::PreferLeader,
-            ..call
-        };
-        let response = self.router.call(call, |channel, time_left| async move {
+        let send = |channel, rpc| async {
             let service = UserServiceClient::new(channel);
             let mut service = service.max_decoding_message_size(MAX_RESPONSE_BYTES);
-            service.who_am_i(request(WhoAmIRequest {}, time_left)).await
-        });
-        let response = response.await;
-        decode_identity(response.map_err(RequestFailure::into_query_error)?.value)
+            service.who_am_i(rpc).await
+        };
+        let target = RouteTarget::PreferLeader;
+        decode_identity(self.router.query(target, WhoAmIRequest {}, send).await?)
     }
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
@@ -442,23 +421,17 @@ impl MetadataClient for RemoteMetadata {
 
     /// Sends one RPC for every [`MAX_REQUESTS_PER_BATCH`] paths.
     async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {
-        let consistency = Consistency::Linearizable;
         let mut responses = Vec::with_capacity(paths.len());
         for batch in paths.chunks(MAX_REQUESTS_PER_BATCH) {
-            let queries: Vec<_> = batch.iter().map(super::stat_query).collect();
-            let rpc = self.query_batch(
-                route_target(consistency),
-                self.request_timeout,
-                &queries,
-                consistency,
-            );
-            let (first, others) = rpc.await?;
+            let deadline = Instant::now() + self.request_timeout;
+            let queries = batch.iter().map(|path| (super::stat_query(path), deadline));
+            let queries = queries.collect();
+            let (first, others) = self.stat_batch(queries).await?;
             if others.len() + 1 != batch.len() {
                 return Err(invalid_response("it does not have one result per query"));
             }
-            for response in std::iter::once(first).chain(others) {
-                responses.push(QueryResponse::try_from(response).map_err(invalid_response)?);
-            }
+            responses.push(first);
+            responses.extend(others);
         }
         Ok(responses)
     }
@@ -490,25 +463,18 @@ impl MetadataClient for RemoteMetadata {
     }
 
     async fn acquire_sync_lock(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {
-        let caller = self.caller();
-        let sync_request = &sync_request;
-        let result = self
+        let message = wire::AcquireSyncLockRequest {
+            caller: Some(self.caller()),
+            request: Some((&sync_request).into()),
+        };
+        let send = |channel, rpc| async { service(channel).acquire_sync_lock(rpc).await };
+        let response = self
             .router
-            .call(self.leader_call(), |channel, time_left| async move {
-                let begin = wire::AcquireSyncLockRequest {
-                    caller: Some(caller),
-                    request: Some(sync_request.into()),
-                };
-                service(channel)
-                    .acquire_sync_lock(request(begin, time_left))
-                    .await
-            });
-        let lock = result
-            .await
-            .map_err(RequestFailure::into_query_error)?
-            .value
-            .turn;
-        let lock = lock.ok_or_else(|| invalid_response("it is empty"))?;
+            .query(RouteTarget::Leader, message, send)
+            .await?;
+        let lock = response
+            .turn
+            .ok_or_else(|| invalid_response("it is empty"))?;
         SyncLockResult::try_from(lock).map_err(invalid_response)
     }
 
@@ -518,44 +484,29 @@ impl MetadataClient for RemoteMetadata {
         ticket: u64,
         coverage: SyncCompletion,
     ) -> Result<()> {
-        let caller = self.caller();
-        let target = &target;
-        let result = self
-            .router
-            .call(self.leader_call(), |channel, time_left| async move {
-                let end = wire::ReleaseSyncLockRequest {
-                    caller: Some(caller),
-                    target: Some(target.into()),
-                    ticket,
-                    completed: coverage.complete,
-                    keys: u32::try_from(coverage.keys).unwrap_or(u32::MAX),
-                    found_directory: coverage.found_directory,
-                    newest_age: coverage.newest_age.map(Into::into),
-                };
-                service(channel)
-                    .release_sync_lock(request(end, time_left))
-                    .await
-            });
-        result
-            .await
-            .map(drop)
-            .map_err(RequestFailure::into_query_error)
+        let message = wire::ReleaseSyncLockRequest {
+            caller: Some(self.caller()),
+            target: Some((&target).into()),
+            ticket,
+            completed: coverage.complete,
+            keys: u32::try_from(coverage.keys).unwrap_or(u32::MAX),
+            found_directory: coverage.found_directory,
+            newest_age: coverage.newest_age.map(Into::into),
+        };
+        let send = |channel, rpc| async { service(channel).release_sync_lock(rpc).await };
+        self.router
+            .query(RouteTarget::Leader, message, send)
+            .await?;
+        Ok(())
     }
 
     async fn report_usage(&self, report: &super::UsageReport) -> Result<()> {
-        let caller = self.caller();
-        let result = self
-            .router
-            .call(self.leader_call(), |channel, time_left| async move {
-                let message = report.to_request(caller);
-                service(channel)
-                    .report_usage(request(message, time_left))
-                    .await
-            });
-        result
-            .await
-            .map(drop)
-            .map_err(RequestFailure::into_query_error)
+        let message = report.to_request(self.caller());
+        let send = |channel, rpc| async { service(channel).report_usage(rpc).await };
+        self.router
+            .query(RouteTarget::Leader, message, send)
+            .await?;
+        Ok(())
     }
 
     /// Fetches the cluster view from the leader, the only server that receives block node

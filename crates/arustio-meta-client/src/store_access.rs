@@ -1,22 +1,20 @@
 //! The gRPC client of the store access service: presigned URLs, refreshes and credentials.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_proto::convert::ConvertError;
 use arustio_proto::convert::store_access::{decode_refresh_result, encode_objects};
 use arustio_proto::meta::v1 as wire;
-use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient;
+use arustio_proto::meta::v1::store_access_service_client::StoreAccessServiceClient as Service;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{
     IssuedCredential, PresignedRead, RefreshReport, RefreshRequest,
 };
 use arustio_types::{ErrorKind, FsPath, MountId, Source};
 
-use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
+use super::identity::invalid_response;
+use super::leader_router::{LeaderRouter, RouteTarget};
 use super::request_batcher::RequestBatcher;
-use super::request_error::RequestFailure;
 
 /// The maximum number of signing requests in flight. With two, the client uses one response while
 /// the server works on the next.
@@ -29,41 +27,18 @@ type SignResult = Result<PresignedRead, Rejection>;
 #[derive(Debug)]
 pub(super) struct StoreAccessClient {
     router: Arc<LeaderRouter>,
-    request_timeout: Duration,
     signatures: RequestBatcher<(MountId, Source), SignResult>,
     opens: RequestBatcher<wire::OpenedFile, bool>,
     orders: RequestBatcher<(MountId, Source), wire::SignedLoadOrder>,
 }
 
 impl StoreAccessClient {
-    pub(super) fn new(router: &Arc<LeaderRouter>, request_timeout: Duration) -> Self {
-        let batch_router = Arc::clone(router);
-        let open_router = Arc::clone(router);
-        let order_router = Arc::clone(router);
+    pub(super) fn new(router: &Arc<LeaderRouter>) -> Self {
         Self {
             router: Arc::clone(router),
-            request_timeout,
-            opens: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |files| {
-                Box::pin(record_opens(
-                    Arc::clone(&open_router),
-                    request_timeout,
-                    files,
-                ))
-            }),
-            orders: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |objects| {
-                Box::pin(sign_orders(
-                    Arc::clone(&order_router),
-                    request_timeout,
-                    objects,
-                ))
-            }),
-            signatures: RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |objects| {
-                Box::pin(sign_batch(
-                    Arc::clone(&batch_router),
-                    request_timeout,
-                    objects,
-                ))
-            }),
+            opens: batcher(router, record_opens),
+            orders: batcher(router, sign_orders),
+            signatures: batcher(router, sign_batch),
         }
     }
 
@@ -102,14 +77,12 @@ impl StoreAccessClient {
     /// while, so this does not spin.
     pub(super) async fn refresh(&self, refresh: &RefreshRequest) -> Result<RefreshReport> {
         loop {
-            let call = leader_call(self.request_timeout);
-            let sent = self.router.call(call, |channel, time_left| async move {
-                let message = request(wire::RefreshRequest::from(refresh), time_left);
-                StoreAccessServiceClient::new(channel)
-                    .refresh(message)
-                    .await
-            });
-            let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+            let message = wire::RefreshRequest::from(refresh);
+            let send = |channel, rpc| async { Service::new(channel).refresh(rpc).await };
+            let response = self
+                .router
+                .query(RouteTarget::Leader, message, send)
+                .await?;
             if let Some(result) = decode_refresh_result(response).map_err(invalid_response)? {
                 return result.map_err(FsError::from_rejection);
             }
@@ -125,12 +98,11 @@ impl StoreAccessClient {
             mount: mount.get(),
             rejected_serial,
         };
-        let call = leader_call(self.request_timeout);
-        let sent = self.router.call(call, |channel, time_left| async move {
-            let mut service = StoreAccessServiceClient::new(channel);
-            service.issue_credential(request(message, time_left)).await
-        });
-        let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+        let send = |channel, rpc| async { Service::new(channel).issue_credential(rpc).await };
+        let response = self
+            .router
+            .query(RouteTarget::Leader, message, send)
+            .await?;
         let issued: Result<_, Rejection> = response.try_into().map_err(invalid_response)?;
         issued.map_err(FsError::from_rejection)
     }
@@ -139,17 +111,11 @@ impl StoreAccessClient {
 /// Sends one RPC for `files`. Returns whether the first may be read, and the same for the others.
 async fn record_opens(
     router: Arc<LeaderRouter>,
-    timeout: Duration,
     files: Vec<wire::OpenedFile>,
 ) -> Result<(bool, Vec<bool>)> {
-    let message = &wire::RecordOpensRequest { files };
-    let sent = router.call(leader_call(timeout), |channel, time_left| async move {
-        let mut service = StoreAccessServiceClient::new(channel);
-        service
-            .record_opens(request(message.clone(), time_left))
-            .await
-    });
-    let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+    let message = wire::RecordOpensRequest { files };
+    let send = |channel, rpc| async { Service::new(channel).record_opens(rpc).await };
+    let response = router.query(RouteTarget::Leader, message, send).await?;
     let mut allowed = response.allowed.into_iter();
     Ok((allowed.next().unwrap_or_default(), allowed.collect()))
 }
@@ -157,17 +123,11 @@ async fn record_opens(
 /// Sends one RPC for `objects`. Returns the result for the first, and the results for the others.
 async fn sign_batch(
     router: Arc<LeaderRouter>,
-    timeout: Duration,
     objects: Vec<(MountId, Source)>,
 ) -> Result<(SignResult, Vec<SignResult>)> {
-    let objects = &objects;
-    let sent = router.call(leader_call(timeout), |channel, time_left| async move {
-        let message = request(encode_objects(objects), time_left);
-        StoreAccessServiceClient::new(channel)
-            .sign_reads(message)
-            .await
-    });
-    let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+    let message = encode_objects(&objects);
+    let send = |channel, rpc| async { Service::new(channel).sign_reads(rpc).await };
+    let response = router.query(RouteTarget::Leader, message, send).await?;
     let mut results = response.results.into_iter();
     let decode = |result: wire::SignReadResult| result.try_into().map_err(invalid_response);
     let first = decode(results.next().unwrap_or_default())?;
@@ -177,26 +137,27 @@ async fn sign_batch(
 /// Requests load orders for `objects`. Returns the first, and the others.
 async fn sign_orders(
     router: Arc<LeaderRouter>,
-    timeout: Duration,
     objects: Vec<(MountId, Source)>,
 ) -> Result<(wire::SignedLoadOrder, Vec<wire::SignedLoadOrder>)> {
-    let objects = &objects;
-    let sent = router.call(leader_call(timeout), |channel, time_left| async move {
-        let message = request(encode_objects(objects), time_left);
-        StoreAccessServiceClient::new(channel)
-            .sign_loads(message)
-            .await
-    });
-    let response = sent.await.map_err(RequestFailure::into_query_error)?.value;
+    let message = encode_objects(&objects);
+    let send = |channel, rpc| async { Service::new(channel).sign_loads(rpc).await };
+    let response = router.query(RouteTarget::Leader, message, send).await?;
     let mut orders = response.orders.into_iter();
     Ok((orders.next().unwrap_or_default(), orders.collect()))
 }
 
-fn leader_call(timeout: Duration) -> CallOptions {
-    CallOptions::new(RouteTarget::Leader, RetryPolicy::Always, timeout)
-}
-
-fn invalid_response(error: ConvertError) -> FsError {
-    let message = format!("cannot decode the store access service's response: {error}");
-    FsError::new(ErrorKind::Internal, message)
+/// Returns a batcher whose RPC is `send`.
+fn batcher<Q, A, F>(
+    router: &Arc<LeaderRouter>,
+    send: fn(Arc<LeaderRouter>, Vec<Q>) -> F,
+) -> RequestBatcher<Q, A>
+where
+    Q: Clone + Send + 'static,
+    A: Send + 'static,
+    F: Future<Output = Result<(A, Vec<A>)>> + Send + 'static,
+{
+    let router = Arc::clone(router);
+    RequestBatcher::new(MAX_SIGN_BATCHES_IN_FLIGHT, move |batch| {
+        Box::pin(send(Arc::clone(&router), batch))
+    })
 }
