@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use arustio_client_core::config::ReadConfig;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::budget::Budget;
 use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
 use arustio_client_core::runtime::read_memory::ReadMemory;
 use arustio_client_core::runtime::shared_buffers::SharedBuffers;
@@ -32,27 +33,27 @@ use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ErrorKind, MountId, NodeId};
+use parking_lot::Mutex;
 
+use crate::BlockClient;
 use crate::tokens::CacheAccess;
-use crate::{BlockClient, BlockExtent, BlockLease, BlockSelector, NodeWrite};
-use fill::{Filler, Lease};
+use fill::ObsoleteBlocks;
 use locality::Locality;
 use selection::NodeSelector;
-
-/// The timeout for removing all cached blocks of a mount, as a multiple of the `read.node_timeout`
-/// setting. It is longer because a node may have to delete thousands of files.
-const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 
 /// The cache formed by all block nodes of a cluster.
 #[derive(Debug)]
 pub struct BlockCache {
     nodes: Arc<dyn BlockClient>,
     access: CacheAccess,
-    selection: Arc<NodeSelector>,
+    selection: NodeSelector,
     locality: Locality,
     /// The loaders that have failed to fill the cache misses of a mount.
     loader_breaker: CircuitBreaker<(NodeId, MountId), BypassReason>,
-    filler: Filler,
+    /// Limits the bytes in flight to nodes.
+    fill_budget: Budget,
+    obsolete: Mutex<ObsoleteBlocks>,
+    tasks: ClientTasks,
     read_memory: Arc<ReadMemory>,
     metadata: Arc<dyn MetadataClient>,
     usage: Arc<UsageCounters>,
@@ -71,22 +72,15 @@ impl BlockCache {
         config: &ReadConfig,
         buffers: &SharedBuffers,
     ) -> Self {
-        let filler = Filler::new(
-            Arc::clone(&metadata),
-            Arc::clone(&nodes),
-            access.clone(),
-            Arc::clone(&usage),
-            tasks,
-            config,
-            buffers.fill.clone(),
-        );
         Self {
             nodes,
             access,
-            selection: Arc::clone(&filler.selector),
+            selection: NodeSelector::default(),
             locality: Locality::default(),
             loader_breaker: CircuitBreaker::default(),
-            filler,
+            fill_budget: buffers.fill.clone(),
+            obsolete: Mutex::default(),
+            tasks,
             read_memory: Arc::clone(&buffers.read_ahead),
             metadata,
             usage,
@@ -163,12 +157,6 @@ impl BlockCache {
         &self.read_memory
     }
 
-    /// Waits until the data that was fetched earlier has entered the fill buffer.
-    /// Readers call this before they fetch more, which bounds the data that waits for the buffer.
-    pub async fn wait_for_fills(&self) {
-        self.filler.wait_for_space().await;
-    }
-
     /// Returns the counters of `mount` for this client's usage reports.
     pub fn usage_of(&self, mount: MountId) -> Arc<MountCounters> {
         self.usage.mount(mount)
@@ -179,45 +167,8 @@ impl BlockCache {
         self.selection.unreachable_nodes()
     }
 
-    /// Sends `write` to its block's owners in the background. Returns `false` if it was dropped.
-    pub fn try_fill(&self, write: NodeWrite) -> bool {
-        self.filler.try_fill(write).is_some()
-    }
-
-    /// Returns the handle with which to fill, renew or end a fill lease that `node` has granted.
-    pub fn track_lease(&self, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
-        self.filler.track_lease(node, granted)
-    }
-
-    /// Returns a handle with which a writer caches the blocks that it writes, or `None` if this
-    /// client does not use the cache.
-    pub fn write_through(&self) -> Option<Filler> {
-        self.config.cache.then(|| self.filler.clone())
-    }
-
-    /// Hints to the nodes that these blocks belong to removed files and should be evicted first.
-    pub fn mark_blocks_obsolete(&self, blocks: impl IntoIterator<Item = BlockExtent>) {
-        self.filler.mark_obsolete(blocks);
-    }
-
-    /// Hints to the nodes that `file` was removed or replaced, so that they evict its blocks first.
-    pub fn mark_obsolete(&self, file: &FileStatus) {
-        let content = file.content_id();
-        self.filler.mark_obsolete(
-            content.map(|content| BlockExtent::for_content(content, file.block_size, file.size)),
-        );
-    }
-
-    /// Removes the selected blocks from every node. Returns the number of nodes on which the
-    /// request failed, or `None` if the blocks are pinned and this client may not remove them.
-    pub async fn remove(&self, selector: BlockSelector) -> Option<u64> {
-        let timeout = match selector {
-            BlockSelector::Mount(_) => self
-                .config
-                .node_timeout
-                .saturating_mul(MOUNT_REMOVAL_TIMEOUT_FACTOR),
-            _ => self.config.node_timeout,
-        };
-        self.filler.remove(selector, timeout).await
+    /// Returns whether this client uses the cache.
+    pub fn is_enabled(&self) -> bool {
+        self.config.cache
     }
 }

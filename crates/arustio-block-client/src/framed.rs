@@ -36,6 +36,7 @@ use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, batch, body};
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_transport::credentials::Credentials;
+use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
@@ -46,8 +47,8 @@ use tokio::time::Instant;
 use super::tokens::BlockTokens;
 use super::{
     BlockClient, BlockExtent, BlockFillResult, BlockLease, BlockPart, BlockRead, BlockSelector,
-    BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
-    ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
+    BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
+    ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
 };
 use auth::NodeAuth;
 use connection::{Dialer, FrameRequest, FrameResponse, NodeEndpoint};
@@ -135,10 +136,10 @@ impl FramedBlocks {
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
         let Some(address) = node.data.frames.clone() else {
-            return Err(unreachable(
-                node,
-                "it has not registered an address for block data",
-            ));
+            return Err(NodeError::Unreachable {
+                address: node.address.clone(),
+                cause: "it has not registered an address for block data".to_owned(),
+            });
         };
         let endpoint = NodeEndpoint::Tcp(address);
         self.request_at(endpoint, node, request, timeout).await
@@ -188,18 +189,15 @@ fn address(node: &NodeInfo) -> String {
     frames.unwrap_or(&node.address).clone()
 }
 
-fn unreachable(node: &NodeInfo, cause: &str) -> NodeError {
-    NodeError::Unreachable {
-        address: address(node),
-        cause: cause.to_owned(),
-    }
-}
-
 fn rejected(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
     NodeError::Rejected {
         address: address(node),
         cause: cause.into(),
     }
+}
+
+fn too_large(node: &NodeInfo) -> NodeError {
+    rejected(node, "the data exceeds the maximum block size")
 }
 
 fn hint_flags(hint: Option<EvictionHint>) -> Flags {
@@ -282,15 +280,6 @@ fn parse_write_response(
     }
 }
 
-/// Wraps the result of a write without a lease in a `BlockFillResult`. Such a write does not report
-/// whether other readers are waiting, so `has_waiters` is `false`.
-fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
-    BlockFillResult {
-        write_result: stored,
-        has_waiters: false,
-    }
-}
-
 /// Builds the wire request for a read that also asks for fill leases (rights to fetch the uncached
 /// ranges). Returns `None` if the block length is larger than any block can be.
 fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
@@ -328,9 +317,8 @@ fn parse_lease_response(
     match response.header.status {
         Status::Ok | Status::Miss => {}
         Status::YouFill => result.leases = parse_leases(node, &response)?,
-        Status::Busy => result.bypass = Some(CacheBypassReason::Busy),
-        Status::Stale => result.bypass = Some(CacheBypassReason::Stale),
-        Status::Rejected => result.bypass = Some(CacheBypassReason::Uncacheable),
+        Status::Busy => result.bypass = Some(BypassReason::NodeBusy),
+        Status::Stale | Status::Rejected => result.bypass = Some(BypassReason::Uncacheable),
         _ => return Err(response_error(node, &response)),
     }
     result.parts = response.parts;
@@ -408,14 +396,9 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<Option<LoadResult>, NodeError> {
         let payload = request.to_wire();
-        let mut header = Header::request(FrameOperation::Load, 0)
-            .with_key(&key)
-            .with_payload(&payload);
+        let mut header = Header::request(FrameOperation::Load, 0).with_key(&key);
         header.flags = hint_flags(hint);
-        let request = FrameRequest {
-            payload: vec![payload],
-            ..FrameRequest::new(header)
-        };
+        let request = FrameRequest::with_payload(header, payload);
         let response = self.request(node, request, timeout).await?;
         match response.header.status {
             Status::Busy => Ok(None),
@@ -426,7 +409,7 @@ impl BlockClient for FramedBlocks {
         }
     }
 
-    async fn read_with_length(
+    async fn read_checked(
         &self,
         node: &NodeInfo,
         request: BlockRead,
@@ -445,12 +428,9 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, NodeError> {
         let payload = batch::encode_request(blocks);
-        let mut header = Header::request(FrameOperation::ReadMany, 0).with_payload(&payload);
+        let mut header = Header::request(FrameOperation::ReadMany, 0);
         header.epoch = epoch;
-        let request = FrameRequest {
-            payload: vec![Bytes::from(payload)],
-            ..FrameRequest::new(header)
-        };
+        let request = FrameRequest::with_payload(header, Bytes::from(payload));
         let response = self.request(node, request, timeout).await?;
         match response.header.status {
             Status::Ok if response.corrupt => Ok(vec![None; blocks.len()]),
@@ -466,11 +446,8 @@ impl BlockClient for FramedBlocks {
         write: NodeWrite,
         timeout: Duration,
     ) -> Result<BlockWriteResult, NodeError> {
-        let Some(request) = write_request(FrameOperation::Write, &write) else {
-            return Ok(BlockWriteResult::Rejected(
-                "the data exceeds the maximum block size".to_owned(),
-            ));
-        };
+        let request =
+            write_request(FrameOperation::Write, &write).ok_or_else(|| too_large(node))?;
         let response = self.send_write(node, &write, request, timeout).await?;
         parse_write_response(node, &response)
     }
@@ -482,7 +459,7 @@ impl BlockClient for FramedBlocks {
         timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
         let Some(frame) = read_or_lease_request(&request) else {
-            return Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported));
+            return Ok(ReadOrLeaseResponse::bypass(BypassReason::NoNode));
         };
         let sent_at = Instant::now();
         let response = self.request(node, frame, timeout).await?;
@@ -500,11 +477,8 @@ impl BlockClient for FramedBlocks {
         write: NodeWrite,
         timeout: Duration,
     ) -> Result<BlockFillResult, NodeError> {
-        let Some(mut request) = write_request(FrameOperation::Fill, &write) else {
-            let stored =
-                BlockWriteResult::Rejected("the data exceeds the maximum block size".to_owned());
-            return Ok(without_waiters(stored));
-        };
+        let mut request =
+            write_request(FrameOperation::Fill, &write).ok_or_else(|| too_large(node))?;
         request.header.epoch = lease;
         let response = self.send_write(node, &write, request, timeout).await?;
         Ok(BlockFillResult {
@@ -644,12 +618,9 @@ impl FramedBlocks {
         timeout: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         let payload = body::encode_extents(extents);
-        let mut header = Header::request(FrameOperation::Stat, 0).with_payload(&payload);
+        let mut header = Header::request(FrameOperation::Stat, 0);
         header.flags = hint_flags(hint);
-        let request = FrameRequest {
-            payload: vec![Bytes::from(payload)],
-            ..FrameRequest::new(header)
-        };
+        let request = FrameRequest::with_payload(header, Bytes::from(payload));
         let response = self.request(node, request, timeout).await?;
         if response.header.status != Status::Ok {
             return Err(response_error(node, &response));

@@ -56,13 +56,13 @@ pub struct ReadOrLeaseResponse {
     /// range.
     pub leases: Vec<BlockLease>,
     /// If set, the reader must bypass the node for the rest of the range, for this reason.
-    pub bypass: Option<CacheBypassReason>,
+    pub bypass: Option<BypassReason>,
 }
 
 impl ReadOrLeaseResponse {
     /// Creates a response that tells the reader to read directly from the store, for `reason`. It
     /// has no cached data and no leases.
-    pub fn bypass(reason: CacheBypassReason) -> Self {
+    pub fn bypass(reason: BypassReason) -> Self {
         Self {
             bypass: Some(reason),
             ..Self::default()
@@ -77,31 +77,6 @@ impl ReadOrLeaseResponse {
             previous_end = lease.range.end;
             is_valid && previous_end <= requested.end
         })
-    }
-}
-
-/// The reason why a reader must read directly from the store, instead of fetching the missing data
-/// into the cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CacheBypassReason {
-    /// No fill lease can be requested, for example because no node is available.
-    Unsupported,
-    /// The node has no capacity for another reader to fetch data into its cache.
-    Busy,
-    /// A reader that tried to fetch the block found that this version of the object no longer
-    /// exists in the store.
-    Stale,
-    /// A reader that fetched the block found that the data must not be cached.
-    Uncacheable,
-}
-
-impl From<CacheBypassReason> for BypassReason {
-    fn from(reason: CacheBypassReason) -> Self {
-        match reason {
-            CacheBypassReason::Unsupported => Self::NoNode,
-            CacheBypassReason::Busy => Self::NodeBusy,
-            CacheBypassReason::Stale | CacheBypassReason::Uncacheable => Self::Uncacheable,
-        }
     }
 }
 

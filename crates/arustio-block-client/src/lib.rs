@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::FsError;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
+use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Checksum, ErrorKind, EvictionHint, MountId};
 use async_trait::async_trait;
@@ -33,9 +34,7 @@ use bytes::Bytes;
 pub use arustio_proto::frame::batch::WholeBlock;
 pub use arustio_types::{BlockExtent, BlockSelector};
 pub use framed::FramedBlocks;
-pub use lease::{
-    BlockLease, CacheBypassReason, LeaseAction, ReadOrLeaseRequest, ReadOrLeaseResponse,
-};
+pub use lease::{BlockLease, LeaseAction, ReadOrLeaseRequest, ReadOrLeaseResponse};
 pub use local::LocalBlocks;
 
 /// Sends requests to block nodes.
@@ -63,14 +62,14 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
     ) -> Result<Vec<BlockPart>, NodeError>;
 
     /// Reads like [`read`](Self::read), but always verifies the checksums, even if the node is on
-    /// this host.
+    /// this host. Also returns the length of the whole block, or 0 if it is unknown.
     async fn read_checked(
         &self,
         node: &NodeInfo,
         request: BlockRead,
         timeout: Duration,
-    ) -> Result<Vec<BlockPart>, NodeError> {
-        self.read(node, request, timeout).await
+    ) -> Result<(Vec<BlockPart>, u64), NodeError> {
+        Ok((self.read(node, request, timeout).await?, 0))
     }
 
     /// Reads like [`read`](Self::read), but passes each part to `sink` as it arrives, so that the
@@ -86,10 +85,7 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         sink: PartSink,
     ) -> Result<u64, NodeError> {
         let parts = self.read(node, request, timeout).await?;
-        Ok(parts
-            .into_iter()
-            .map(|part| send_to_sink(&sink, part))
-            .sum())
+        Ok(send_to_sink(&sink, parts))
     }
 
     /// Reads up to 64 blocks of up to 256 KiB each with one request, and returns their data in
@@ -151,7 +147,7 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         _request: ReadOrLeaseRequest,
         _timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported))
+        Ok(ReadOrLeaseResponse::bypass(BypassReason::NoNode))
     }
 
     /// Sends bytes of a block to `node` under a fill lease (the right to fetch a missing range from
@@ -194,20 +190,10 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         _request: &LoadRequest,
         _timeout: Duration,
     ) -> Result<Option<LoadResult>, NodeError> {
-        Err(loaders_unsupported(node))
-    }
-
-    /// Reads like [`read_checked`](Self::read_checked), and also returns the length of the whole
-    /// block, or 0 if `node` has none of it.
-    ///
-    /// The default implementation fails with [`NodeError::Rejected`].
-    async fn read_with_length(
-        &self,
-        node: &NodeInfo,
-        _request: BlockRead,
-        _timeout: Duration,
-    ) -> Result<(Vec<BlockPart>, u64), NodeError> {
-        Err(loaders_unsupported(node))
+        Err(NodeError::Rejected {
+            address: node.address.clone(),
+            cause: "this transport does not support loaders".to_owned(),
+        })
     }
 
     /// Requests a file descriptor for a complete block from a node on this host. Returns `None` if
@@ -228,21 +214,14 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
     }
 }
 
-fn loaders_unsupported(node: &NodeInfo) -> NodeError {
-    NodeError::Rejected {
-        address: node.address.clone(),
-        cause: "this transport does not support loaders".to_owned(),
-    }
-}
-
 /// A callback that receives the parts of a block as they arrive. It runs on the task that receives
 /// them, so it must not block.
 pub type PartSink = Arc<dyn Fn(BlockPart) + Send + Sync>;
 
-/// Passes `part` to `sink` and returns its length in bytes.
-pub(crate) fn send_to_sink(sink: &PartSink, part: BlockPart) -> u64 {
-    let length = part.bytes.len() as u64;
-    sink(part);
+/// Passes `parts` to `sink` and returns their length in bytes.
+fn send_to_sink(sink: &PartSink, parts: Vec<BlockPart>) -> u64 {
+    let length = parts.iter().map(|part| part.bytes.len() as u64).sum();
+    parts.into_iter().for_each(&**sink);
     length
 }
 
@@ -328,6 +307,23 @@ pub struct NodeWrite {
 }
 
 impl NodeWrite {
+    /// Creates a write of `pieces` to one node, without hints, and computes its checksum.
+    pub fn new(key: BlockKey, block_length: u64, offset: u64, pieces: Vec<Bytes>) -> Self {
+        let append = |crc, piece: &Bytes| crc32c::crc32c_append(crc, piece);
+        Self {
+            key,
+            mount: key.content.mount(),
+            block_length,
+            offset,
+            checksum: Checksum(pieces.iter().fold(0, append)),
+            pieces,
+            wanted: false,
+            copy: false,
+            for_reader: false,
+            replicas: 1,
+        }
+    }
+
     /// Returns the total length of the data in bytes.
     pub fn len(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()

@@ -34,7 +34,6 @@ use bytes::Bytes;
 use memmap2::Mmap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use arustio_frames::boot_id;
@@ -48,9 +47,6 @@ use super::{
 };
 use fd_cache::{FdCache, Lookup};
 
-/// The maximum number of in-flight requests that fetch a block's file descriptor before a
-/// sequential reader needs it.
-const MAX_CONCURRENT_PREFETCHES: usize = 8;
 /// Reads of up to this many bytes are copied from the page cache on the async worker thread. A
 /// larger copy would delay the worker's other tasks for longer than it takes to switch to a
 /// blocking thread.
@@ -59,14 +55,8 @@ const MAX_INLINE_READ_BYTES: usize = 1 << 20;
 /// A [`BlockClient`] that reads blocks on this host through shared file descriptors, and delegates
 /// everything else to an inner client.
 #[derive(derive_more::Debug)]
-#[debug("LocalBlocks {{ inner: {:?}, .. }}", self.shared.inner)]
+#[debug("LocalBlocks {{ inner: {:?}, .. }}", self.inner)]
 pub struct LocalBlocks {
-    shared: Arc<Shared>,
-    /// The tasks that prefetch descriptors for sequential reads.
-    prefetches: Mutex<JoinSet<()>>,
-}
-
-struct Shared {
     inner: Box<dyn BlockClient>,
     host: String,
     fd_cache: Mutex<FdCache>,
@@ -95,70 +85,24 @@ impl LocalBlocks {
         buffers: BufferPool,
     ) -> Self {
         Self {
-            shared: Arc::new(Shared {
-                inner,
-                host,
-                fd_cache: Mutex::new(FdCache::new(config.descriptors, config.bytes.get())),
-                request_finished: Notify::new(),
-                buffers,
-            }),
-            prefetches: Mutex::default(),
+            inner,
+            host,
+            fd_cache: Mutex::new(FdCache::new(config.descriptors, config.bytes.get())),
+            request_finished: Notify::new(),
+            buffers,
         }
     }
 
     /// Returns the number of blocks that this client holds open or mapped through file descriptors
     /// shared by nodes.
     pub fn cached_block_count(&self) -> usize {
-        self.shared.fd_cache.lock().len()
+        self.fd_cache.lock().len()
     }
 
     /// Reads the requested range through a shared descriptor. Returns `None` if the caller must
     /// fall back to the socket.
     async fn read_local(
         &self,
-        node: &NodeInfo,
-        request: &BlockRead,
-        timeout: Duration,
-    ) -> Option<Vec<BlockPart>> {
-        let parts = self.shared.read_local(node, request, timeout).await?;
-        if request.range.start == 0 {
-            self.prefetch_next_block(node, request.key, fd_request_timeout(timeout));
-        }
-        Some(parts)
-    }
-
-    /// Prefetches the file descriptor of the next block during a sequential read. The read counts
-    /// as sequential if this client already holds the block before `key`. The prefetch asks only
-    /// `node`, so a next block on another node is requested later, when it is read.
-    fn prefetch_next_block(&self, node: &NodeInfo, key: BlockKey, timeout: Duration) {
-        let key_at = |index: Option<u64>| index.map(|index| BlockKey { index, ..key });
-        let previous = key.index.checked_sub(1);
-        let next = key.index.checked_add(1);
-        let (Some(previous), Some(next)) = (key_at(previous), key_at(next)) else {
-            return;
-        };
-        let mut prefetches = self.prefetches.lock();
-        while prefetches.try_join_next().is_some() {}
-        let may_request =
-            prefetches.len() < MAX_CONCURRENT_PREFETCHES && self.shared.is_local(node);
-        let lookup = {
-            let mut fd_cache = self.shared.fd_cache.lock();
-            let is_sequential =
-                may_request && fd_cache.contains(&previous) && !fd_cache.contains(&next);
-            is_sequential.then(|| fd_cache.lookup(next, node.id, true, Instant::now()))
-        };
-        if let Some(Lookup::Request) = lookup {
-            let guard = FdRequestGuard(Arc::clone(&self.shared), next);
-            let node = node.clone();
-            // If the prefetch fails, the descriptor is requested again when the block is read.
-            prefetches.spawn(async move { drop(guard.request_fd(&node, timeout).await) });
-        }
-    }
-}
-
-impl Shared {
-    async fn read_local(
-        self: &Arc<Self>,
         node: &NodeInfo,
         request: &BlockRead,
         timeout: Duration,
@@ -175,8 +119,8 @@ impl Shared {
             match lookup {
                 Lookup::Hit(cached) => break cached,
                 Lookup::Request => {
-                    let guard = FdRequestGuard(Arc::clone(self), request.key);
-                    break guard.request_fd_or_back_off(node, timeout).await?;
+                    let _guard = FdRequestGuard(self, request.key);
+                    break self.request_fd(node, request.key, timeout).await?;
                 }
                 // Waiting for the descriptor is much cheaper than copying the data from the socket.
                 Lookup::InFlight => {
@@ -201,6 +145,33 @@ impl Shared {
         }
     }
 
+    /// Requests and caches the file descriptor of the block `key`. Returns `None` on a cache miss,
+    /// which suspends such requests for this block, or on an error, which suspends them for the node.
+    async fn request_fd(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        timeout: Duration,
+    ) -> Option<CachedBlock> {
+        let timeout = fd_request_timeout(timeout);
+        match self.inner.open_shared_file(node, key, timeout).await {
+            Ok(Some(shared_file)) => {
+                let cached = CachedBlock::from_shared_file(shared_file);
+                let length = cached.length();
+                // Dropping an evicted block sends a `Release` frame, so that follows the unlock.
+                let _evicted = self.fd_cache.lock().insert(key, cached.clone(), length);
+                return Some(cached);
+            }
+            Ok(None) => self.fd_cache.lock().record_miss(key, Instant::now()),
+            Err(error) => {
+                tracing::debug!(%error, "failed to get a descriptor from the block node on this host");
+                let now = Instant::now();
+                self.fd_cache.lock().record_node_error(node.id, now);
+            }
+        }
+        None
+    }
+
     fn is_local(&self, node: &NodeInfo) -> bool {
         node.data.socket.is_some() && node.data.host.as_ref() == Some(&self.host)
     }
@@ -214,55 +185,9 @@ fn fd_request_timeout(timeout: Duration) -> Duration {
 
 /// Marks a descriptor request for a block as in flight until dropped, so that only one caller sends
 /// it (single-flight).
-struct FdRequestGuard(Arc<Shared>, BlockKey);
+struct FdRequestGuard<'a>(&'a LocalBlocks, BlockKey);
 
-impl FdRequestGuard {
-    /// Requests the block's descriptor from `node` and caches it. Returns `None` if the node does
-    /// not have the complete block.
-    async fn request_fd(
-        &self,
-        node: &NodeInfo,
-        timeout: Duration,
-    ) -> Result<Option<CachedBlock>, NodeError> {
-        let Self(shared, key) = self;
-        let Some(shared_file) = shared.inner.open_shared_file(node, *key, timeout).await? else {
-            return Ok(None);
-        };
-        let cached = CachedBlock::from_shared_file(shared_file);
-        let mut fd_cache = shared.fd_cache.lock();
-        let evicted = fd_cache.insert(*key, cached.clone(), cached.length());
-        // Dropping an evicted block sends a `Release` frame, so unlock first.
-        drop(fd_cache);
-        drop(evicted);
-        Ok(Some(cached))
-    }
-
-    /// Requests and caches the block's file descriptor. Returns `None` on a cache miss or an error.
-    /// A miss suspends descriptor requests for this block for a while, and an error suspends them
-    /// for the whole node.
-    async fn request_fd_or_back_off(
-        self,
-        node: &NodeInfo,
-        timeout: Duration,
-    ) -> Option<CachedBlock> {
-        let response = self.request_fd(node, fd_request_timeout(timeout)).await;
-        let Self(shared, key) = &self;
-        match response {
-            Ok(Some(cached)) => return Some(cached),
-            Ok(None) => shared.fd_cache.lock().record_miss(*key, Instant::now()),
-            Err(error) => {
-                shared
-                    .fd_cache
-                    .lock()
-                    .record_node_error(node.id, Instant::now());
-                tracing::debug!(%error, "failed to get a descriptor from the block node on this host");
-            }
-        }
-        None
-    }
-}
-
-impl Drop for FdRequestGuard {
+impl Drop for FdRequestGuard<'_> {
     fn drop(&mut self) {
         self.0.fd_cache.lock().finish_request(self.1);
         self.0.request_finished.notify_waiters();
@@ -379,18 +304,7 @@ impl BlockClient for LocalBlocks {
         if let Some(parts) = self.read_local(node, &request, timeout).await {
             return Ok(parts);
         }
-        self.shared.inner.read(node, request, timeout).await
-    }
-
-    /// Reads through the wrapped socket client, which verifies checksums, and never through a
-    /// shared file descriptor.
-    async fn read_checked(
-        &self,
-        node: &NodeInfo,
-        request: BlockRead,
-        timeout: Duration,
-    ) -> Result<Vec<BlockPart>, NodeError> {
-        self.shared.inner.read_checked(node, request, timeout).await
+        self.inner.read(node, request, timeout).await
     }
 
     async fn read_into(
@@ -401,15 +315,9 @@ impl BlockClient for LocalBlocks {
         sink: PartSink,
     ) -> Result<u64, NodeError> {
         if let Some(parts) = self.read_local(node, &request, timeout).await {
-            return Ok(parts
-                .into_iter()
-                .map(|part| send_to_sink(&sink, part))
-                .sum());
+            return Ok(send_to_sink(&sink, parts));
         }
-        self.shared
-            .inner
-            .read_into(node, request, timeout, sink)
-            .await
+        self.inner.read_into(node, request, timeout, sink).await
     }
 
     async fn load(
@@ -420,12 +328,11 @@ impl BlockClient for LocalBlocks {
         request: &LoadRequest,
         timeout: Duration,
     ) -> Result<Option<LoadResult>, NodeError> {
-        let inner = &self.shared.inner;
-        let result = inner.load(node, key, hint, request, timeout).await?;
+        let result = self.inner.load(node, key, hint, request, timeout).await?;
         if result.as_ref().is_some_and(|result| result.is_complete) {
             // The read that follows would otherwise copy the blocks through the socket.
             let blocks = request.blocks.max(request.end.div_ceil(key.size.bytes()));
-            let mut fd_cache = self.shared.fd_cache.lock();
+            let mut fd_cache = self.fd_cache.lock();
             for index in key.index..key.index.saturating_add(blocks) {
                 fd_cache.clear_miss(BlockKey { index, ..key });
             }
@@ -433,16 +340,13 @@ impl BlockClient for LocalBlocks {
         Ok(result)
     }
 
-    async fn read_with_length(
+    async fn read_checked(
         &self,
         node: &NodeInfo,
         request: BlockRead,
         timeout: Duration,
     ) -> Result<(Vec<BlockPart>, u64), NodeError> {
-        self.shared
-            .inner
-            .read_with_length(node, request, timeout)
-            .await
+        self.inner.read_checked(node, request, timeout).await
     }
 
     /// Reads through the socket, because one request for all blocks is cheaper than a descriptor
@@ -454,10 +358,7 @@ impl BlockClient for LocalBlocks {
         epoch: u64,
         timeout: Duration,
     ) -> Result<Vec<Option<Bytes>>, NodeError> {
-        self.shared
-            .inner
-            .read_many(node, blocks, epoch, timeout)
-            .await
+        self.inner.read_many(node, blocks, epoch, timeout).await
     }
 
     async fn write(
@@ -469,14 +370,13 @@ impl BlockClient for LocalBlocks {
         let key = write.key;
         // A node cannot evict shared blocks, which can fill half of it. A block that is still in use
         // costs one more request, which a small file does not justify.
-        if write.for_reader && write.block_length == key.size.bytes() && self.shared.is_local(node)
-        {
-            let released = self.shared.fd_cache.lock().remove_oldest(write.len());
+        if write.for_reader && write.block_length == key.size.bytes() && self.is_local(node) {
+            let released = self.fd_cache.lock().remove_oldest(write.len());
             drop(released);
         }
-        let stored = self.shared.inner.write(node, write, timeout).await?;
+        let stored = self.inner.write(node, write, timeout).await?;
         if stored == BlockWriteResult::Stored {
-            self.shared.fd_cache.lock().clear_miss(key);
+            self.fd_cache.lock().clear_miss(key);
         }
         Ok(stored)
     }
@@ -487,10 +387,7 @@ impl BlockClient for LocalBlocks {
         request: ReadOrLeaseRequest,
         timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        self.shared
-            .inner
-            .read_or_lease(node, request, timeout)
-            .await
+        self.inner.read_or_lease(node, request, timeout).await
     }
 
     async fn fill(
@@ -501,9 +398,9 @@ impl BlockClient for LocalBlocks {
         timeout: Duration,
     ) -> Result<BlockFillResult, NodeError> {
         let key = write.key;
-        let filled = self.shared.inner.fill(node, lease, write, timeout).await?;
+        let filled = self.inner.fill(node, lease, write, timeout).await?;
         if filled.write_result == BlockWriteResult::Stored {
-            self.shared.fd_cache.lock().clear_miss(key);
+            self.fd_cache.lock().clear_miss(key);
         }
         Ok(filled)
     }
@@ -515,10 +412,7 @@ impl BlockClient for LocalBlocks {
         action: LeaseAction,
         timeout: Duration,
     ) -> Result<bool, NodeError> {
-        self.shared
-            .inner
-            .update_lease(node, lease, action, timeout)
-            .await
+        self.inner.update_lease(node, lease, action, timeout).await
     }
 
     async fn cached_bytes(
@@ -528,10 +422,7 @@ impl BlockClient for LocalBlocks {
         hint: Option<EvictionHint>,
         timeout: Duration,
     ) -> Result<Vec<u64>, NodeError> {
-        self.shared
-            .inner
-            .cached_bytes(node, extents, hint, timeout)
-            .await
+        self.inner.cached_bytes(node, extents, hint, timeout).await
     }
 
     /// Removes the selected blocks from the node, and closes this client's shared descriptors for
@@ -543,17 +434,13 @@ impl BlockClient for LocalBlocks {
         selector: BlockSelector,
         timeout: Duration,
     ) -> Result<u64, NodeError> {
-        let evicted = self
-            .shared
-            .fd_cache
-            .lock()
-            .remove_matching(|key| match selector {
-                BlockSelector::Block(block) => *key == block,
-                BlockSelector::Content(content) => key.content == content,
-                BlockSelector::Mount(_) => true,
-            });
+        let evicted = self.fd_cache.lock().remove_matching(|key| match selector {
+            BlockSelector::Block(block) => *key == block,
+            BlockSelector::Content(content) => key.content == content,
+            BlockSelector::Mount(_) => true,
+        });
         drop(evicted);
-        self.shared.inner.remove(node, selector, timeout).await
+        self.inner.remove(node, selector, timeout).await
     }
 
     async fn open_shared_file(
@@ -562,6 +449,6 @@ impl BlockClient for LocalBlocks {
         key: BlockKey,
         timeout: Duration,
     ) -> Result<Option<SharedBlockFile>, NodeError> {
-        self.shared.inner.open_shared_file(node, key, timeout).await
+        self.inner.open_shared_file(node, key, timeout).await
     }
 }

@@ -21,7 +21,6 @@ pub struct FileLocation {
     pub nodes: Vec<NodeShare>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) content: ContentId,
-    pub(crate) replicas: usize,
 }
 
 /// The part of a file that one block node owns and has cached.
@@ -52,7 +51,7 @@ impl FileLocation {
             index,
         };
         let mut owners = placement::ranked(&self.view, &key);
-        owners.truncate(self.replicas);
+        owners.truncate(self.status.replica_count());
         owners
     }
 

@@ -8,34 +8,27 @@
 //! store regardless of what happens to its blocks.
 //!
 //! This module also sends eviction hints for blocks that will not be read again
-//! ([`Filler::mark_obsolete`]).
+//! ([`BlockCache::mark_obsolete`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_client_core::config::ReadConfig;
 use arustio_client_core::error::FsError;
-use arustio_client_core::runtime::budget::Budget;
-use arustio_client_core::runtime::tasks::ClientTasks;
-use arustio_client_core::telemetry::usage_counters::UsageCounters;
-use arustio_meta_client::MetadataClient;
 use arustio_types::access::Access;
 use arustio_types::client_usage::FillDropReason;
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{Checksum, EvictionHint, MountId, NodeId};
-use bytes::Bytes;
+use arustio_types::meta::FileStatus;
+use arustio_types::{EvictionHint, MountId, NodeId};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::BlockCache;
 use super::fill_demand::FillDemand;
-use super::selection::NodeSelector;
-use crate::tokens::CacheAccess;
 use crate::{
-    BlockClient, BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError,
-    NodeWrite,
+    BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError, NodeWrite,
 };
 
 /// The maximum number of blocks in the queue of eviction hints. These hints tell nodes to evict the
@@ -44,12 +37,15 @@ use crate::{
 const MAX_PENDING_OBSOLETE_BLOCKS: u64 = 1_000_000;
 /// How often a lease is renewed within its duration, so that a delayed renewal is still in time.
 const RENEWALS_PER_TTL: u32 = 4;
+/// The timeout for removing all cached blocks of a mount, as a multiple of the `read.node_timeout`
+/// setting. It is longer because a node may have to delete thousands of files.
+const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 
 /// A fill lease that this client holds at a block node: the right to fetch a missing range from the
 /// store while other readers wait for it.
 #[derive(Debug)]
 pub struct Lease {
-    filler: Filler,
+    cache: Arc<BlockCache>,
     /// The node that has granted the lease.
     pub node: NodeInfo,
     pub(crate) id: u64,
@@ -69,20 +65,20 @@ impl Lease {
     /// longer be completed.
     pub async fn fill(self: &Arc<Self>, write: NodeWrite, demand: &Arc<FillDemand>) -> bool {
         if self.ended.load(Ordering::Relaxed) {
-            self.filler
+            self.cache
                 .record_drop(write.mount, FillDropReason::LeaseLost);
             return false;
         }
-        let buffer_budget = &self.filler.buffer_budget;
-        let Some(permit) = buffer_budget.acquire(write.len()).await else {
-            self.filler
+        let fill_budget = &self.cache.fill_budget;
+        let Some(permit) = fill_budget.acquire(write.len()).await else {
+            self.cache
                 .record_drop(write.mount, FillDropReason::BufferFull);
             self.update(LeaseAction::Release);
             return false;
         };
         let lease = Arc::clone(self);
         let demand = Arc::clone(demand);
-        self.filler.spawn_fill(write.mount, async move {
+        self.cache.spawn_fill(write.mount, async move {
             lease.send_fill(write, &demand).await;
             drop(permit);
         });
@@ -93,16 +89,16 @@ impl Lease {
     /// it. The other replicas get it on a best-effort basis.
     pub async fn fill_acknowledged(&self, write: NodeWrite) -> Result<(), FsError> {
         let mount = write.mount;
-        let filler = &self.filler;
+        let cache = &self.cache;
         let node = &self.node;
-        let filled = filler
-            .blocks
-            .fill(node, self.id, write.clone(), filler.timeout);
+        let filled = cache
+            .nodes
+            .fill(node, self.id, write.clone(), cache.config.node_timeout);
         let replicated =
-            async { write.replicas > 1 && filler.write_to_owners(write, Some(node.id)).await };
+            async { write.replicas > 1 && cache.write_to_owners(write, Some(node.id)).await };
         let (filled, _) = tokio::join!(filled, replicated);
         let result = filled.map(|filled| filled.write_result);
-        filler.record_result(node, mount, result.clone());
+        cache.record_result(node, mount, result.clone());
         result.map_err(FsError::caused_by)?.require_stored(node)
     }
 
@@ -128,14 +124,13 @@ impl Lease {
             return;
         }
         let lease = Arc::clone(self);
-        self.filler.tasks.lingering(async move {
-            let Filler {
-                blocks, timeout, ..
-            } = &lease.filler;
-            match blocks
-                .update_lease(&lease.node, lease.id, action, *timeout)
-                .await
-            {
+        self.cache.tasks.lingering(async move {
+            let cache = &lease.cache;
+            let timeout = cache.config.node_timeout;
+            let update = cache
+                .nodes
+                .update_lease(&lease.node, lease.id, action, timeout);
+            match update.await {
                 Ok(true) => {}
                 Ok(false) => drop(lease.mark_ended()),
                 Err(error) => {
@@ -151,16 +146,18 @@ impl Lease {
     }
 
     async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
-        let filler = &self.filler;
+        let cache = &self.cache;
         let node = &self.node;
         let mount = write.mount;
         let replica_write = (write.replicas > 1).then(|| write.clone());
-        let filled = filler.blocks.fill(node, self.id, write, filler.timeout);
-        let filled = renewing(std::slice::from_ref(self), filler.tasks.transfer(filled)).await;
+        let filled = cache
+            .nodes
+            .fill(node, self.id, write, cache.config.node_timeout);
+        let filled = renewing(std::slice::from_ref(self), cache.tasks.transfer(filled)).await;
         if let Ok(filled) = &filled {
             demand.record_response(filled.has_waiters);
         }
-        match filler.record_result(node, mount, filled.map(|filled| filled.write_result)) {
+        match cache.record_result(node, mount, filled.map(|filled| filled.write_result)) {
             Some(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
             // The node has ended the lease.
             Some(BlockWriteResult::Rejected(_) | BlockWriteResult::LeaseLost) => {
@@ -169,7 +166,7 @@ impl Lease {
             None => self.update(LeaseAction::Release),
         }
         if let Some(replica_write) = replica_write {
-            filler.write_to_owners(replica_write, Some(node.id)).await;
+            cache.write_to_owners(replica_write, Some(node.id)).await;
         }
     }
 }
@@ -190,70 +187,31 @@ pub async fn renewing<T>(leases: &[Arc<Lease>], work: impl Future<Output = T>) -
 
 /// The blocks of removed or replaced files for which no eviction hint has been sent yet.
 #[derive(Debug, Default)]
-struct ObsoleteBlocks {
+pub(super) struct ObsoleteBlocks {
     pending: Vec<BlockExtent>,
     blocks: u64,
     /// Whether a background task is sending the hints.
     task_running: bool,
 }
 
-/// Sends blocks to nodes in the background, with at most `read.fill_buffer` bytes in flight.
-#[derive(Debug, Clone)]
-pub struct Filler {
-    metadata: Arc<dyn MetadataClient>,
-    blocks: Arc<dyn BlockClient>,
-    access: CacheAccess,
-    pub(super) selector: Arc<NodeSelector>,
-    /// Limits the bytes in flight to nodes.
-    buffer_budget: Budget,
-    obsolete: Arc<Mutex<ObsoleteBlocks>>,
-    tasks: ClientTasks,
-    timeout: Duration,
-    enabled: bool,
-    usage: Arc<UsageCounters>,
-}
-
-impl Filler {
-    pub(super) fn new(
-        metadata: Arc<dyn MetadataClient>,
-        blocks: Arc<dyn BlockClient>,
-        access: CacheAccess,
-        usage: Arc<UsageCounters>,
-        tasks: ClientTasks,
-        read: &ReadConfig,
-        buffer_budget: Budget,
-    ) -> Self {
-        Self {
-            metadata,
-            blocks,
-            access,
-            selector: Arc::default(),
-            buffer_budget,
-            obsolete: Arc::default(),
-            tasks,
-            timeout: read.node_timeout,
-            enabled: read.cache,
-            usage,
-        }
-    }
-
+impl BlockCache {
     /// Sends `write` in the background to the nodes that are assigned to cache its block, without
     /// waiting for buffer space.
     ///
     /// Returns `None` if the write was dropped. Otherwise the receiver later reports whether any
     /// node accepted it.
-    pub fn try_fill(&self, write: NodeWrite) -> Option<oneshot::Receiver<bool>> {
-        if !self.enabled || write.is_empty() {
+    pub fn try_fill(self: &Arc<Self>, write: NodeWrite) -> Option<oneshot::Receiver<bool>> {
+        if !self.config.cache || write.is_empty() {
             return None;
         }
-        let Some(permit) = self.buffer_budget.try_acquire(write.len()) else {
+        let Some(permit) = self.fill_budget.try_acquire(write.len()) else {
             self.record_drop(write.mount, FillDropReason::BufferFull);
             return None;
         };
         let (result_tx, result_rx) = oneshot::channel();
-        let filler = self.clone();
+        let cache = Arc::clone(self);
         self.spawn_fill(write.mount, async move {
-            let accepted = filler.write_to_owners(write, None).await;
+            let accepted = cache.write_to_owners(write, None).await;
             drop(permit);
             // The caller may have dropped the receiver.
             let _ = result_tx.send(accepted);
@@ -272,15 +230,16 @@ impl Filler {
     }
 
     /// Waits until every fill that is now waiting for buffer space has received it.
-    pub(super) async fn wait_for_space(&self) {
-        drop(self.buffer_budget.acquire(1).await);
+    /// Readers call this before they fetch more, which bounds the data that waits for the buffer.
+    pub async fn wait_for_fills(&self) {
+        drop(self.fill_budget.acquire(1).await);
     }
 
     /// Returns a handle for a fill lease (the right to fetch a missing range) that `node` has
     /// granted. The handle sends the fetched data, and renews or ends the lease.
-    pub(crate) fn track_lease(&self, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
+    pub fn track_lease(self: &Arc<Self>, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
         Arc::new(Lease {
-            filler: self.clone(),
+            cache: Arc::clone(self),
             node: node.clone(),
             id: granted.id,
             ttl: granted.ttl,
@@ -291,8 +250,12 @@ impl Filler {
 
     /// Removes the selected blocks from every node. Returns the number of nodes on which the
     /// request failed, or `None` if the blocks are pinned and this client may not remove them.
-    pub(crate) async fn remove(&self, selector: BlockSelector, timeout: Duration) -> Option<u64> {
-        let Ok(view) = self.metadata.cluster_view().await else {
+    pub async fn remove(&self, selector: BlockSelector) -> Option<u64> {
+        let mut timeout = self.config.node_timeout;
+        if matches!(selector, BlockSelector::Mount(_)) {
+            timeout = timeout.saturating_mul(MOUNT_REMOVAL_TIMEOUT_FACTOR);
+        }
+        let Ok(view) = self.view().await else {
             return Some(0);
         };
         let mount = match selector {
@@ -305,7 +268,7 @@ impl Filler {
         }
         let mut unreachable = 0;
         for node in &view.nodes {
-            if let Err(error) = self.blocks.remove(node, selector, timeout).await {
+            if let Err(error) = self.nodes.remove(node, selector, timeout).await {
                 if matches!(error, NodeError::Pinned) {
                     return None;
                 }
@@ -319,19 +282,22 @@ impl Filler {
     /// Removes the selected blocks from every node in the background, after `pending_writes` have
     /// completed.
     pub fn remove_in_background(
-        &self,
+        self: &Arc<Self>,
         selector: BlockSelector,
         pending_writes: impl IntoIterator<Item = oneshot::Receiver<bool>>,
     ) {
-        if !self.enabled {
-            return;
-        }
-        let filler = self.clone();
+        let cache = Arc::clone(self);
         let pending_writes = join_all(pending_writes);
         self.tasks.lingering(async move {
             pending_writes.await;
-            filler.remove(selector, filler.timeout).await;
+            cache.remove(selector).await;
         });
+    }
+
+    /// Hints to the nodes that `file` was removed or replaced, so that they evict its blocks first.
+    pub fn mark_obsolete(self: &Arc<Self>, file: &FileStatus) {
+        let blocks = |content| BlockExtent::for_content(content, file.block_size, file.size);
+        self.mark_blocks_obsolete(file.content_id().map(blocks));
     }
 
     /// Hints to the nodes, in the background, that these blocks belong to removed or replaced files
@@ -339,8 +305,8 @@ impl Filler {
     ///
     /// This is best effort. If the hint cannot be sent or the queue is full, the blocks are evicted
     /// in the normal order.
-    pub(crate) fn mark_obsolete(&self, files: impl IntoIterator<Item = BlockExtent>) {
-        if !self.enabled {
+    pub fn mark_blocks_obsolete(self: &Arc<Self>, files: impl IntoIterator<Item = BlockExtent>) {
+        if !self.config.cache {
             return;
         }
         let mut obsolete = self.obsolete.lock();
@@ -356,9 +322,9 @@ impl Filler {
             return;
         }
         drop(obsolete);
-        let filler = self.clone();
+        let cache = Arc::clone(self);
         self.tasks
-            .lingering(async move { while filler.send_eviction_hints().await {} });
+            .lingering(async move { while cache.send_eviction_hints().await {} });
     }
 
     /// Sends all queued eviction hints as one batch. Returns `false` if the queue was empty.
@@ -383,12 +349,12 @@ impl Filler {
             }
         }
         if !allowed.is_empty()
-            && let Ok(view) = self.metadata.cluster_view().await
+            && let Ok(view) = self.view().await
         {
             let unwanted = Some(EvictionHint::Unwanted);
             let requests = view.nodes.iter().map(|node| {
-                self.blocks
-                    .cached_bytes(node, &allowed, unwanted, self.timeout)
+                self.nodes
+                    .cached_bytes(node, &allowed, unwanted, self.config.node_timeout)
             });
             for error in join_all(requests).await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "failed to send an eviction hint; the blocks will be \
@@ -404,13 +370,11 @@ impl Filler {
         if !self.access.allows(write.mount, Access::Write).await {
             return false;
         }
-        let Ok(view) = self.metadata.cluster_view().await else {
+        let Ok(view) = self.view().await else {
             self.record_drop(write.mount, FillDropReason::NodeFailed);
             return false;
         };
-        let owners = self
-            .selector
-            .write_targets(&view, &write.key, write.replicas);
+        let owners = self.write_targets(&view, &write.key, write.replicas);
         if owners.is_empty() {
             self.record_drop(write.mount, FillDropReason::NodeFailed);
         }
@@ -421,13 +385,16 @@ impl Filler {
 
     async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> bool {
         let mount = write.mount;
-        let stored = self.blocks.write(node, write, self.timeout).await;
+        let stored = self
+            .nodes
+            .write(node, write, self.config.node_timeout)
+            .await;
         let stored = self.record_result(node, mount, stored);
         stored.is_some_and(|stored| !matches!(stored, BlockWriteResult::Rejected(_)))
     }
 
     /// Counts a write to the cache that was dropped.
-    pub(crate) fn record_drop(&self, mount: MountId, reason: FillDropReason) {
+    fn record_drop(&self, mount: MountId, reason: FillDropReason) {
         self.usage.mount(mount).record_dropped_fill(reason);
     }
 
@@ -445,24 +412,6 @@ impl Filler {
             Ok(BlockWriteResult::LeaseLost) => self.record_drop(mount, FillDropReason::LeaseLost),
             Err(_) => self.record_drop(mount, FillDropReason::NodeFailed),
         }
-        match stored {
-            Ok(stored) => {
-                self.selector.record_success(node.id);
-                Some(stored)
-            }
-            Err(error) => {
-                tracing::debug!(%error, "failed to cache a block");
-                self.selector.record_error(node.id, &error);
-                None
-            }
-        }
+        self.record_health(node, stored).ok()
     }
-}
-
-/// Returns the CRC32C of the concatenation of `pieces`.
-pub fn checksum(pieces: &[Bytes]) -> Checksum {
-    let crc = pieces
-        .iter()
-        .fold(0, |crc, piece| crc32c::crc32c_append(crc, piece));
-    Checksum(crc)
 }

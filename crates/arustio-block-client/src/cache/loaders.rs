@@ -17,7 +17,6 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
 
 use super::BlockCache;
-use super::fill::checksum;
 use crate::{BlockExtent, BlockPart, BlockRead, NodeError, NodeWrite};
 
 /// The number of bytes per request when a block is copied between nodes or read back for
@@ -201,21 +200,13 @@ impl BlockCache {
                 end = end.min(block_length);
                 for (offset, pieces) in join_adjacent(parts) {
                     let write = NodeWrite {
-                        key,
-                        mount: key.content.mount(),
-                        block_length,
-                        offset,
-                        checksum: checksum(&pieces),
-                        pieces,
                         wanted: wanted.is_some(),
                         copy: hint == Some(EvictionHint::Unwanted),
-                        for_reader: false,
-                        replicas: 1,
+                        ..NodeWrite::new(key, block_length, offset, pieces)
                     };
                     present_bytes += write.len();
-                    let written = self.write(target, write, None, self.config.node_timeout);
+                    let written = self.write(target, write).await;
                     written
-                        .await
                         .map_err(FsError::caused_by)?
                         .require_stored(target)?;
                 }
@@ -240,7 +231,7 @@ impl BlockCache {
         };
         match self
             .nodes
-            .read_with_length(node, request, self.config.node_timeout)
+            .read_checked(node, request, self.config.node_timeout)
             .await
         {
             Ok((_, 0)) | Err(NodeError::Corrupt { .. }) => Ok((Vec::new(), key.size.bytes())),
@@ -273,7 +264,7 @@ fn single_block(key: &BlockKey) -> BlockExtent {
 }
 
 /// Returns the offset and the buffers of each contiguous range in the ascending `parts`.
-fn join_adjacent(parts: Vec<BlockPart>) -> Vec<(u64, Vec<Bytes>)> {
+pub fn join_adjacent(parts: Vec<BlockPart>) -> Vec<(u64, Vec<Bytes>)> {
     let mut ranges: Vec<(u64, Vec<Bytes>)> = Vec::new();
     let mut end = 0;
     for BlockPart { offset, bytes } in parts {

@@ -197,9 +197,7 @@ impl BlockCache {
                 ..write.clone()
             };
             // After a failure, the next reader has the range copied from the owner.
-            let _ = self
-                .write(local, copy, None, self.config.node_timeout)
-                .await;
+            let _ = self.write(local, copy).await;
         }
     }
 

@@ -38,7 +38,6 @@ impl BlockCache {
         };
         let mut location = FileLocation {
             nodes: join_all(view.nodes.iter().map(share)).await,
-            replicas: status.replica_count(),
             status,
             view,
             content,

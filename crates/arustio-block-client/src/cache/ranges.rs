@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use arustio_client_core::error::Result;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
-use arustio_types::{BlockKey, NodeId, placement};
+use arustio_types::{NodeId, placement};
 use futures::StreamExt as _;
 
 use super::{BlockCache, usage};
@@ -62,18 +62,13 @@ impl BlockCache {
         }
         let mut ranges = Vec::new();
         let mut owned = HashMap::<NodeId, u64>::new();
-        for index in 0..whole.blocks {
-            let key = BlockKey {
-                content: whole.content,
-                size: whole.size,
-                index,
-            };
+        for key in usage::keys(file) {
             let replicas = file.replica_count();
             let sources = placement::sources(&view, &key, replicas);
             for owner in sources.iter().filter(|node| !node.draining).take(replicas) {
                 *owned.entry(owner.id).or_default() += 1;
             }
-            let count = |node: &&NodeInfo| Some((node.id, *cached.get(&(node.id, index))?));
+            let count = |node: &&NodeInfo| Some((node.id, *cached.get(&(node.id, key.index))?));
             let mut copies: Vec<(NodeId, u64)> = sources.iter().filter_map(count).collect();
             copies.sort_unstable();
             let length = key.len_in(file.size);

@@ -39,7 +39,7 @@ impl BlockCache {
     ) -> Result<Vec<BlockPart>, NodeError> {
         let key = request.key;
         let result = self.nodes.read_checked(node, request, timeout).await;
-        self.record_read(node, key, result).await
+        Ok(self.record_read(node, key, result).await?.0)
     }
 
     /// Reads small blocks from `node` with one request, and returns the data of those that it has
@@ -74,30 +74,21 @@ impl BlockCache {
         &self,
         node: &NodeInfo,
         request: ReadOrLeaseRequest,
-        timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let timeout = self.config.node_timeout;
         let key = request.key;
         let result = self.nodes.read_or_lease(node, request, timeout).await;
         self.record_read(node, key, result).await
     }
 
-    /// Writes data to `node`, under the fill lease `lease` if there is one, and returns its
-    /// response.
-    pub(crate) async fn write(
+    /// Writes data to `node` without a fill lease, and returns its response.
+    pub(super) async fn write(
         &self,
         node: &NodeInfo,
         write: NodeWrite,
-        lease: Option<u64>,
-        timeout: Duration,
     ) -> Result<BlockWriteResult, NodeError> {
-        let result = match lease {
-            Some(lease) => {
-                let filled = self.nodes.fill(node, lease, write, timeout).await;
-                filled.map(|filled| filled.write_result)
-            }
-            None => self.nodes.write(node, write, timeout).await,
-        };
-        self.record_health(node, result)
+        let timeout = self.config.node_timeout;
+        self.record_health(node, self.nodes.write(node, write, timeout).await)
     }
 
     /// Returns how many bytes of each extent `node` has cached, and applies `hint` to them. The

@@ -2,12 +2,10 @@
 //!
 //! A block counts once, and only on the nodes on which readers search for it.
 
-use std::collections::HashMap;
-
 use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, placement};
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 
 use super::BlockCache;
 use crate::BlockExtent;
@@ -42,26 +40,13 @@ impl BlockCache {
         let Ok(view) = self.view().await else {
             return false;
         };
-        let mut by_owner = HashMap::new();
-        for index in 0..whole.blocks {
-            let key = BlockKey {
-                content: whole.content,
-                size: whole.size,
-                index,
-            };
-            let Some(owner) = placement::ranked(&view, &key).into_iter().next() else {
-                return false;
-            };
-            let (_, blocks) = by_owner.entry(owner.id).or_insert((owner, Vec::new()));
-            blocks.push(BlockExtent {
-                first: index,
-                blocks: 1,
-                ..whole
-            });
-        }
-        let counts = (by_owner.values()).map(|(owner, blocks)| self.count_on(owner, blocks, None));
-        let counts = join_all(counts).await.into_iter().flatten();
-        counts.fold(0, u64::saturating_add) == file.size
+        let with_owner = |key| Some((placement::owner(&view, &key)?, key));
+        let blocks: Vec<_> = keys(file).filter_map(with_owner).collect();
+        let counts = self.count_blocks(blocks.clone(), None).await;
+        let cached = blocks
+            .iter()
+            .filter_map(|(node, key)| counts.on(node, *key));
+        cached.fold(0, u64::saturating_add) == file.size
     }
 
     async fn count_batch(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
@@ -143,7 +128,7 @@ impl BlockCache {
 }
 
 /// Returns the keys of the blocks of `file`, or none if it cannot be counted.
-fn keys(file: &FileStatus) -> impl Iterator<Item = BlockKey> {
+pub(super) fn keys(file: &FileStatus) -> impl Iterator<Item = BlockKey> {
     extent(file).into_iter().flat_map(|whole| {
         (0..whole.blocks).map(move |index| BlockKey {
             content: whole.content,

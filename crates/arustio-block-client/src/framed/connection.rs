@@ -105,6 +105,12 @@ pub(super) struct FrameRequest {
 }
 
 impl FrameRequest {
+    pub(super) fn with_payload(header: Header, payload: Bytes) -> Self {
+        let mut request = Self::new(header.with_payload(&payload));
+        request.payload.push(payload);
+        request
+    }
+
     pub(super) fn new(header: Header) -> Self {
         Self {
             header,

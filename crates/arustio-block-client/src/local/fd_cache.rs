@@ -118,11 +118,6 @@ impl FdCache {
         }
     }
 
-    /// Returns whether the block is cached, without marking it as used.
-    pub(super) fn contains(&self, key: &BlockKey) -> bool {
-        self.blocks.contains(key)
-    }
-
     /// Records that the descriptor request for `key` is no longer in flight.
     pub(super) fn finish_request(&mut self, key: BlockKey) {
         self.in_flight.remove(&key);

@@ -265,41 +265,6 @@ async fn evicted_block_is_released_when_its_last_reader_drops_it() {
 }
 
 #[tokio::test]
-async fn sequential_reads_prefetch_the_next_descriptor() {
-    let node = Node::start();
-    let client = client(8);
-    let info = node.info();
-    let server_side = async {
-        let mut peer = node.accept().await;
-        for index in 0..3 {
-            let request = peer.receiver.next_request().await;
-            assert_eq!(request.index, index);
-            peer.pass(pass_response(&request, 0), &sealed());
-        }
-        peer
-    };
-    let client_side = async {
-        client
-            .read(&info, read(0, 0..10), TEST_TIMEOUT)
-            .await
-            .unwrap();
-        assert_eq!(
-            client.cached_block_count(),
-            1,
-            "a single read must not trigger a prefetch"
-        );
-        client
-            .read(&info, read(1, 0..10), TEST_TIMEOUT)
-            .await
-            .unwrap();
-        while client.cached_block_count() < 3 {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::join!(server_side, client_side);
-}
-
-#[tokio::test]
 async fn descriptor_for_a_canceled_request_is_released() {
     let node = Node::start();
     let client = client(8);

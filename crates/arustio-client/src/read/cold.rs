@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use arustio_block_client::cache::fill::{Lease, renewing};
 use arustio_block_client::{
-    BlockRead, CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    BlockRead, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::telemetry::timing;
@@ -68,17 +68,17 @@ impl Fetcher {
     pub(super) async fn read_after_cache_miss(
         &self,
         range: Range<u64>,
-    ) -> Result<BoxStream<'static, Result<Piece>>> {
+    ) -> BoxStream<'static, Result<Piece>> {
         let config = &self.read_path.config;
         if config.cache && !config.fill_wait.is_zero() && !self.may_fill() {
-            return Ok(self.read_through_loaders(range).await);
+            return self.read_through_loaders(range).await;
         }
         if !self.can_use_fill_leases(&range) {
             self.content
                 .mounted
                 .usage
                 .record_bypass(BypassReason::Disabled);
-            return Ok(self.read_without_lease(range).await.boxed());
+            return self.read_without_lease(range).await.boxed();
         }
         let reader = ColdRangeReader::new(self.clone(), range, FillPurpose::Read);
         let pieces = try_unfold(reader, |mut reader| async move {
@@ -87,7 +87,7 @@ impl Fetcher {
                 Err(FillError::Store(error) | FillError::Cache(error)) => Err(error),
             }
         });
-        Ok(pieces.boxed())
+        pieces.boxed()
     }
 
     pub(super) fn can_use_fill_leases(&self, range: &Range<u64>) -> bool {
@@ -291,7 +291,7 @@ impl ColdRangeReader {
         };
         if response.is_empty() {
             match response.bypass {
-                Some(reason) => self.bypass_cache(gap, reason.into()),
+                Some(reason) => self.bypass_cache(gap, reason),
                 // The node returned early without data. Count that as a failure to avoid a busy
                 // loop.
                 None if sent_at.elapsed() < wait / 2 => self.node_failures += 1,
@@ -427,7 +427,7 @@ struct LeaseResult {
     start: u64,
     pieces: Vec<Piece>,
     leases: Vec<FillLeaseGuard>,
-    bypass: Option<CacheBypassReason>,
+    bypass: Option<BypassReason>,
 }
 
 impl LeaseResult {
@@ -452,7 +452,7 @@ impl Fetcher {
             return None;
         };
         let no_node = || LeaseResult {
-            bypass: Some(CacheBypassReason::Unsupported),
+            bypass: Some(BypassReason::NoNode),
             ..LeaseResult::default()
         };
         let Some(node) = read_path.cache.choose_node(&view, &key) else {
@@ -480,10 +480,7 @@ impl Fetcher {
             bypass,
         } = response.ok()?;
         let start = key.start();
-        let pieces = parts.into_iter().map(|part| Piece {
-            offset: start + part.offset,
-            bytes: part.bytes,
-        });
+        let pieces = parts.into_iter().map(|part| Piece::from_part(key, part));
         let guards = leases.into_iter().map(|lease| FillLeaseGuard {
             lease: read_path.cache.track_lease(node, &lease),
             range: start + lease.range.start..start + lease.range.end,
@@ -537,12 +534,7 @@ impl Fetcher {
         node: &NodeInfo,
         request: ReadOrLeaseRequest,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        let timeout = self.read_path.config.node_timeout;
-        let result = self
-            .read_path
-            .cache
-            .read_or_lease(node, request, timeout)
-            .await;
+        let result = self.read_path.cache.read_or_lease(node, request).await;
         let response = self.count_corruption(result)?;
         self.record_cached_parts(&response.parts);
         Ok(response)

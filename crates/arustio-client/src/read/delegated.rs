@@ -437,10 +437,7 @@ impl Fetcher {
                 .count_corruption(cache.read(node, request).await)
                 .unwrap_or_default(),
         };
-        let pieces = parts.into_iter().map(|part| Piece {
-            offset: key.start() + part.offset,
-            bytes: part.bytes,
-        });
+        let pieces = parts.into_iter().map(|part| Piece::from_part(key, part));
         pieces.filter_map(|piece| piece.within(&wanted)).collect()
     }
 }

@@ -12,7 +12,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use arustio_block_client::cache::fill::checksum;
 use arustio_block_client::{BlockPart, BlockRead, NodeError, NodeWrite, PartSink};
 use arustio_client_core::error::{FsError, Result};
 use arustio_types::block::slices;
@@ -40,6 +39,14 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
+    /// Converts a part of the block `key`.
+    pub(super) fn from_part(key: BlockKey, part: BlockPart) -> Self {
+        Self {
+            offset: key.start() + part.offset,
+            bytes: part.bytes,
+        }
+    }
+
     pub(crate) fn range(&self) -> Range<u64> {
         self.offset..self.offset + self.bytes.len() as u64
     }
@@ -96,10 +103,7 @@ impl Fetcher {
             let key = self.key(slice.index);
             async move {
                 let parts = self.read_block(key, slice.range.clone(), None).await;
-                let to_piece = move |part: BlockPart| Piece {
-                    offset: key.start() + part.offset,
-                    bytes: part.bytes,
-                };
+                let to_piece = move |part: BlockPart| Piece::from_part(key, part);
                 parts.into_iter().map(to_piece).collect::<Vec<_>>()
             }
         });
@@ -133,10 +137,7 @@ impl Fetcher {
             let pieces = pieces.clone();
             let sink: PartSink = Arc::new(move |part| {
                 // The reader may have dropped the receiver.
-                let _ = pieces.send(Piece {
-                    offset: key.start() + part.offset,
-                    bytes: part.bytes,
-                });
+                let _ = pieces.send(Piece::from_part(key, part));
             });
             async move {
                 let parts = self.read_block(key, slice.range, Some(&sink)).await;
@@ -384,7 +385,7 @@ impl Fetcher {
         let Some(write) = self.to_node_write(block_piece) else {
             return;
         };
-        self.record_fill(self.read_path.cache.try_fill(write));
+        self.record_fill(self.read_path.cache.try_fill(write).is_some());
     }
 
     pub(super) fn record_fill(&self, accepted: bool) {
@@ -402,17 +403,11 @@ impl Fetcher {
             return None;
         }
         let key = self.key(self.content.block_size.index_of(block_piece.offset));
+        let length = key.len_in(self.content.length());
+        let offset = block_piece.offset - key.start();
         Some(NodeWrite {
-            key,
-            mount: self.content.mounted.id(),
-            block_length: key.len_in(self.content.length()),
-            offset: block_piece.offset - key.start(),
-            checksum: checksum(&block_piece.pieces),
-            pieces: block_piece.pieces,
-            wanted: false,
-            copy: false,
-            for_reader: false,
             replicas: self.content.replicas,
+            ..NodeWrite::new(key, length, offset, block_piece.pieces)
         })
     }
 

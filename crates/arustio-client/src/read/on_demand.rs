@@ -95,7 +95,7 @@ impl Fetcher {
         self.read_path.cache.wait_for_fills().await;
         let widened = plan::widen(gaps, self.miss_alignment(), self.content.length());
         let reads = stream::iter(widened).map(|widened| async move {
-            let pieces = self.read_after_cache_miss(widened).await?;
+            let pieces = self.read_after_cache_miss(widened).await;
             pieces.try_collect::<Vec<Piece>>().await
         });
         reads.buffered(GAP_FETCH_CONCURRENCY).try_concat().await

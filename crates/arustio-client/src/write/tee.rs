@@ -6,11 +6,12 @@
 //! guessed otherwise. A block whose guess was wrong is removed from the cache.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use arustio_block_client::cache::fill::{Filler, checksum};
+use arustio_block_client::cache::BlockCache;
 use arustio_block_client::{BlockSelector, NodeWrite};
 use arustio_types::meta::command::WriteGrant;
-use arustio_types::{BlockKey, BlockSize, ContentId, MountId};
+use arustio_types::{BlockKey, BlockSize, ContentId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
@@ -25,9 +26,8 @@ const MAX_BUFFERED_BYTES: u64 = 16 << 20;
 /// Sends the data of one write to the block nodes that cache it.
 #[derive(Debug)]
 pub(crate) struct Tee {
-    filler: Filler,
+    cache: Arc<BlockCache>,
     content: ContentId,
-    mount: MountId,
     replicas: usize,
     splitter: WriteSplitter,
     /// The pending acknowledgments for each block's segments, by block index. `None` marks a
@@ -38,11 +38,10 @@ pub(crate) struct Tee {
 impl Tee {
     /// Creates a tee, which copies the data of one file to the block cache while it is written.
     /// `length` is the file's length in bytes, if known.
-    pub(crate) fn new(filler: Filler, grant: &WriteGrant, length: Option<u64>) -> Self {
+    pub(crate) fn new(cache: Arc<BlockCache>, grant: &WriteGrant, length: Option<u64>) -> Self {
         Self {
-            filler,
+            cache,
             content: grant.content,
-            mount: grant.mount,
             replicas: grant.replicas.map_or(1, usize::from),
             splitter: WriteSplitter::new(grant.block_size, length),
             acks: BTreeMap::new(),
@@ -68,7 +67,7 @@ impl Tee {
         for index in std::mem::take(&mut self.splitter.wrong_length) {
             let acks = self.acks.remove(&index).unwrap_or_default();
             let block = BlockSelector::Block(self.key(index));
-            self.filler
+            self.cache
                 .remove_in_background(block, acks.into_iter().flatten());
         }
         let mut cached_blocks = 0;
@@ -94,7 +93,7 @@ impl Tee {
             .collect();
         if !acks.is_empty() {
             let content = BlockSelector::Content(self.content);
-            self.filler.remove_in_background(content, acks);
+            self.cache.remove_in_background(content, acks);
         }
     }
 
@@ -107,19 +106,13 @@ impl Tee {
     }
 
     fn offer(&mut self, segment: BlockSegment) {
+        let key = self.key(segment.index);
         let write = NodeWrite {
-            key: self.key(segment.index),
-            mount: self.mount,
-            block_length: segment.block_length,
-            offset: segment.offset,
-            checksum: checksum(&segment.buffers),
-            pieces: segment.buffers,
-            wanted: false,
-            copy: false,
             for_reader: true,
             replicas: self.replicas,
+            ..NodeWrite::new(key, segment.block_length, segment.offset, segment.buffers)
         };
-        let ack = self.filler.try_fill(write);
+        let ack = self.cache.try_fill(write);
         self.acks.entry(segment.index).or_default().push(ack);
     }
 }

@@ -435,9 +435,9 @@ impl FileWriter for Writer {
 impl WriteState {
     fn new(write: Arc<PendingWrite>) -> Self {
         let grant = &write.grant;
-        let filler = write.write_path.cache.write_through();
-        let filler = filler.filter(|_| grant.write_type == WriteType::CacheThrough);
-        let tee = filler.map(|filler| Tee::new(filler, grant, write.plan.options.length));
+        let cache = &write.write_path.cache;
+        let is_cached = cache.is_enabled() && grant.write_type == WriteType::CacheThrough;
+        let tee = is_cached.then(|| Tee::new(Arc::clone(cache), grant, write.plan.options.length));
         Self {
             write,
             buffer: WriteBuffer::default(),

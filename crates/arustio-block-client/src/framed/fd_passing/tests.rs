@@ -16,7 +16,6 @@ use tokio::net::{TcpListener, UnixListener};
 
 use super::super::tests::FakeNodeReceiver as _;
 use super::*;
-use crate::cache::fill::checksum;
 use crate::{BlockClient as _, BlockWriteResult};
 
 /// A timeout that only a hung test reaches.
@@ -119,21 +118,14 @@ fn bytes(length: u64) -> Vec<u8> {
 fn write(length: u64, block_length: u64) -> NodeWrite {
     let bytes = Bytes::from(bytes(length));
     let pieces = vec![bytes.slice(..1000), bytes.slice(1000..)];
+    let key = BlockKey {
+        content: ContentId::new(1),
+        size: BlockSize::from_log2(20).unwrap(),
+        index: 3,
+    };
     NodeWrite {
-        key: BlockKey {
-            content: ContentId::new(1),
-            size: BlockSize::from_log2(20).unwrap(),
-            index: 3,
-        },
         mount: MountId::new(2),
-        block_length,
-        offset: 0,
-        checksum: checksum(&pieces),
-        pieces,
-        wanted: false,
-        copy: false,
-        for_reader: false,
-        replicas: 1,
+        ..NodeWrite::new(key, block_length, 0, pieces)
     }
 }
 

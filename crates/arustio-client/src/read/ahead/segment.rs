@@ -153,7 +153,7 @@ async fn fetch_segment(
             fetcher.content.length(),
         );
         let widened = widened.into_iter().next().unwrap_or(gap.clone());
-        let mut pieces = fetcher.read_after_cache_miss(widened).await?;
+        let mut pieces = fetcher.read_after_cache_miss(widened).await;
         // This stops only between pieces. A request that is canceled while a node grants it a fill
         // lease would delay the next reader of these bytes until the lease expires.
         while let Some(piece) = pieces.next().await {

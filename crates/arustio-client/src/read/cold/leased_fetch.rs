@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use arustio_block_client::LeaseAction;
 use arustio_block_client::cache::fill::{Lease, renewing};
-use arustio_block_client::{CacheBypassReason, LeaseAction};
 use arustio_types::ErrorKind;
+use arustio_types::client_usage::BypassReason;
 use futures::pin_mut;
 use tokio::time::{Instant, sleep_until};
 
@@ -91,7 +92,7 @@ impl LeasedFetch {
             if !self.purpose.is_load() {
                 self.deliver(piece);
             } else if !source.cacheable {
-                return Err(bypass_error(CacheBypassReason::Uncacheable.into()));
+                return Err(bypass_error(BypassReason::Uncacheable));
             }
             for block_piece in block_pieces {
                 self.coalesce(block_piece).await?;

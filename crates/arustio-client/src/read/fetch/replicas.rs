@@ -2,12 +2,12 @@
 //!
 //! Data found there is copied to the owners, so reads gradually create missing replicas.
 
-use arustio_block_client::cache::fill::checksum;
-use arustio_block_client::{BlockPart, BlockRead, NodeWrite};
+use arustio_block_client::cache::loaders::join_adjacent;
+use arustio_block_client::{BlockPart, BlockRead};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::placement;
 
-use super::Fetcher;
+use super::{BlockPiece, Fetcher};
 
 impl Fetcher {
     /// Returns the parts of the first replica other than `missed` that has any, and copies them to
@@ -35,42 +35,15 @@ impl Fetcher {
             }
             self.record_cached_parts(&parts);
             if self.may_fill() {
-                self.copy_to_owners(request, &parts);
+                for (offset, pieces) in join_adjacent(parts.clone()) {
+                    let offset = request.key.start() + offset;
+                    self.try_fill(BlockPiece { offset, pieces });
+                }
             } else {
                 self.copy_through_loader(missed, node.id, request.key).await;
             }
             return parts;
         }
         Vec::new()
-    }
-
-    /// Sends data read from another replica to the block's owners in the background. The data was
-    /// verified on receipt, but the checksum is recomputed because the ranges sent may differ from
-    /// those received.
-    fn copy_to_owners(&self, request: &BlockRead, parts: &[BlockPart]) {
-        let mut runs: Vec<NodeWrite> = Vec::new();
-        for part in parts {
-            match runs.last_mut() {
-                Some(run) if run.offset + run.len() == part.offset => {
-                    run.pieces.push(part.bytes.clone());
-                }
-                _ => runs.push(NodeWrite {
-                    key: request.key,
-                    mount: self.content.mounted.id(),
-                    block_length: request.key.len_in(self.content.length()),
-                    offset: part.offset,
-                    checksum: checksum(&[]),
-                    pieces: vec![part.bytes.clone()],
-                    wanted: false,
-                    copy: false,
-                    for_reader: false,
-                    replicas: self.content.replicas,
-                }),
-            }
-        }
-        for mut run in runs {
-            run.checksum = checksum(&run.pieces);
-            self.record_fill(self.read_path.cache.try_fill(run));
-        }
     }
 }

@@ -118,9 +118,7 @@ impl RangeSource {
         let mut parts = fetcher.count_corruption(result).unwrap_or_default();
         fetcher.record_cached_parts(&parts);
         parts.sort_by_key(|part| part.offset);
-        self.cached.extend(parts.into_iter().map(|part| Piece {
-            offset: key.start() + part.offset,
-            bytes: part.bytes,
-        }));
+        self.cached
+            .extend(parts.into_iter().map(|part| Piece::from_part(key, part)));
     }
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use arustio_block_client::{
-    BlockClient, BlockLease, BlockWriteResult, CacheBypassReason, LeaseAction, ReadOrLeaseRequest,
-    ReadOrLeaseResponse,
+    BlockClient, BlockLease, BlockWriteResult, LeaseAction, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
 use arustio_server::ServerConfig;
 use arustio_testkit::test_cluster::TestServer;
+use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Checksum, ErrorKind};
 use tokio::time::Instant;
@@ -222,12 +222,8 @@ async fn waiting_ends_after_the_requested_time(fixture: &Fixture<'_>) {
 async fn lease_updates_are_forwarded_to_waiters(fixture: &Fixture<'_>) {
     for (index, update, expected) in [
         (0, LeaseAction::Release, None),
-        (1, LeaseAction::Stale, Some(CacheBypassReason::Stale)),
-        (
-            2,
-            LeaseAction::Uncacheable,
-            Some(CacheBypassReason::Uncacheable),
-        ),
+        (1, LeaseAction::Stale, Some(BypassReason::Uncacheable)),
+        (2, LeaseAction::Uncacheable, Some(BypassReason::Uncacheable)),
     ] {
         let key = key(4, index);
         let lease = fixture.lease(key).await;
@@ -329,7 +325,7 @@ async fn r4_node_at_its_lease_and_waiter_limits_responds_busy() {
         fixture.lease(key(1, 0)).await;
         for index in 0..2 {
             let offer = fixture.want(key(1, index), 0..LENGTH, LONG_TIMEOUT).await;
-            assert_eq!(offer, ReadOrLeaseResponse::bypass(CacheBypassReason::Busy));
+            assert_eq!(offer, ReadOrLeaseResponse::bypass(BypassReason::NodeBusy));
         }
         server.stop().await;
     }

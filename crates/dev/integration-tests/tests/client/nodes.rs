@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use arustio_admin::{Admin, BlockNode};
 use arustio_block_client::{
-    BlockClient as _, BlockExtent, BlockPart, BlockRead, CacheBypassReason, FramedBlocks,
-    NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    BlockClient as _, BlockExtent, BlockPart, BlockRead, FramedBlocks, NodeError,
+    ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::cluster::{DataEndpoints, NodeChange, NodeInfo};
 use arustio_client::types::meta::command::Principal;
@@ -28,6 +28,7 @@ use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p, with_timeout};
 use arustio_types::NodeId;
+use arustio_types::client_usage::BypassReason;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -393,9 +394,7 @@ impl ResponseOverrides for CorruptNode {
     /// Disables fill leases (rights to fetch a missing range from the store), so that readers send
     /// plain reads for cached data.
     fn want(&self, _: &ReadOrLeaseRequest) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
-        Some(Ok(ReadOrLeaseResponse::bypass(
-            CacheBypassReason::Unsupported,
-        )))
+        Some(Ok(ReadOrLeaseResponse::bypass(BypassReason::NoNode)))
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block_client::{
-    BlockLease, BlockPart, CacheBypassReason, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    BlockLease, BlockPart, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::{
@@ -17,6 +17,7 @@ use arustio_server::ServerConfig;
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, TestServer, p, with_timeout};
+use arustio_types::client_usage::BypassReason;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
@@ -399,7 +400,7 @@ enum Misbehavior {
     /// The node grants leases to fetch ranges from the store, but then rejects the fetched data.
     RejectsFills,
     /// Directs every reader to bypass the cache, for the given reason.
-    Bypass(CacheBypassReason),
+    Bypass(BypassReason),
 }
 
 /// A fake block node that mishandles fill leases (rights to fetch a missing range from the store).
@@ -463,8 +464,8 @@ async fn r4_readers_get_correct_bytes_from_a_node_that_mishandles_leases() {
         Misbehavior::Middle,
         Misbehavior::Timeout,
         Misbehavior::RejectsFills,
-        Misbehavior::Bypass(CacheBypassReason::Busy),
-        Misbehavior::Bypass(CacheBypassReason::Stale),
+        Misbehavior::Bypass(BypassReason::NodeBusy),
+        Misbehavior::Bypass(BypassReason::Uncacheable),
     ] {
         let blocks = Arc::new(FakeBlocks {
             overrides: MisbehavingNode {
