@@ -14,6 +14,7 @@ pub(crate) mod metadata;
 pub(crate) mod node;
 mod pins;
 pub(crate) mod raft;
+mod request_metrics;
 pub(crate) mod s3_keys;
 pub(crate) mod store_access;
 pub(crate) mod users;
@@ -40,7 +41,6 @@ use arustio_proto::users::v1::s3_key_service_server::S3KeyServiceServer;
 use arustio_proto::users::v1::user_service_server::UserServiceServer;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::error::failure;
-use arustio_service::metrics::Metrics;
 use arustio_service::net::connection_limit::ConnectionLimiter;
 use arustio_transport::net;
 use arustio_types::meta::Outcome;
@@ -48,13 +48,11 @@ use arustio_types::{Classify, ErrorKind, NodeId};
 use axum::middleware::from_fn_with_state;
 use futures::{Stream, TryStreamExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Response, Status};
 use tower::util::MapRequestLayer;
 
 use self::forward::{Forwarder, forward_or_execute};
@@ -182,49 +180,6 @@ fn incoming(
         .inspect_ok(net::use_cubic_on_loopback)
 }
 
-/// Runs a request handler, records its result and latency, and converts an error to a gRPC status.
-///
-/// Like the other wrappers of handlers, it boxes `work` first. An `async fn` would store that future
-/// twice, and repeat the code that drops it.
-fn handle_request<T>(
-    metrics: &Metrics,
-    method: &'static str,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> impl Future<Output = Result<Response<T>, Status>> {
-    let work = Box::pin(work);
-    async move {
-        let started = Instant::now();
-        let result = work.await;
-        metrics.record_request(method, kind_of(&result), started.elapsed());
-        respond(method, result)
-    }
-}
-
-/// Runs the handler of a client-streaming RPC, counts its result, and converts an error to a gRPC
-/// status. Unlike [`handle_request`], it records no latency, because the stream can stay open for a
-/// long time.
-async fn handle_stream_request<T>(
-    metrics: &Metrics,
-    method: &'static str,
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<Response<T>, Status> {
-    let result = work.await;
-    metrics.count_request(method, kind_of(&result));
-    respond(method, result)
-}
-
-fn kind_of<T>(result: &Result<T, Failure>) -> Option<ErrorKind> {
-    result.as_ref().err().map(|failure| failure.kind)
-}
-
-fn respond<T>(method: &'static str, result: Result<T, Failure>) -> Result<Response<T>, Status> {
-    if let Err(failure) = &result {
-        let kind = failure.kind;
-        tracing::debug!(method, kind = %kind, "{failure}");
-    }
-    result.map(Response::new).map_err(Status::from)
-}
-
 /// Converts the error in a metadata store result to a [`Failure`] for the client.
 pub(crate) fn map_store_result<T>(
     store: &Consensus<Namespace>,
@@ -344,27 +299,6 @@ mod tests {
     use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn long_lived_stream_is_counted_but_not_timed() {
-        let metrics = Metrics::new();
-        let hour = || async {
-            tokio::time::sleep(Duration::from_secs(3_600)).await;
-            Ok(())
-        };
-        handle_stream_request(&metrics, "lasts", hour())
-            .await
-            .unwrap();
-        handle_request(&metrics, "slow", hour()).await.unwrap();
-        let text = metrics.text().unwrap();
-        for method in ["lasts", "slow"] {
-            let line =
-                format!("arustio_server_requests_total{{method=\"{method}\",kind=\"ok\"}} 1");
-            assert!(text.contains(&line), "{text}");
-        }
-        assert!(text.contains("_seconds_count{method=\"slow\"} 1"), "{text}");
-        assert!(!text.contains("_seconds_count{method=\"lasts\"}"), "{text}");
-    }
 
     #[tokio::test]
     async fn loopback_connections_use_cubic_congestion_control() {

@@ -132,7 +132,7 @@ impl Rpc {
 }
 
 #[rustfmt::skip]
-const RPCS: &[Rpc] = &[
+pub(crate) const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/Query", Callers::Users, Leader)
         .inspected(Inspection::StaleRead),
     rpc("meta.v1.MetadataService/Propose", Callers::Authenticated, Leader)

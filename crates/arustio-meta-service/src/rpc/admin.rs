@@ -23,18 +23,18 @@ use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_server::AdminService;
 use arustio_proto::admin::v1::change_membership_request::Change as WireChange;
 use arustio_proto::failure::Failure;
-use arustio_types::{ErrorKind, NodeId};
+use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
 use async_trait::async_trait;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 pub(crate) use state_scan::StateScanner;
 
-use super::{handle_request, map_store_result, required};
+use super::{map_store_result, require_leader, required};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 use arustio_service::auth::audit::Audit;
 use arustio_service::auth::caller::Caller;
-use arustio_service::metrics::Metrics;
 use arustio_service::net::dial::is_address;
 use arustio_service::status::{ReceivedReports, StatusSource};
 use state_scan::ResponseStream;
@@ -53,7 +53,6 @@ pub(crate) struct AdminHandler {
     pub(crate) status: Arc<StatusSource>,
     pub(crate) reports: Arc<ReceivedReports>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
     pub(crate) scanner: StateScanner,
 }
 
@@ -63,32 +62,20 @@ impl AdminService for AdminHandler {
         &self,
         _: Request<wire::GetGroupRequest>,
     ) -> Result<Response<wire::GetGroupResponse>, Status> {
-        let work = async {
-            let store = self.store()?;
-            Ok(encode_group(&map_store_result(
-                store,
-                store.group_status().await,
-            )?))
-        };
-        handle_request(&self.metrics, "get_group", work).await
+        let store = self.store()?;
+        let group = map_store_result(store, store.group_status().await)?;
+        Ok(Response::new(encode_group(&group)))
     }
 
     async fn get_server_status(
         &self,
         request: Request<wire::GetServerStatusRequest>,
     ) -> Result<Response<wire::GetServerStatusResponse>, Status> {
-        let member = request.get_ref().member;
-        let work = async {
-            let own = self.store()?.identity().member;
-            if member != 0 && member != own.get() {
-                return Err(super::wrong_member_error(own, member));
-            }
-            Ok(wire::GetServerStatusResponse {
-                own: Some(self.status.status().await),
-                others: self.reports.recent(),
-            })
-        };
-        handle_request(&self.metrics, "get_server_status", work).await
+        self.addressed_node(request.get_ref().member)?;
+        Ok(Response::new(wire::GetServerStatusResponse {
+            own: Some(self.status.status().await),
+            others: self.reports.recent(),
+        }))
     }
 
     async fn change_membership(
@@ -115,7 +102,7 @@ impl AdminService for AdminHandler {
             Ok(wire::ChangeMembershipResponse { group: Some(group) })
         };
         let work = self.audit.run(&caller, action, target, work);
-        handle_request(&self.metrics, "change_membership", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn transfer_leadership(
@@ -134,7 +121,7 @@ impl AdminService for AdminHandler {
         };
         let target = member_target(request.to);
         let work = self.audit.run(&caller, "raft.transfer", target, work);
-        handle_request(&self.metrics, "transfer_leadership", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn create_snapshot(
@@ -152,7 +139,7 @@ impl AdminService for AdminHandler {
         };
         let caller = Caller::of(&request)?;
         let work = self.audit.run(caller, "raft.snapshot", String::new(), work);
-        handle_request(&self.metrics, "create_snapshot", work).await
+        Ok(Response::new(work.await?))
     }
 
     type BackUpStateStream = ResponseStream<wire::BackUpStateResponse>;
@@ -165,7 +152,7 @@ impl AdminService for AdminHandler {
         let target = member_target(request.member);
         let work = self.back_up(request);
         let work = self.audit.run(&caller, "metadata.backup", target, work);
-        handle_request(&self.metrics, "back_up_state", work).await
+        Ok(Response::new(work.await?))
     }
 
     type VerifyStateStream = ResponseStream<wire::VerifyStateResponse>;
@@ -178,7 +165,7 @@ impl AdminService for AdminHandler {
         let target = member_target(request.member);
         let work = async { self.verify(request) };
         let work = self.audit.run(&caller, "metadata.verify", target, work);
-        handle_request(&self.metrics, "verify_state", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn create_checkpoint(
@@ -188,7 +175,7 @@ impl AdminService for AdminHandler {
         let (caller, request) = Caller::take(request)?;
         let work = self.append_checkpoint(request);
         let work = (self.audit).run(&caller, "metadata.checkpoint", String::new(), work);
-        handle_request(&self.metrics, "create_checkpoint", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn get_checkpoint(
@@ -196,19 +183,14 @@ impl AdminService for AdminHandler {
         request: Request<wire::GetCheckpointRequest>,
     ) -> Result<Response<wire::GetCheckpointResponse>, Status> {
         let request = request.into_inner();
-        handle_request(
-            &self.metrics,
-            "get_checkpoint",
-            self.read_checkpoint(request),
-        )
-        .await
+        Ok(Response::new(self.read_checkpoint(request).await?))
     }
 
     async fn list_nodes(
         &self,
         _: Request<wire::ListNodesRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
-        handle_request(&self.metrics, "list_nodes", self.node_list()).await
+        Ok(Response::new(self.node_list().await?))
     }
 
     async fn change_node(
@@ -217,31 +199,38 @@ impl AdminService for AdminHandler {
     ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
         let (caller, request) = Caller::take(request)?;
         let work = self.apply_node_change(&caller, request);
-        handle_request(&self.metrics, "change_node", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn get_summary(
         &self,
         _: Request<wire::GetSummaryRequest>,
     ) -> Result<Response<wire::GetSummaryResponse>, Status> {
-        handle_request(&self.metrics, "get_summary", self.summary()).await
+        let node = self.node.get_or_unavailable()?;
+        Ok(Response::new(summary::summary_of(node).await?))
     }
 
     async fn list_clients(
         &self,
         _: Request<wire::ListClientsRequest>,
     ) -> Result<Response<wire::ListClientsResponse>, Status> {
-        handle_request(&self.metrics, "list_clients", self.clients()).await
+        let metadata = self.node.get_or_unavailable()?;
+        let live_nodes = summary::live_nodes(metadata).await?;
+        let ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
+        Ok(Response::new(
+            ledger.clients.list(&live_nodes, Instant::now()),
+        ))
     }
 
     async fn get_traffic_history(
         &self,
         _: Request<wire::GetTrafficHistoryRequest>,
     ) -> Result<Response<wire::GetTrafficHistoryResponse>, Status> {
-        handle_request(&self.metrics, "get_traffic_history", async {
-            self.history()
-        })
-        .await
+        let metadata = self.node.get_or_unavailable()?;
+        let mut ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
+        Ok(Response::new(
+            ledger.history(Instant::now(), SystemClock.now()),
+        ))
     }
 }
 

@@ -6,13 +6,11 @@ use std::sync::Arc;
 
 use arustio_auth::block_token::BlockClaims;
 use arustio_meta::state_machine::StateMachine as _;
-use arustio_proto::failure::Failure;
 use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::block_token_service_server::BlockTokenService;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
-use arustio_service::metrics::Metrics;
 use arustio_types::access::{Access, Authority, Permissions};
 use arustio_types::meta::{Query, QueryResponse};
 use async_trait::async_trait;
@@ -20,7 +18,7 @@ use tokio::task::coop::consume_budget;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{handle_request, require_leader, unless_stopped};
+use super::{require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 
@@ -30,7 +28,6 @@ pub(crate) struct BlockTokenHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) issuer: Arc<TokenIssuer>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
     pub(crate) stop: CancellationToken,
 }
@@ -41,17 +38,7 @@ impl BlockTokenService for BlockTokenHandler {
         &self,
         request: Request<wire::IssueBlockTokenRequest>,
     ) -> Result<Response<wire::IssueBlockTokenResponse>, Status> {
-        handle_request(
-            &self.metrics,
-            "issue_block_token",
-            self.issue(Caller::of(&request)?),
-        )
-        .await
-    }
-}
-
-impl BlockTokenHandler {
-    async fn issue(&self, caller: &Caller) -> Result<wire::IssueBlockTokenResponse, Failure> {
+        let caller = Caller::of(&request)?;
         let node = self.node.get_or_unavailable()?;
         require_leader(&node.store)?;
         // Compute the expiry before reading the grants. A grant that is revoked during the read
@@ -89,7 +76,7 @@ impl BlockTokenHandler {
             &target,
             AuditOutcome::Ok,
         );
-        Ok(response)
+        Ok(Response::new(response))
     }
 }
 

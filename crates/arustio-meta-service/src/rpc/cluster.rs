@@ -25,7 +25,6 @@ use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::peer::Peer;
 use arustio_service::auth::tls::ServerTls;
-use arustio_service::metrics::Metrics;
 use arustio_types::access::{Authority, OIDC_PREFIX};
 use arustio_types::meta::Consistency;
 use arustio_types::meta::join_tokens::JoinTokenChange;
@@ -38,7 +37,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{handle_request, map_store_result, require_leader, required, stopping_error};
+use super::{map_store_result, require_leader, required, stopping_error};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 use crate::raft::handshake::PeerHandshake;
@@ -55,7 +54,6 @@ pub(crate) struct ClusterHandler {
     /// Whether the server runs with `--insecure`, and so cannot tell administrators from others.
     pub(crate) insecure: bool,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
     pub(crate) stop: CancellationToken,
     /// Has one permit. It serializes admissions, promotions and key rotations on the leader.
@@ -89,7 +87,7 @@ impl ClusterService for ClusterHandler {
         let work = self
             .audit
             .run_as(privilege, &caller, "cluster.join", target, work);
-        handle_request(&self.metrics, "join", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn renew_certificate(
@@ -111,7 +109,7 @@ impl ClusterService for ClusterHandler {
             target.unwrap_or_default(),
             work,
         );
-        handle_request(&self.metrics, "renew_certificate", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn issue_s3_certificate(
@@ -126,7 +124,7 @@ impl ClusterService for ClusterHandler {
         let work = self
             .audit
             .run_as(Privilege::Write, caller, action, target, work);
-        handle_request(&self.metrics, "issue_s3_certificate", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn create_join_token(
@@ -144,19 +142,16 @@ impl ClusterService for ClusterHandler {
         let lifetime: Duration = request.lifetime.map(Into::into).unwrap_or_default();
         let names: Vec<&str> = roles.iter().map(|role| role.name()).collect();
         let target = format!("{} for {}", names.join(","), format_duration(lifetime));
-        let work = async {
-            let action = "cluster.join_token";
-            let mut record = self.audit.start(Privilege::Admin, caller, action, target);
-            let issued = self
-                .unless_stopped(self.issue_token(caller, &roles, lifetime))
-                .await;
-            if let Ok(issued) = &issued {
-                record.target += &format!(" with ID {:016x}", issued.id);
-            }
-            record.finish(Some(AuditOutcome::of(&issued)));
-            issued
-        };
-        handle_request(&self.metrics, "create_join_token", work).await
+        let action = "cluster.join_token";
+        let mut record = self.audit.start(Privilege::Admin, caller, action, target);
+        let issued = self
+            .unless_stopped(self.issue_token(caller, &roles, lifetime))
+            .await;
+        if let Ok(issued) = &issued {
+            record.target += &format!(" with ID {:016x}", issued.id);
+        }
+        record.finish(Some(AuditOutcome::of(&issued)));
+        Ok(Response::new(issued?))
     }
 
     async fn list_join_tokens(
@@ -164,7 +159,7 @@ impl ClusterService for ClusterHandler {
         _: Request<wire::ListJoinTokensRequest>,
     ) -> Result<Response<wire::ListJoinTokensResponse>, Status> {
         let work = self.unless_stopped(self.valid_tokens());
-        handle_request(&self.metrics, "list_join_tokens", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn rotate_key(
@@ -176,7 +171,7 @@ impl ClusterService for ClusterHandler {
         let work = self
             .audit
             .run(caller, "cluster.rotate_key", String::new(), work);
-        handle_request(&self.metrics, "rotate_key", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn request_promotion(
@@ -188,7 +183,7 @@ impl ClusterService for ClusterHandler {
             self.promote(Caller::of(&request)?, learner).await?;
             Ok(wire::RequestPromotionResponse {})
         });
-        handle_request(&self.metrics, "request_promotion", work).await
+        Ok(Response::new(work.await?))
     }
 
     async fn update_keys(
@@ -203,7 +198,7 @@ impl ClusterService for ClusterHandler {
         let target = format!("{step} generation {}", request.generation);
         let work = self.unless_stopped(self.apply_step(request, Some(peer)));
         let work = self.audit.run(caller, "cluster.update_keys", target, work);
-        handle_request(&self.metrics, "update_keys", work).await
+        Ok(Response::new(work.await?))
     }
 }
 

@@ -42,9 +42,9 @@ use tonic::codec::EncodeBody;
 use tonic::metadata::{AsciiMetadataValue, GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::{Code, Extensions, Request, Status, Streaming};
 
-use super::kind_of;
 use super::metadata::is_local_query;
 use super::node::{check_heartbeat, check_registration};
+use super::request_metrics::measure;
 use super::s3_keys::limit_to_token_expiry;
 use crate::deferred::Deferred;
 use crate::identity::assertion;
@@ -70,21 +70,24 @@ pub(super) async fn forward_or_execute(
     request: http::Request<Body>,
     handler: Next,
 ) -> http::Response<Body> {
-    let rpc = rpc_table::find(request.uri().path());
-    let rpc = rpc.filter(|rpc| !matches!(rpc.destination, Destination::Local));
-    let (Some(rpc), Some(node)) = (rpc, forwarder.node.get()) else {
+    let Some(rpc) = rpc_table::find(request.uri().path()) else {
         return handler.run(request).await;
+    };
+    let metrics = &forwarder.metrics;
+    let is_local = matches!(rpc.destination, Destination::Local);
+    let Some(node) = forwarder.node.get().filter(|_| !is_local) else {
+        return measure(metrics, rpc, handler.run(request)).await;
     };
     if let Some(cluster) = request.headers().get(FORWARDED_IN_CLUSTER) {
         if cluster.as_bytes() != cluster_and_incarnation(node).as_bytes() {
             return Status::from(foreign_cluster()).into_http();
         }
-        return handler.run(request).await;
+        return measure(metrics, rpc, handler.run(request)).await;
     }
     // The leader passes the body on unread, so that direct requests are decoded only once.
     let is_leader = node.store.status().leader == Some(node.store.identity().member);
     if is_leader && !matches!(rpc.destination, Destination::Member(_)) {
-        return handler.run(request).await;
+        return measure(metrics, rpc, handler.run(request)).await;
     }
     let response = forwarder.route(node, rpc, request, handler).boxed().await;
     response.unwrap_or_else(Status::into_http)
@@ -149,7 +152,8 @@ impl Forwarder {
         }
         let message = stream::iter([Ok(request.into_inner())]);
         let body = Body::new(EncodeBody::new_client(BytesCodec, message, None, None));
-        Ok(handler.run(http::Request::from_parts(head, body)).await)
+        let response = handler.run(http::Request::from_parts(head, body));
+        Ok(measure(&self.metrics, rpc, response).await)
     }
 
     /// Applies the RPC's [`Inspection`] to `request`, and returns the other server that has to
@@ -219,8 +223,9 @@ impl Forwarder {
             }
             () = self.stop.cancelled() => Err(no_response(target, "this server is stopping")),
         };
+        let kind = result.as_ref().err().map(|failure| failure.kind);
         self.metrics
-            .record_request("forward", kind_of(&result), started.elapsed());
+            .record_request("forward", kind, started.elapsed());
         result.map(Some)
     }
 

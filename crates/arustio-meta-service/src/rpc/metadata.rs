@@ -25,7 +25,6 @@ use arustio_proto::meta::v1::metadata_service_server::MetadataService;
 use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
-use arustio_service::metrics::Metrics;
 use arustio_types::access::{Authority, OIDC_PREFIX};
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::command::Principal;
@@ -43,7 +42,7 @@ use tonic::{Request, Response, Status};
 
 use super::audit_entries::{CommandRecord, audit_query};
 use super::node::{check_no_conflict, check_registration};
-use super::{decode_required, handle_request, map_store_result, require_leader, unless_stopped};
+use super::{decode_required, map_store_result, require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::limits::users::batch_permit;
 use crate::node::MetadataNode;
@@ -60,7 +59,6 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct MetadataHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which fails requests that are waiting for other members.
     pub(crate) stop: CancellationToken,
 }
@@ -71,12 +69,9 @@ impl MetadataService for MetadataHandler {
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let work = async {
-            let format = request.get_ref().command_format;
-            convert::check_peer_format(format, "the client's protocol").map_err(failure)?;
-            Ok(self.node.get_or_unavailable()?.hello())
-        };
-        handle_request(&self.metrics, "hello", work).await
+        let format = request.get_ref().command_format;
+        convert::check_peer_format(format, "the client's protocol").map_err(failure)?;
+        Ok(Response::new(self.node.get_or_unavailable()?.hello()))
     }
 
     async fn propose(
@@ -84,79 +79,79 @@ impl MetadataService for MetadataHandler {
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
         check_registration(&self.audit, &request)?;
-        let work = async {
-            let node = self.node.get_or_unavailable()?;
-            let _permit = batch_permit(&request).await?;
-            let (caller, request) = Caller::take(request)?;
-            let proposed = node.propose_all(&self.audit, &caller, request);
-            unless_stopped(&self.stop, &node.store, proposed).await
-        };
-        handle_request(&self.metrics, "propose", work).await
+        let node = self.node.get_or_unavailable()?;
+        let _permit = batch_permit(&request).await?;
+        let (caller, request) = Caller::take(request)?;
+        let proposed = node.propose_all(&self.audit, &caller, request);
+        Ok(Response::new(
+            unless_stopped(&self.stop, &node.store, proposed).await?,
+        ))
     }
 
     async fn query(
         &self,
         request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
-        let work = async {
-            let node = self.node.get_or_unavailable()?;
-            let (caller, request) = Caller::take(request)?;
-            let response = node.query(&self.audit, &caller, request);
-            unless_stopped(&self.stop, &node.store, response).await
-        };
-        handle_request(&self.metrics, "query", work).await
+        let node = self.node.get_or_unavailable()?;
+        let (caller, request) = Caller::take(request)?;
+        let response = node.query(&self.audit, &caller, request);
+        Ok(Response::new(
+            unless_stopped(&self.stop, &node.store, response).await?,
+        ))
     }
 
     async fn acquire_sync_lock(
         &self,
         request: Request<wire::AcquireSyncLockRequest>,
     ) -> Result<Response<wire::AcquireSyncLockResponse>, Status> {
-        let work = async {
-            let (caller, request) = Caller::take(request)?;
-            let node = self.node.get_or_unavailable()?;
-            node.handle_sync_request(&self.audit, &caller, request)
-        };
-        handle_request(&self.metrics, "acquire_sync_lock", work).await
+        let (caller, request) = Caller::take(request)?;
+        let node = self.node.get_or_unavailable()?;
+        let mut request = decode_required(request.request, "the sync request")?;
+        require_leader(&node.store)?;
+        let checked = node.acquire_sync_lock(&caller.principal, &mut request, node.now())?;
+        if checked.denied {
+            let target = format!("inode {}", request.target.dir);
+            self.audit
+                .record(caller, "sync.lock", &target, AuditOutcome::Denied);
+        }
+        let lock_result = checked.result?;
+        Ok(Response::new(wire::AcquireSyncLockResponse {
+            turn: Some((&lock_result).into()),
+        }))
     }
 
     async fn release_sync_lock(
         &self,
         request: Request<wire::ReleaseSyncLockRequest>,
     ) -> Result<Response<wire::ReleaseSyncLockResponse>, Status> {
-        let work = async {
-            let (caller, request) = Caller::take(request)?;
-            let node = self.node.get_or_unavailable()?;
-            let completion = SyncCompletion {
-                complete: request.completed,
-                keys: request.keys as usize,
-                found_directory: request.found_directory,
-                newest_age: request.newest_age.map(Into::into),
-            };
-            let principal = &caller.principal;
-            let ticket = request.ticket;
-            let released = node.release_sync_lock(principal, ticket, &completion, node.now())?;
-            if released.denied {
-                let target = format!("ticket {ticket}");
-                (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
-            }
-            released.result?;
-            Ok(wire::ReleaseSyncLockResponse {})
+        let (caller, request) = Caller::take(request)?;
+        let node = self.node.get_or_unavailable()?;
+        let completion = SyncCompletion {
+            complete: request.completed,
+            keys: request.keys as usize,
+            found_directory: request.found_directory,
+            newest_age: request.newest_age.map(Into::into),
         };
-        handle_request(&self.metrics, "release_sync_lock", work).await
+        let principal = &caller.principal;
+        let ticket = request.ticket;
+        let released = node.release_sync_lock(principal, ticket, &completion, node.now())?;
+        if released.denied {
+            let target = format!("ticket {ticket}");
+            (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
+        }
+        released.result?;
+        Ok(Response::new(wire::ReleaseSyncLockResponse {}))
     }
 
     async fn report_usage(
         &self,
         request: Request<wire::ReportUsageRequest>,
     ) -> Result<Response<wire::ReportUsageResponse>, Status> {
-        let work = async {
-            let (caller, report) = Caller::take(request)?;
-            let node = self.node.get_or_unavailable()?;
-            let counted = node.record_usage(&caller.principal, report)?;
-            node.metrics.clients.record(&counted);
-            Ok(wire::ReportUsageResponse {})
-        };
-        handle_request(&self.metrics, "report_usage", work).await
+        let (caller, report) = Caller::take(request)?;
+        let node = self.node.get_or_unavailable()?;
+        let counted = node.record_usage(&caller.principal, report)?;
+        node.metrics.clients.record(&counted);
+        Ok(Response::new(wire::ReportUsageResponse {}))
     }
 }
 
@@ -504,25 +499,6 @@ impl MetadataNode {
             elapsed: self.monotonic.now(),
             wall: SystemClock.now(),
         }
-    }
-
-    fn handle_sync_request(
-        &self,
-        audit: &Audit,
-        caller: &Caller,
-        request: wire::AcquireSyncLockRequest,
-    ) -> Result<wire::AcquireSyncLockResponse, Failure> {
-        let mut request = decode_required(request.request, "the sync request")?;
-        require_leader(&self.store)?;
-        let checked = self.acquire_sync_lock(&caller.principal, &mut request, self.now())?;
-        if checked.denied {
-            let target = format!("inode {}", request.target.dir);
-            audit.record(caller, "sync.lock", &target, AuditOutcome::Denied);
-        }
-        let lock_result = checked.result?;
-        Ok(wire::AcquireSyncLockResponse {
-            turn: Some((&lock_result).into()),
-        })
     }
 }
 

@@ -16,7 +16,6 @@ use arustio_service::auth::audit::Audit;
 use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::peer::Peer;
-use arustio_service::metrics::Metrics;
 use arustio_service::status::ReceivedReports;
 use arustio_types::access::{Authority, Permissions};
 use arustio_types::cluster::{ClusterView, NodeEntry};
@@ -27,7 +26,7 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::{handle_request, map_store_result, require_leader, required};
+use super::{map_store_result, require_leader, required};
 use crate::block_nodes::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
@@ -49,7 +48,6 @@ pub(crate) struct NodeHandler {
     pub(crate) token_issuer: Arc<TokenIssuer>,
     pub(crate) refresher: Arc<ReaderRefresher>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
 }
 
 #[async_trait]
@@ -58,12 +56,9 @@ impl NodeService for NodeHandler {
         &self,
         request: Request<wire::ReportStatusRequest>,
     ) -> Result<Response<wire::ReportStatusResponse>, Status> {
-        let work = async {
-            let status = required(request.into_inner().status, "the status")?;
-            self.reports.record(status, SystemClock.now())?;
-            Ok(wire::ReportStatusResponse {})
-        };
-        handle_request(&self.metrics, "report_status", work).await
+        let status = required(request.into_inner().status, "the status")?;
+        self.reports.record(status, SystemClock.now())?;
+        Ok(Response::new(wire::ReportStatusResponse {}))
     }
 
     async fn heartbeat(
@@ -72,31 +67,6 @@ impl NodeService for NodeHandler {
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
         check_heartbeat(&self.audit, &request)?;
         let request = request.into_inner();
-        handle_request(&self.metrics, "heartbeat", self.handle_heartbeat(request)).await
-    }
-}
-
-impl NodeHandler {
-    /// Returns the block token for the loader of `node`. Every other node allows it only to read.
-    fn loader_token(&self, node: NodeId) -> wire::IssueBlockTokenResponse {
-        let claims = BlockClaims {
-            user: node.to_string(),
-            authority: Authority::BlockNode,
-            permissions: Permissions::Admin,
-            expires: self.token_issuer.expiry(),
-        };
-        wire::IssueBlockTokenResponse {
-            token: self.token_issuer.sign(&claims).into(),
-            lifetime_millis: millis(self.token_issuer.lifetime),
-            admin: true,
-            ..Default::default()
-        }
-    }
-
-    async fn handle_heartbeat(
-        &self,
-        request: wire::HeartbeatRequest,
-    ) -> Result<wire::HeartbeatResponse, Failure> {
         let MetadataNode {
             store,
             liveness,
@@ -136,7 +106,7 @@ impl NodeHandler {
         let view = liveness.live_view(term, registered_view(store).await?);
         let progress = request.pins.filter(|_| known);
         let members = store.membership();
-        Ok(wire::HeartbeatResponse {
+        Ok(Response::new(wire::HeartbeatResponse {
             epoch: view.epoch,
             cache_policy: progress.and_then(|pins| cache_policy.respond(term, node, pins, &view)),
             next_in: Some(self.heartbeat_interval.into()),
@@ -149,7 +119,25 @@ impl NodeHandler {
                 .values()
                 .map(|info| info.address.clone())
                 .collect(),
-        })
+        }))
+    }
+}
+
+impl NodeHandler {
+    /// Returns the block token for the loader of `node`. Every other node allows it only to read.
+    fn loader_token(&self, node: NodeId) -> wire::IssueBlockTokenResponse {
+        let claims = BlockClaims {
+            user: node.to_string(),
+            authority: Authority::BlockNode,
+            permissions: Permissions::Admin,
+            expires: self.token_issuer.expiry(),
+        };
+        wire::IssueBlockTokenResponse {
+            token: self.token_issuer.sign(&claims).into(),
+            lifetime_millis: millis(self.token_issuer.lifetime),
+            admin: true,
+            ..Default::default()
+        }
     }
 }
 

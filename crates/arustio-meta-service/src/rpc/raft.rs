@@ -20,7 +20,6 @@ use arustio_proto::raft::v1::install_snapshot_response::Kind as Answer;
 use arustio_proto::raft::v1::raft_service_server::RaftService;
 use arustio_service::auth::peer::Peer;
 use arustio_service::auth::tls::ServerTls;
-use arustio_service::metrics::Metrics;
 use arustio_service::net::dial::is_address;
 use arustio_service::tasks::blocking;
 use arustio_types::{ErrorKind, NodeId};
@@ -30,10 +29,7 @@ use futures::stream::{self, BoxStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{
-    handle_request, handle_stream_request, map_store_result, required, stopping_error,
-    unless_stopped, wrong_member_error,
-};
+use super::{map_store_result, required, stopping_error, unless_stopped, wrong_member_error};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 use crate::raft::handshake::{PeerHandshake, check_peer, check_protocol};
@@ -52,7 +48,6 @@ pub(crate) struct RaftHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) tls: Arc<ServerTls>,
     pub(crate) snapshot_receiver: Arc<SnapshotReceiver>,
-    pub(crate) metrics: Metrics,
     /// Cancelled on shutdown, which closes long-lived streams.
     pub(crate) stop: CancellationToken,
 }
@@ -63,46 +58,40 @@ impl RaftService for RaftHandler {
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let work = async {
-            check_protocol(request.get_ref().protocol)?;
-            Peer::of(&request)?.require_member()?;
-            let known = self.node.get().map(|metadata_node| {
-                // Read the status first, so that the membership is at least as new as its applied
-                // index.
-                let status = metadata_node.store.status();
-                (status, metadata_node.store.membership())
-            });
-            let known = known
-                .as_ref()
-                .map(|(status, members)| (*status, &**members));
-            Ok(self.handshake.hello_response(known))
-        };
-        handle_request(&self.metrics, "raft_hello", work).await
+        check_protocol(request.get_ref().protocol)?;
+        Peer::of(&request)?.require_member()?;
+        let known = self.node.get().map(|metadata_node| {
+            // Read the status first, so that the membership is at least as new as its applied
+            // index.
+            let status = metadata_node.store.status();
+            (status, metadata_node.store.membership())
+        });
+        let known = known
+            .as_ref()
+            .map(|(status, members)| (*status, &**members));
+        Ok(Response::new(self.handshake.hello_response(known)))
     }
 
     async fn bind_member(
         &self,
         request: Request<wire::BindMemberRequest>,
     ) -> Result<Response<wire::BindMemberResponse>, Status> {
-        let work = async {
-            Peer::of(&request)?.require_member()?;
-            self.record_binding(request.into_inner()).await
-        };
-        handle_request(&self.metrics, "raft_bind_member", work).await
+        Peer::of(&request)?.require_member()?;
+        Ok(Response::new(
+            self.record_binding(request.into_inner()).await?,
+        ))
     }
 
     async fn send_messages(
         &self,
         request: Request<Streaming<wire::SendMessagesRequest>>,
     ) -> Result<Response<wire::SendMessagesResponse>, Status> {
-        let work = async {
-            Peer::of(&request)?.require_member()?;
-            tokio::select! {
-                result = self.receive_messages(Peer::of(&request)?, request.into_inner()) => result,
-                () = self.stop.cancelled() => Err(stopping_error()),
-            }
+        Peer::of(&request)?.require_member()?;
+        let result = tokio::select! {
+            result = self.receive_messages(Peer::of(&request)?, request.into_inner()) => result,
+            () = self.stop.cancelled() => Err(stopping_error()),
         };
-        handle_stream_request(&self.metrics, "raft_send_messages", work).await
+        Ok(Response::new(result?))
     }
 
     type InstallSnapshotStream = BoxStream<'static, Result<wire::InstallSnapshotResponse, Status>>;
@@ -111,12 +100,11 @@ impl RaftService for RaftHandler {
         &self,
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
-        let work = async {
-            Peer::of(&request)?.require_member()?;
+        Peer::of(&request)?.require_member()?;
+        Ok(Response::new(
             self.begin_snapshot(Peer::of(&request)?, request.into_inner())
-                .await
-        };
-        handle_request(&self.metrics, "raft_install_snapshot", work).await
+                .await?,
+        ))
     }
 }
 

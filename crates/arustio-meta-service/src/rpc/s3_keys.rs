@@ -17,7 +17,6 @@ use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::error::failure;
-use arustio_service::metrics::Metrics;
 use arustio_service::random::random;
 use arustio_types::access::{Authority, OIDC_PREFIX};
 use arustio_types::meta::command::Principal;
@@ -29,7 +28,7 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use tonic::{Request, Response, Status};
 
-use super::{handle_request, map_store_result, require_done, require_leader};
+use super::{map_store_result, require_done, require_leader};
 use crate::deferred::Deferred;
 use crate::identity::admission::TokenExpiry;
 use crate::identity::oidc::Issuers;
@@ -57,7 +56,6 @@ pub(crate) struct S3KeyHandler {
     /// Whether that listener offers no TLS, as with `--insecure`.
     pub(crate) is_plaintext: bool,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
 }
 
 /// A caller who manages keys, with its current rights.
@@ -79,87 +77,75 @@ impl S3KeyService for S3KeyHandler {
         mut request: Request<wire::CreateS3KeyRequest>,
     ) -> Result<Response<wire::CreateS3KeyResponse>, Status> {
         limit_to_token_expiry(&mut request);
-        let work = async {
-            require_leader(&self.node.get_or_unavailable()?.store)?;
-            let manager = self.manager(Caller::of(&request)?).await?;
-            self.create(&manager, request.get_ref()).await
-        };
-        handle_request(&self.metrics, "create_s3_key", work).await
+        require_leader(&self.node.get_or_unavailable()?.store)?;
+        let manager = self.manager(Caller::of(&request)?).await?;
+        Ok(Response::new(
+            self.create(&manager, request.get_ref()).await?,
+        ))
     }
 
     async fn create_temporary_s3_key(
         &self,
         request: Request<wire::CreateTemporaryS3KeyRequest>,
     ) -> Result<Response<wire::CreateS3KeyResponse>, Status> {
-        let work = async {
-            require_leader(&self.node.get_or_unavailable()?.store)?;
-            let endpoint = Caller::of(&request)?.peer;
-            self.create_temporary(endpoint, request.get_ref()).await
-        };
-        handle_request(&self.metrics, "create_temporary_s3_key", work).await
+        require_leader(&self.node.get_or_unavailable()?.store)?;
+        let endpoint = Caller::of(&request)?.peer;
+        Ok(Response::new(
+            self.create_temporary(endpoint, request.get_ref()).await?,
+        ))
     }
 
     async fn list_s3_keys(
         &self,
         request: Request<wire::ListS3KeysRequest>,
     ) -> Result<Response<wire::ListS3KeysResponse>, Status> {
-        let work = async {
-            let manager = self.manager(Caller::of(&request)?).await?;
-            let message = request.get_ref();
-            let store = &manager.node.store;
-            let keys = if message.all_users {
-                self.require_admin(&manager, "s3_key.list", "all users")?;
-                store.with_state(|state| state.s3_keys_after(&message.after, LIST_PAGE_SIZE))
-            } else {
-                let user = self.target_user(&manager, "s3_key.list", message.user.as_deref())?;
-                store.with_state(|state| state.s3_keys_of(user))
-            };
-            let keys = keys.map_err(failure)?;
-            Ok(wire::ListS3KeysResponse {
-                has_more: keys.len() == LIST_PAGE_SIZE,
-                keys: keys.into_iter().map(encode_key).collect(),
-            })
+        let manager = self.manager(Caller::of(&request)?).await?;
+        let message = request.get_ref();
+        let store = &manager.node.store;
+        let keys = if message.all_users {
+            self.require_admin(&manager, "s3_key.list", "all users")?;
+            store.with_state(|state| state.s3_keys_after(&message.after, LIST_PAGE_SIZE))
+        } else {
+            let user = self.target_user(&manager, "s3_key.list", message.user.as_deref())?;
+            store.with_state(|state| state.s3_keys_of(user))
         };
-        handle_request(&self.metrics, "list_s3_keys", work).await
+        let keys = keys.map_err(failure)?;
+        Ok(Response::new(wire::ListS3KeysResponse {
+            has_more: keys.len() == LIST_PAGE_SIZE,
+            keys: keys.into_iter().map(encode_key).collect(),
+        }))
     }
 
     async fn revoke_s3_key(
         &self,
         request: Request<wire::RevokeS3KeyRequest>,
     ) -> Result<Response<wire::RevokeS3KeyResponse>, Status> {
-        let work = async {
-            require_leader(&self.node.get_or_unavailable()?.store)?;
-            let manager = self.manager(Caller::of(&request)?).await?;
-            self.revoke(&manager, &request.get_ref().id).await?;
-            Ok(wire::RevokeS3KeyResponse {})
-        };
-        handle_request(&self.metrics, "revoke_s3_key", work).await
+        require_leader(&self.node.get_or_unavailable()?.store)?;
+        let manager = self.manager(Caller::of(&request)?).await?;
+        self.revoke(&manager, &request.get_ref().id).await?;
+        Ok(Response::new(wire::RevokeS3KeyResponse {}))
     }
 
     async fn resolve_s3_key(
         &self,
         request: Request<wire::ResolveS3KeyRequest>,
     ) -> Result<Response<wire::ResolveS3KeyResponse>, Status> {
-        let work = async {
-            let key = self.resolve(Caller::of(&request)?, &request.get_ref().id);
-            Ok(wire::ResolveS3KeyResponse { key: key.await? })
-        };
-        handle_request(&self.metrics, "resolve_s3_key", work).await
+        let key = self.resolve(Caller::of(&request)?, &request.get_ref().id);
+        Ok(Response::new(wire::ResolveS3KeyResponse {
+            key: key.await?,
+        }))
     }
 
     async fn get_s3_endpoint(
         &self,
         _: Request<wire::GetS3EndpointRequest>,
     ) -> Result<Response<wire::GetS3EndpointResponse>, Status> {
-        let work = async {
-            Ok(wire::GetS3EndpointResponse {
-                public_url: self.public_url.clone(),
-                port: self.listener_port.map(u32::from),
-                is_plaintext: self.is_plaintext,
-                ca_pem: s3_key::certificate_pem(self.tls.ca_certificate()),
-            })
-        };
-        handle_request(&self.metrics, "get_s3_endpoint", work).await
+        Ok(Response::new(wire::GetS3EndpointResponse {
+            public_url: self.public_url.clone(),
+            port: self.listener_port.map(u32::from),
+            is_plaintext: self.is_plaintext,
+            ca_pem: s3_key::certificate_pem(self.tls.ca_certificate()),
+        }))
     }
 }
 

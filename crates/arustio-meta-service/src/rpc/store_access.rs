@@ -20,7 +20,6 @@ use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::block_token::{TokenIssuer, millis};
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
-use arustio_service::metrics::Metrics;
 use arustio_transport::fair_share::UserKey;
 use arustio_types::access::{Access, Permissions};
 use arustio_types::meta::command::Principal;
@@ -36,7 +35,7 @@ use async_trait::async_trait;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::{handle_request, require_leader, unless_stopped};
+use super::{require_leader, unless_stopped};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
 use crate::reader_refresh::ReaderRefresher;
@@ -57,7 +56,6 @@ pub(crate) struct StoreAccessHandler {
     pub(crate) token_issuer: Arc<TokenIssuer>,
     pub(crate) refresher: Arc<ReaderRefresher>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
     pub(crate) stop: CancellationToken,
 }
 
@@ -74,187 +72,172 @@ impl StoreAccessService for StoreAccessHandler {
         &self,
         request: Request<wire::SignReadsRequest>,
     ) -> Result<Response<wire::SignReadsResponse>, Status> {
-        let work = async {
-            let (node, caller, permissions) = self.identify(&request).await?;
-            let objects = decode_objects(request.into_inner()).map_err(failure)?;
-            let mut issuers = HashMap::new();
-            let mut results = Vec::with_capacity(objects.len());
-            for (mount, source) in objects {
-                let issuer = issuers.entry(mount).or_insert_with(|| {
-                    self.issuers
-                        .issuer(granted_mount(node, &permissions, mount, Access::Read)?)
-                });
-                let signed = self.sign_read(node, &caller, issuer, mount, &source).await;
-                results.push(signed.into());
-            }
-            Ok(wire::SignReadsResponse { results })
-        };
-        handle_request(&self.metrics, "sign_reads", work).await
+        let (node, caller, permissions) = self.identify(&request).await?;
+        let objects = decode_objects(request.into_inner()).map_err(failure)?;
+        let mut issuers = HashMap::new();
+        let mut results = Vec::with_capacity(objects.len());
+        for (mount, source) in objects {
+            let issuer = issuers.entry(mount).or_insert_with(|| {
+                self.issuers
+                    .issuer(granted_mount(node, &permissions, mount, Access::Read)?)
+            });
+            let signed = self.sign_read(node, &caller, issuer, mount, &source).await;
+            results.push(signed.into());
+        }
+        Ok(Response::new(wire::SignReadsResponse { results }))
     }
 
     async fn sign_loads(
         &self,
         request: Request<wire::SignReadsRequest>,
     ) -> Result<Response<wire::SignLoadsResponse>, Status> {
-        let work = async {
-            // As for a block token, the expiry is computed before the grants are read.
-            let signer = self.token_issuer.order_signer();
-            let (node, caller, permissions) = self.identify(&request).await?;
-            let mut mounts = HashMap::new();
-            let mut orders = Vec::new();
-            for (id, source) in decode_objects(request.into_inner()).map_err(failure)? {
-                let (privilege, mount) = mounts.entry(id).or_insert_with(|| {
-                    match granted_mount(node, &permissions, id, Access::Read) {
-                        Ok(mount) => (Privilege::Read, self.ordered_mount(node, mount)),
-                        Err(rejection) => (Privilege::None, Err(rejection)),
-                    }
-                });
-                let mut signed = wire::SignedLoadOrder::default();
-                let (target, outcome) = match Self::load_order(node, &caller, mount, &source).await
-                {
-                    Ok((path, order)) => {
-                        signed.order = order.to_wire();
-                        signed.valid_millis = millis(self.token_issuer.lifetime);
-                        (path.to_string(), AuditOutcome::Ok)
-                    }
-                    Err(rejection) => {
-                        signed.rejected = Some((&rejection).into());
-                        (
-                            format!("{} in mount {id}", source.key),
-                            rejection.kind.into(),
-                        )
-                    }
-                };
-                self.audit
-                    .record_as(*privilege, &caller, SIGN_LOAD, &target, outcome);
-                orders.push(signed);
-            }
-            let granted = orders.iter_mut().filter(|it| it.rejected.is_none());
-            let granted: Vec<_> = granted.map(|it| &mut it.order).collect();
-            for (signed, order) in signer.sign(&granted).into_iter().zip(granted) {
-                *order = signed.into();
-            }
-            Ok(wire::SignLoadsResponse { orders })
-        };
-        handle_request(&self.metrics, "sign_loads", work).await
+        // As for a block token, the expiry is computed before the grants are read.
+        let signer = self.token_issuer.order_signer();
+        let (node, caller, permissions) = self.identify(&request).await?;
+        let mut mounts = HashMap::new();
+        let mut orders = Vec::new();
+        for (id, source) in decode_objects(request.into_inner()).map_err(failure)? {
+            let (privilege, mount) = mounts.entry(id).or_insert_with(|| {
+                match granted_mount(node, &permissions, id, Access::Read) {
+                    Ok(mount) => (Privilege::Read, self.ordered_mount(node, mount)),
+                    Err(rejection) => (Privilege::None, Err(rejection)),
+                }
+            });
+            let mut signed = wire::SignedLoadOrder::default();
+            let (target, outcome) = match Self::load_order(node, &caller, mount, &source).await {
+                Ok((path, order)) => {
+                    signed.order = order.to_wire();
+                    signed.valid_millis = millis(self.token_issuer.lifetime);
+                    (path.to_string(), AuditOutcome::Ok)
+                }
+                Err(rejection) => {
+                    signed.rejected = Some((&rejection).into());
+                    (
+                        format!("{} in mount {id}", source.key),
+                        rejection.kind.into(),
+                    )
+                }
+            };
+            self.audit
+                .record_as(*privilege, &caller, SIGN_LOAD, &target, outcome);
+            orders.push(signed);
+        }
+        let granted = orders.iter_mut().filter(|it| it.rejected.is_none());
+        let granted: Vec<_> = granted.map(|it| &mut it.order).collect();
+        for (signed, order) in signer.sign(&granted).into_iter().zip(granted) {
+            *order = signed.into();
+        }
+        Ok(Response::new(wire::SignLoadsResponse { orders }))
     }
 
     async fn record_opens(
         &self,
         request: Request<wire::RecordOpensRequest>,
     ) -> Result<Response<wire::RecordOpensResponse>, Status> {
-        let work = async {
-            let (node, caller, permissions) = self.identify(&request).await?;
-            self.audit.wait_for_room().await;
-            let mut mounts = HashMap::new();
-            let mut allowed = Vec::new();
-            // The client sends a file without a result again.
-            for file in request.get_ref().files.iter().take(MAX_REQUESTS_PER_BATCH) {
-                let id = MountId::new(file.mount);
-                let path = FsPath::new(&file.path).map_err(failure)?;
-                let mount = mounts
-                    .entry(id)
-                    .or_insert_with(|| granted_mount(node, &permissions, id, Access::Read));
-                let spec = mount.as_ref().ok().map(|mount| &mount.entry.spec);
-                let spec = spec.filter(|spec| path.starts_with(&spec.path));
-                allowed.push(spec.is_some());
-                let outcome = match spec {
-                    Some(spec) if spec.audits_opens() => AuditOutcome::Ok,
-                    Some(_) => continue,
-                    None => AuditOutcome::Denied,
-                };
-                self.audit.record_as(
-                    Privilege::AuditedRead,
-                    &caller,
-                    OPEN,
-                    path.as_str(),
-                    outcome,
-                );
-            }
-            Ok(wire::RecordOpensResponse { allowed })
-        };
-        handle_request(&self.metrics, "record_opens", work).await
+        let (node, caller, permissions) = self.identify(&request).await?;
+        self.audit.wait_for_room().await;
+        let mut mounts = HashMap::new();
+        let mut allowed = Vec::new();
+        // The client sends a file without a result again.
+        for file in request.get_ref().files.iter().take(MAX_REQUESTS_PER_BATCH) {
+            let id = MountId::new(file.mount);
+            let path = FsPath::new(&file.path).map_err(failure)?;
+            let mount = mounts
+                .entry(id)
+                .or_insert_with(|| granted_mount(node, &permissions, id, Access::Read));
+            let spec = mount.as_ref().ok().map(|mount| &mount.entry.spec);
+            let spec = spec.filter(|spec| path.starts_with(&spec.path));
+            allowed.push(spec.is_some());
+            let outcome = match spec {
+                Some(spec) if spec.audits_opens() => AuditOutcome::Ok,
+                Some(_) => continue,
+                None => AuditOutcome::Denied,
+            };
+            self.audit.record_as(
+                Privilege::AuditedRead,
+                &caller,
+                OPEN,
+                path.as_str(),
+                outcome,
+            );
+        }
+        Ok(Response::new(wire::RecordOpensResponse { allowed }))
     }
 
     async fn refresh(
         &self,
         request: Request<wire::RefreshRequest>,
     ) -> Result<Response<wire::RefreshResponse>, Status> {
-        let work = async {
-            let (node, caller, permissions) = self.identify(&request).await?;
-            let request = RefreshRequest::try_from(request.into_inner()).map_err(failure)?;
-            let allowed = granted_mount(node, &permissions, request.mount, Access::Read)
-                .and_then(|mount| mount.check_serves_readers(&node.allowed_stores));
-            if let Err(rejection) = allowed {
-                let target = request.path.as_str();
-                let outcome = rejection.kind.into();
-                self.audit.record(&caller, REFRESH, target, outcome);
-                return Ok(Some(Err(rejection)).into());
-            }
-            let user = UserKey::new(caller.principal.authority, &caller.principal.user);
-            Ok(self.refresher.refresh(user, request).await.into())
-        };
-        handle_request(&self.metrics, "refresh", work).await
+        let (node, caller, permissions) = self.identify(&request).await?;
+        let request = RefreshRequest::try_from(request.into_inner()).map_err(failure)?;
+        let allowed = granted_mount(node, &permissions, request.mount, Access::Read)
+            .and_then(|mount| mount.check_serves_readers(&node.allowed_stores));
+        if let Err(rejection) = allowed {
+            let target = request.path.as_str();
+            let outcome = rejection.kind.into();
+            self.audit.record(&caller, REFRESH, target, outcome);
+            return Ok(Response::new(Some(Err(rejection)).into()));
+        }
+        let user = UserKey::new(caller.principal.authority, &caller.principal.user);
+        Ok(Response::new(
+            self.refresher.refresh(user, request).await.into(),
+        ))
     }
 
     async fn issue_credential(
         &self,
         request: Request<wire::IssueCredentialRequest>,
     ) -> Result<Response<wire::IssueCredentialResponse>, Status> {
-        let work = async {
-            let (node, caller, permissions) = self.identify(&request).await?;
-            let wire::IssueCredentialRequest {
-                mount,
-                rejected_serial,
-            } = *request.get_ref();
-            let mut target = format!("mount {mount}");
-            let mount = granted_mount(node, &permissions, MountId::new(mount), Access::Write);
-            if let Ok(mount) = &mount {
-                target = mount.entry.spec.path.to_string();
+        let (node, caller, permissions) = self.identify(&request).await?;
+        let wire::IssueCredentialRequest {
+            mount,
+            rejected_serial,
+        } = *request.get_ref();
+        let mut target = format!("mount {mount}");
+        let mount = granted_mount(node, &permissions, MountId::new(mount), Access::Write);
+        if let Ok(mount) = &mount {
+            target = mount.entry.spec.path.to_string();
+        }
+        let issued = match mount {
+            Ok(mount) => {
+                self.issuers
+                    .credential(mount, &caller.principal, rejected_serial)
+                    .await
             }
-            let issued = match mount {
-                Ok(mount) => {
-                    self.issuers
-                        .credential(mount, &caller.principal, rejected_serial)
-                        .await
-                }
-                Err(denial) => Err(denial),
-            };
-            let (action, outcome) = match &issued {
-                Ok((_, WriteAccess::Temporary)) => (ISSUE_CREDENTIAL, AuditOutcome::Ok),
-                Ok(_) => ("credential.mount", AuditOutcome::Ok),
-                Err(rejection) => (ISSUE_CREDENTIAL, rejection.kind.into()),
-            };
-            let privilege = Privilege::of(&permissions).min(Privilege::Write);
-            self.audit
-                .record_as(privilege, &caller, action, &target, outcome);
-            Ok(issued.map(|(credential, _)| credential).into())
+            Err(denial) => Err(denial),
         };
-        handle_request(&self.metrics, "issue_credential", work).await
+        let (action, outcome) = match &issued {
+            Ok((_, WriteAccess::Temporary)) => (ISSUE_CREDENTIAL, AuditOutcome::Ok),
+            Ok(_) => ("credential.mount", AuditOutcome::Ok),
+            Err(rejection) => (ISSUE_CREDENTIAL, rejection.kind.into()),
+        };
+        let privilege = Privilege::of(&permissions).min(Privilege::Write);
+        self.audit
+            .record_as(privilege, &caller, action, &target, outcome);
+        Ok(Response::new(
+            issued.map(|(credential, _)| credential).into(),
+        ))
     }
 
     async fn get_write_access(
         &self,
         request: Request<wire::GetWriteAccessRequest>,
     ) -> Result<Response<wire::GetWriteAccessResponse>, Status> {
-        let work = async {
-            // The table of RPCs admits only administrators.
-            let (node, caller, _) = self.identify(&request).await?;
-            let path = FsPath::new(&request.get_ref().path).map_err(failure)?;
-            let Some(mount) = node.unsealed_mount_at(&path)? else {
-                let message = "it is not a mount point; see: arustio fs mount";
-                return Err(Failure::new(ErrorKind::NotFound, message).on(&path));
-            };
-            if mount.write_access(&node.allowed_stores) == WriteAccess::OwnCredentials {
-                return Ok(Ok(WriteAccess::OwnCredentials).into());
-            }
-            let issued = self
-                .issuers
-                .credential(mount, &caller.principal, None)
-                .await;
-            Ok(issued.map(|(_, access)| access).into())
+        // The table of RPCs admits only administrators.
+        let (node, caller, _) = self.identify(&request).await?;
+        let path = FsPath::new(&request.get_ref().path).map_err(failure)?;
+        let Some(mount) = node.unsealed_mount_at(&path)? else {
+            let message = "it is not a mount point; see: arustio fs mount";
+            return Err(Failure::new(ErrorKind::NotFound, message).on(&path).into());
         };
-        handle_request(&self.metrics, "get_write_access", work).await
+        if mount.write_access(&node.allowed_stores) == WriteAccess::OwnCredentials {
+            return Ok(Response::new(Ok(WriteAccess::OwnCredentials).into()));
+        }
+        let issued = self
+            .issuers
+            .credential(mount, &caller.principal, None)
+            .await;
+        Ok(Response::new(issued.map(|(_, access)| access).into()))
     }
 }
 

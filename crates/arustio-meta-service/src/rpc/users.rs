@@ -16,7 +16,6 @@ use arustio_service::auth::audit::{Audit, AuditOutcome, Privilege};
 use arustio_service::auth::caller::Caller;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::error::failure;
-use arustio_service::metrics::Metrics;
 use arustio_service::random::random;
 use arustio_types::access::{Authority, OIDC_PREFIX, Permissions};
 use arustio_types::meta::users::{AccessChange, Grant, Grantee, TokenRecord, User};
@@ -26,7 +25,7 @@ use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
 use super::audit_entries::CommandRecord;
-use super::{handle_request, map_store_result, require_done};
+use super::{map_store_result, require_done};
 use crate::deferred::Deferred;
 use crate::identity::admission::TokenExpiry;
 use crate::node::MetadataNode;
@@ -44,7 +43,6 @@ pub(crate) struct UserHandler {
     /// The web console, or `None` if it is disabled.
     pub(crate) console: Option<LoginCallback>,
     pub(crate) audit: Audit,
-    pub(crate) metrics: Metrics,
 }
 
 #[async_trait]
@@ -54,128 +52,112 @@ impl UserService for UserHandler {
         request: Request<wire::WhoAmIRequest>,
     ) -> Result<Response<wire::WhoAmIResponse>, Status> {
         let expires = request.extensions().get::<TokenExpiry>();
-        let work = async {
-            let caller = Caller::of(&request)?;
-            let store = self.current_store().await?;
-            Ok(wire::WhoAmIResponse {
-                expires: expires.map(|expires| expires.0.millis()),
-                ca: self.tls.fingerprint().to_string(),
-                ..store.with_state(|state| describe_caller(state, caller))?
-            })
-        };
-        handle_request(&self.metrics, "who_am_i", work).await
+        let caller = Caller::of(&request)?;
+        let store = self.current_store().await?;
+        Ok(Response::new(wire::WhoAmIResponse {
+            expires: expires.map(|expires| expires.0.millis()),
+            ca: self.tls.fingerprint().to_string(),
+            ..store.with_state(|state| describe_caller(state, caller))?
+        }))
     }
 
     async fn add_user(
         &self,
         request: Request<wire::AddUserRequest>,
     ) -> Result<Response<wire::AddUserResponse>, Status> {
-        let work = async {
-            let message = request.get_ref();
-            let mut user = User {
-                name: message.name.clone(),
-                admin: message.admin,
-                groups: message.groups.clone(),
-                tokens: Vec::new(),
-            };
-            let mut token = None;
-            // An OIDC user gets no token. If the request has a lifetime anyway, add one, so that
-            // the state machine rejects the user and gives the reason.
-            if !user.is_oidc() || message.lifetime_millis.is_some() {
-                let expires =
-                    self.expiry(message.lifetime_millis.unwrap_or(DEFAULT_LIFETIME_MILLIS))?;
-                let (new, record) = self.generate_token(expires)?;
-                user.tokens.push(record);
-                token = Some(new);
-            }
-            let change = AccessChange::AddUser(user);
-            self.apply(Caller::of(&request)?, change).await?;
-            Ok(wire::AddUserResponse { token })
+        let message = request.get_ref();
+        let mut user = User {
+            name: message.name.clone(),
+            admin: message.admin,
+            groups: message.groups.clone(),
+            tokens: Vec::new(),
         };
-        handle_request(&self.metrics, "add_user", work).await
+        let mut token = None;
+        // An OIDC user gets no token. If the request has a lifetime anyway, add one, so that
+        // the state machine rejects the user and gives the reason.
+        if !user.is_oidc() || message.lifetime_millis.is_some() {
+            let expires =
+                self.expiry(message.lifetime_millis.unwrap_or(DEFAULT_LIFETIME_MILLIS))?;
+            let (new, record) = self.generate_token(expires)?;
+            user.tokens.push(record);
+            token = Some(new);
+        }
+        let change = AccessChange::AddUser(user);
+        self.apply(Caller::of(&request)?, change).await?;
+        Ok(Response::new(wire::AddUserResponse { token }))
     }
 
     async fn rotate_token(
         &self,
         request: Request<wire::RotateTokenRequest>,
     ) -> Result<Response<wire::RotateTokenResponse>, Status> {
-        let work = async {
-            let message = request.get_ref();
-            let expires = match message.lifetime_millis {
-                Some(millis) => self.expiry(millis)?,
-                None => self.inherited_expiry(&message.name).await?,
-            };
-            let (new, token) = self.generate_token(expires)?;
-            let name = message.name.clone();
-            let change = match message.keep_old_millis {
-                0 => AccessChange::AddToken {
-                    name,
-                    token,
-                    revoke_others: true,
-                },
-                millis => AccessChange::RotateToken {
-                    name,
-                    token,
-                    others_expire: self.after(millis),
-                },
-            };
-            self.apply(Caller::of(&request)?, change).await?;
-            Ok(wire::RotateTokenResponse { token: Some(new) })
+        let message = request.get_ref();
+        let expires = match message.lifetime_millis {
+            Some(millis) => self.expiry(millis)?,
+            None => self.inherited_expiry(&message.name).await?,
         };
-        handle_request(&self.metrics, "rotate_token", work).await
+        let (new, token) = self.generate_token(expires)?;
+        let name = message.name.clone();
+        let change = match message.keep_old_millis {
+            0 => AccessChange::AddToken {
+                name,
+                token,
+                revoke_others: true,
+            },
+            millis => AccessChange::RotateToken {
+                name,
+                token,
+                others_expire: self.after(millis),
+            },
+        };
+        self.apply(Caller::of(&request)?, change).await?;
+        Ok(Response::new(wire::RotateTokenResponse {
+            token: Some(new),
+        }))
     }
 
     async fn list_users(
         &self,
         _: Request<wire::ListUsersRequest>,
     ) -> Result<Response<wire::ListUsersResponse>, Status> {
-        let work = async {
-            let users = self.current_store().await?.with_state(|state| {
-                let users = state.users().map_err(failure)?.into_iter();
-                users
-                    .map(|user| encode_user(state, user))
-                    .collect::<Result<_, Failure>>()
-            })?;
-            Ok(wire::ListUsersResponse { users })
-        };
-        handle_request(&self.metrics, "list_users", work).await
+        let users = self.current_store().await?.with_state(|state| {
+            let users = state.users().map_err(failure)?.into_iter();
+            users
+                .map(|user| encode_user(state, user))
+                .collect::<Result<_, Failure>>()
+        })?;
+        Ok(Response::new(wire::ListUsersResponse { users }))
     }
 
     async fn list_grants(
         &self,
         _: Request<wire::ListGrantsRequest>,
     ) -> Result<Response<wire::ListGrantsResponse>, Status> {
-        let work = async {
-            let grants = self.current_store().await?.with_state(Namespace::grants);
-            Ok(wire::ListGrantsResponse {
-                grants: grants.map_err(failure)?.iter().map(encode_grant).collect(),
-            })
-        };
-        handle_request(&self.metrics, "list_grants", work).await
+        let grants = self.current_store().await?.with_state(Namespace::grants);
+        Ok(Response::new(wire::ListGrantsResponse {
+            grants: grants.map_err(failure)?.iter().map(encode_grant).collect(),
+        }))
     }
 
     async fn create_console_login(
         &self,
         request: Request<wire::CreateConsoleLoginRequest>,
     ) -> Result<Response<wire::CreateConsoleLoginResponse>, Status> {
-        let work = async {
-            let caller = Caller::of(&request)?;
-            let console = self.console.as_ref().ok_or_else(|| {
-                let message = "the console is disabled on this server; set console.enabled, or \
+        let caller = Caller::of(&request)?;
+        let console = self.console.as_ref().ok_or_else(|| {
+            let message = "the console is disabled on this server; set console.enabled, or \
                                select another server with --server";
-                Failure::new(ErrorKind::Unsupported, message)
-            })?;
-            let store = &self.node.get_or_unavailable()?.store;
-            let permissions = store.with_state(|state| state.permissions(&caller.principal));
-            let is_admin = permissions.map_err(failure)? == Permissions::Admin;
-            let header = request.metadata().get("authorization");
-            let token = header.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
-            let login = (console.0)(caller, token, is_admin);
-            let outcome = AuditOutcome::of(&login);
-            self.audit.record(caller, "console.login", "", outcome);
-            login
-        };
-        handle_request(&self.metrics, "create_console_login", work).await
+            Failure::new(ErrorKind::Unsupported, message)
+        })?;
+        let store = &self.node.get_or_unavailable()?.store;
+        let permissions = store.with_state(|state| state.permissions(&caller.principal));
+        let is_admin = permissions.map_err(failure)? == Permissions::Admin;
+        let header = request.metadata().get("authorization");
+        let token = header.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
+        let login = (console.0)(caller, token, is_admin);
+        let outcome = AuditOutcome::of(&login);
+        self.audit.record(caller, "console.login", "", outcome);
+        Ok(Response::new(login?))
     }
 }
 

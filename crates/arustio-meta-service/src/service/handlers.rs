@@ -107,7 +107,6 @@ impl MetadataService {
                 tls: Arc::clone(tls),
                 clock: Arc::new(SystemClock),
                 audit: audit.clone(),
-                metrics: metrics.clone(),
             },
             s3_keys: s3_keys::S3KeyHandler {
                 oidc_issuers,
@@ -118,19 +117,16 @@ impl MetadataService {
                 listener_port: dependencies.s3.listener_port,
                 is_plaintext: dependencies.s3.is_plaintext,
                 audit: audit.clone(),
-                metrics: metrics.clone(),
             },
             block_tokens: block_token::BlockTokenHandler {
                 node: Arc::clone(deferred),
                 issuer: Arc::clone(&issuer),
                 audit: audit.clone(),
-                metrics: metrics.clone(),
                 stop: serving.stop_token(),
             },
             metadata: metadata::MetadataHandler {
                 audit: audit.clone(),
                 node: Arc::clone(deferred),
-                metrics: metrics.clone(),
                 stop: serving.stop_token(),
             },
             store_access: store_access::StoreAccessHandler {
@@ -143,7 +139,6 @@ impl MetadataService {
                 )),
                 refresher: Arc::clone(&refresher),
                 audit: audit.clone(),
-                metrics: metrics.clone(),
                 stop: serving.stop_token(),
             },
             node: node::NodeHandler {
@@ -153,14 +148,12 @@ impl MetadataService {
                 token_issuer: issuer,
                 refresher,
                 audit: audit.clone(),
-                metrics: metrics.clone(),
             },
             admin: admin::AdminHandler {
                 status: dependencies.status,
                 reports,
                 audit: audit.clone(),
                 node: Arc::clone(deferred),
-                metrics: metrics.clone(),
                 scanner: admin::StateScanner::new(settings.raft.snapshot_rate, serving.clone()),
             },
             cluster: cluster::ClusterHandler {
@@ -169,7 +162,6 @@ impl MetadataService {
                 tls: Arc::clone(tls),
                 insecure: self.settings.tls.insecure,
                 audit: audit.clone(),
-                metrics: metrics.clone(),
                 stop: serving.stop_token(),
                 exclusive: Semaphore::new(1),
                 candidates: Default::default(),
@@ -179,7 +171,6 @@ impl MetadataService {
                 handshake: Arc::clone(&self.handshake),
                 node: Arc::clone(deferred),
                 snapshot_receiver: Arc::default(),
-                metrics: metrics.clone(),
                 stop: serving.stop_token(),
             },
         }

@@ -32,7 +32,7 @@ const MAX_REPORTED_PROBLEM_BYTES: usize = 1 << 20;
 impl AdminHandler {
     /// Returns the local metadata node, or fails if `member` is another member's ID. 0 matches any
     /// member.
-    fn addressed_node(&self, member: u64) -> Result<&MetadataNode, Failure> {
+    pub(super) fn addressed_node(&self, member: u64) -> Result<&MetadataNode, Failure> {
         let node = self.node.get_or_unavailable()?;
         let own = node.store.identity().member;
         if member == 0 || own.get() == member {

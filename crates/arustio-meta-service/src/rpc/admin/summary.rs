@@ -1,4 +1,4 @@
-//! The cluster's traffic for operators: the summary, the clients and the history.
+//! The summary of the cluster's traffic and pending operations.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,14 +6,13 @@ use std::time::Duration;
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::failure::Failure;
+use arustio_types::ErrorKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
-use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::time::Instant;
 
-use super::AdminHandler;
 use crate::node::MetadataNode;
 use crate::rpc::{map_store_result, node, require_leader};
 
@@ -22,25 +21,6 @@ const MAX_LISTED_MOUNTS: usize = 800;
 /// How long a move must make no progress to degrade the cluster. It exceeds the deadline of a copy
 /// request plus the wait for its expiry (P5), and equals the default limit of a FUSE mount (M18).
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-
-impl AdminHandler {
-    pub(super) async fn summary(&self) -> Result<wire::GetSummaryResponse, Failure> {
-        summary_of(self.node.get_or_unavailable()?).await
-    }
-
-    pub(super) async fn clients(&self) -> Result<wire::ListClientsResponse, Failure> {
-        let metadata = self.node.get_or_unavailable()?;
-        let live_nodes = live_nodes(metadata).await?;
-        let ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
-        Ok(ledger.clients.list(&live_nodes, Instant::now()))
-    }
-
-    pub(super) fn history(&self) -> Result<wire::GetTrafficHistoryResponse, Failure> {
-        let metadata = self.node.get_or_unavailable()?;
-        let mut ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
-        Ok(ledger.history(Instant::now(), SystemClock.now()))
-    }
-}
 
 fn is_move(effect: &Effect) -> bool {
     matches!(
