@@ -42,7 +42,6 @@ use arustio_meta_client::leader_router::{
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_service_client::AdminServiceClient;
 use arustio_proto::admin::v1::change_membership_request::Change as WireChange;
-use arustio_proto::common::v1::Caller;
 use arustio_transport::credentials::Credentials;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
@@ -70,8 +69,6 @@ const CHECK_GROUP_HINT: &str = "check with `arustio admin raft list`";
 #[derive(Debug)]
 pub struct Admin {
     router: Arc<LeaderRouter>,
-    client: u128,
-    entropy: Arc<Entropy>,
     timeout: Duration,
 }
 
@@ -228,9 +225,7 @@ impl Admin {
     pub fn with_credentials(config: &ClientConfig, credentials: Credentials) -> Result<Self> {
         let entropy = Arc::new(Entropy::from_os());
         Ok(Self {
-            router: LeaderRouter::new(config, credentials, Arc::clone(&entropy))?,
-            client: entropy.bits(),
-            entropy,
+            router: LeaderRouter::new(config, credentials, entropy)?,
             timeout: config.request_timeout,
         })
     }
@@ -266,11 +261,9 @@ impl Admin {
     /// Returns `Unknown` if the response was lost, in which case the change may have been applied.
     /// Any other error says why the change was rejected.
     pub async fn change(&self, change: &GroupChange) -> Result<MetadataGroup> {
-        let caller = self.caller();
         let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::ChangeMembershipRequest {
-                caller: Some(caller),
                 change: Some(change.into()),
                 deadline_millis: deadline_millis(time_left),
             };
@@ -295,11 +288,9 @@ impl Admin {
     /// # Errors
     /// Returns `Unavailable` if the target did not take over, in which case the group is unchanged.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId> {
-        let caller = self.caller();
         let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::TransferLeadershipRequest {
-                caller: Some(caller),
                 to: to.map_or(0, NodeId::get),
                 deadline_millis: deadline_millis(time_left),
             };
@@ -324,11 +315,9 @@ impl Admin {
     /// # Errors
     /// Returns `Unknown` if the response was lost. It is safe to retry.
     pub async fn snapshot(&self) -> Result<CreatedSnapshot> {
-        let caller = self.caller();
         let call = self.call(RouteTarget::PreferLeader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::CreateSnapshotRequest {
-                caller: Some(caller),
                 deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminServiceClient::new(channel);
@@ -348,13 +337,6 @@ impl Admin {
 
     fn call(&self, want: RouteTarget, retry_policy: RetryPolicy) -> CallOptions {
         CallOptions::new(want, retry_policy, self.timeout)
-    }
-
-    fn caller(&self) -> Caller {
-        Caller {
-            client: Some(self.client.into()),
-            request: self.entropy.bits() as u64,
-        }
     }
 }
 

@@ -197,11 +197,9 @@ impl Admin {
     /// # Errors
     /// Returns `NotFound` if no node has this ID, and `Conflict` if the node has been removed.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<BlockNodes> {
-        let caller = self.caller();
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::ChangeNodeRequest {
-                caller: Some(caller),
                 change: Some(convert::encode_node_change(node, change)),
                 deadline_millis: deadline_millis(time_left),
             };

@@ -294,12 +294,10 @@ impl Admin {
     /// as of that entry, so that the hashes are comparable.
     async fn compare_at_checkpoint(&self, members: &[&MemberCheck]) -> Result<StateHashes> {
         let operation = "compare the metadata servers";
-        let caller = self.caller();
         // A duplicate checkpoint is harmless, so the request can always be retried.
         let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::CreateCheckpointRequest {
-                caller: Some(caller),
                 deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminServiceClient::new(channel);

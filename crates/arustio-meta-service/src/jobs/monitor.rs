@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::deferred::Deferred;
 use crate::metrics::ClusterGauges;
 use crate::node::MetadataNode;
-use crate::rpc::admin::summary::{live_nodes, mounts, summary_of};
+use crate::rpc::admin::summary::{live_nodes, summary_of};
 use crate::rpc::admin::{AdminHandler, encode_group};
 use crate::rpc::map_store_result;
 
@@ -40,11 +40,7 @@ pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: Cancellatio
 }
 
 async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
-    let mount_ids = mounts(metadata)
-        .await?
-        .iter()
-        .map(|entry| entry.id)
-        .collect();
+    let mount_ids = metadata.mounts()?.iter().map(|entry| entry.id).collect();
     metadata.metrics.clients.set_mounts(&mount_ids);
     let status = metadata.store.status();
     metadata.usage.expire(status.term);

@@ -318,13 +318,9 @@ impl PinRepair<'_> {
 
     /// Fails if one of the `unreachable` nodes is live. Health already reports the others as down.
     async fn check_reachable(&self, unreachable: &BTreeSet<NodeId>) -> Result<(), FsError> {
-        let MetadataNode {
-            store, liveness, ..
-        } = self.node;
-        let Ok(registered) = registered_view(store).await else {
+        let Ok((_, live)) = self.node.live_view().await else {
             return Ok(());
         };
-        let live = liveness.live_view(store.status().term, registered);
         let Some(node) = live
             .nodes
             .iter()

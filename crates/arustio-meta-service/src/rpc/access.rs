@@ -11,7 +11,6 @@ use arustio_meta::store::ReadOptions;
 use arustio_meta::sync_table::{SyncTable, SyncTime};
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
-use arustio_types::InodeId;
 use arustio_types::access::Permissions;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::merge::{Merge, MergedLookup};
@@ -19,14 +18,15 @@ use arustio_types::meta::sync::{
     LookupKind, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
 };
 use arustio_types::meta::{Consistency, FileKind, FileStatus, Query, QueryResponse, Rejection};
+use arustio_types::{InodeId, LogIndex};
 
 use super::map_store_result;
 use crate::node::MetadataNode;
 
 /// The result of a request on a sync lock, and whether to audit it as a denial.
 #[derive(Debug)]
-pub(crate) struct Checked<T> {
-    pub(crate) result: Result<T, Failure>,
+pub(crate) struct CheckedLock {
+    pub(crate) result: Result<SyncLockResult, Failure>,
     pub(crate) denied: bool,
 }
 
@@ -34,10 +34,20 @@ impl MetadataNode {
     /// Returns the access of `principal`, including every change that was acknowledged before this
     /// call.
     pub(crate) async fn permissions(&self, principal: &Principal) -> Result<Permissions, Failure> {
-        let readable = self.store.wait_until_readable(ReadOptions::default()).await;
-        map_store_result(&self.store, readable)?;
+        self.catch_up().await?;
+        self.local_permissions(principal)
+    }
+
+    /// Returns the access of `principal` in the local state, which may be outdated.
+    pub(super) fn local_permissions(&self, principal: &Principal) -> Result<Permissions, Failure> {
         let permissions = self.store.with_state(|state| state.permissions(principal));
         permissions.map_err(failure)
+    }
+
+    /// Waits until the local state includes every change that was acknowledged before this call.
+    pub(super) async fn catch_up(&self) -> Result<(), Failure> {
+        let options = ReadOptions::from(Consistency::Linearizable);
+        map_store_result(&self.store, self.store.wait_until_readable(options).await)
     }
 
     /// Runs `query` on the namespace as `principal` sees it. The response has no secrets, and may
@@ -67,13 +77,11 @@ impl MetadataNode {
         principal: &Principal,
         request: &mut SyncRequest,
         now: SyncTime,
-    ) -> Result<Checked<SyncLockResult>, Failure> {
+    ) -> Result<CheckedLock, Failure> {
         // Read the index from the state, because the published status can lag behind command
         // responses. A client that has just created a directory would otherwise sync it with an
         // index from before its creation.
-        let seen = self
-            .store
-            .with_state(|state| state.applied().position.index);
+        let seen = self.applied_index();
         let access = self.sync_access(principal, request.target.dir)?;
         let denied = matches!(access, SyncAccess::Denied(_) | SyncAccess::Hidden);
         let result = match access {
@@ -92,35 +100,28 @@ impl MetadataNode {
                 plan: SyncPlan::Target,
             }),
         };
-        Ok(Checked { result, denied })
+        Ok(CheckedLock { result, denied })
     }
 
-    /// Releases a sync lock. It ignores the locks of mounts that the caller cannot write to.
+    /// Releases a sync lock. Returns `false`, and does nothing, if the caller cannot write to its
+    /// mount.
     pub(crate) fn release_sync_lock(
         &self,
         principal: &Principal,
         ticket: u64,
         completion: &SyncCompletion,
         now: SyncTime,
-    ) -> Result<Checked<()>, Failure> {
-        let done = |denied| {
-            Ok(Checked {
-                result: Ok(()),
-                denied,
-            })
-        };
+    ) -> Result<bool, Failure> {
         // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock here.
         let Some(dir) = self.syncs.locked_dir(ticket) else {
-            return done(false);
+            return Ok(true);
         };
         if let SyncAccess::Denied(_) | SyncAccess::Hidden = self.sync_access(principal, dir)? {
-            return done(true);
+            return Ok(false);
         }
-        let applied = self
-            .store
-            .with_state(|state| state.applied().position.index);
+        let applied = self.applied_index();
         self.syncs.finish(ticket, completion, applied, now);
-        done(false)
+        Ok(true)
     }
 
     /// Releases the lock of a lookup whose merge was applied, and returns the status of its path.
@@ -145,9 +146,7 @@ impl MetadataNode {
         };
         let dir = status.freshness.filter(|_| !status.mount_point)?.dir?;
         let target = SyncTarget::entry(dir, status.path.name()?);
-        let applied = self
-            .store
-            .with_state(|state| state.applied().position.index);
+        let applied = self.applied_index();
         self.syncs.record_entry(ticket, &target, applied, now);
         let completion = SyncCompletion {
             complete: true,
@@ -211,6 +210,11 @@ impl MetadataNode {
             .store
             .with_state(|state| state.sync_access(principal, dir));
         access.map_err(failure)
+    }
+
+    fn applied_index(&self) -> LogIndex {
+        self.store
+            .with_state(|state| state.applied().position.index)
     }
 }
 

@@ -217,9 +217,8 @@ impl AdminService for AdminHandler {
         let metadata = self.node.get_or_unavailable()?;
         let live_nodes = summary::live_nodes(metadata).await?;
         let ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
-        Ok(Response::new(
-            ledger.clients.list(&live_nodes, Instant::now()),
-        ))
+        let response = ledger.clients.list(&live_nodes, Instant::now());
+        Ok(Response::new(response))
     }
 
     async fn get_traffic_history(
@@ -228,9 +227,8 @@ impl AdminService for AdminHandler {
     ) -> Result<Response<wire::GetTrafficHistoryResponse>, Status> {
         let metadata = self.node.get_or_unavailable()?;
         let mut ledger = metadata.usage.ledger(require_leader(&metadata.store)?.term);
-        Ok(Response::new(
-            ledger.history(Instant::now(), SystemClock.now()),
-        ))
+        let response = ledger.history(Instant::now(), SystemClock.now());
+        Ok(Response::new(response))
     }
 }
 

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use arustio_auth::join_token::{self, JoinRole};
 use arustio_meta::consensus::Membership;
-use arustio_meta::store::ReadOptions;
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_service_server::ClusterService;
 use arustio_proto::cluster::v1::join_request::Role as RequestedRole;
@@ -26,7 +25,6 @@ use arustio_service::auth::caller::Caller;
 use arustio_service::auth::peer::Peer;
 use arustio_service::auth::tls::ServerTls;
 use arustio_types::access::{Authority, OIDC_PREFIX};
-use arustio_types::meta::Consistency;
 use arustio_types::meta::join_tokens::JoinTokenChange;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::unit::format_duration;
@@ -294,15 +292,9 @@ impl ClusterHandler {
     }
 }
 
-/// Waits until this server has applied every entry that was committed before the call.
-async fn catch_up(node: &MetadataNode) -> Result<(), Failure> {
-    let options = ReadOptions::from(Consistency::Linearizable);
-    map_store_result(&node.store, node.store.wait_until_readable(options).await)
-}
-
 /// Returns the latest committed membership. Fails unless this server is the leader.
 async fn membership_on_leader(node: &MetadataNode) -> Result<Arc<Membership>, Failure> {
     require_leader(&node.store)?;
-    catch_up(node).await?;
+    node.catch_up().await?;
     Ok(map_store_result(&node.store, node.store.group_status().await)?.membership)
 }

@@ -83,9 +83,8 @@ impl MetadataService for MetadataHandler {
         let _permit = batch_permit(&request).await?;
         let (caller, request) = Caller::take(request)?;
         let proposed = node.propose_all(&self.audit, &caller, request);
-        Ok(Response::new(
-            unless_stopped(&self.stop, &node.store, proposed).await?,
-        ))
+        let response = unless_stopped(&self.stop, &node.store, proposed).await?;
+        Ok(Response::new(response))
     }
 
     async fn query(
@@ -95,9 +94,8 @@ impl MetadataService for MetadataHandler {
         let node = self.node.get_or_unavailable()?;
         let (caller, request) = Caller::take(request)?;
         let response = node.query(&self.audit, &caller, request);
-        Ok(Response::new(
-            unless_stopped(&self.stop, &node.store, response).await?,
-        ))
+        let response = unless_stopped(&self.stop, &node.store, response).await?;
+        Ok(Response::new(response))
     }
 
     async fn acquire_sync_lock(
@@ -112,7 +110,7 @@ impl MetadataService for MetadataHandler {
         if checked.denied {
             let target = format!("inode {}", request.target.dir);
             self.audit
-                .record(caller, "sync.lock", &target, AuditOutcome::Denied);
+                .record(&caller, "sync.lock", &target, AuditOutcome::Denied);
         }
         let lock_result = checked.result?;
         Ok(Response::new(wire::AcquireSyncLockResponse {
@@ -134,12 +132,10 @@ impl MetadataService for MetadataHandler {
         };
         let principal = &caller.principal;
         let ticket = request.ticket;
-        let released = node.release_sync_lock(principal, ticket, &completion, node.now())?;
-        if released.denied {
+        if !node.release_sync_lock(principal, ticket, &completion, node.now())? {
             let target = format!("ticket {ticket}");
             (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
         }
-        released.result?;
         Ok(Response::new(wire::ReleaseSyncLockResponse {}))
     }
 
@@ -179,8 +175,7 @@ impl MetadataNode {
         principal: &Principal,
         report: wire::ReportUsageRequest,
     ) -> Result<Vec<(MountId, ClientUsage)>, Failure> {
-        let permissions = self.store.with_state(|state| state.permissions(principal));
-        let permissions = permissions.map_err(failure)?;
+        let permissions = self.local_permissions(principal)?;
         let user = match principal.user.as_str() {
             "" => SYSTEM_USER.to_owned(),
             user if principal.authority == Authority::Oidc => format!("{OIDC_PREFIX}{user}"),
@@ -227,8 +222,8 @@ impl MetadataNode {
     /// Returns the highest privilege with which the commands of `principal` are audited.
     pub(super) fn privilege(&self, principal: &Principal) -> Result<Privilege, Failure> {
         let granted = || {
-            let permissions = self.store.with_state(|state| state.permissions(principal));
-            permissions.map(|all| Privilege::of(&all)).map_err(failure)
+            self.local_permissions(principal)
+                .map(|all| Privilege::of(&all))
         };
         Ok(match principal.authority {
             Authority::System => Privilege::Admin,
@@ -247,7 +242,7 @@ impl MetadataNode {
     ) -> Result<wire::ProposeResponse, Failure> {
         let mut context: RequestContext =
             decode_required(request.context, "the request's context")?;
-        context.deadline = cap_timeout(context.deadline);
+        context.deadline = context.deadline.min(MAX_TIMEOUT);
         context.small_budget = false;
         context.principal = caller.effective_principal(context.principal);
         let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
@@ -379,10 +374,10 @@ impl MetadataNode {
         let mut more = decode_batched_queries(request.more)?;
         let options = ReadOptions {
             consistency,
-            deadline: cap_timeout(match request.deadline_millis {
+            deadline: match request.deadline_millis {
                 0 => ReadOptions::DEADLINE,
-                millis => Duration::from_millis(millis),
-            }),
+                millis => Duration::from_millis(millis).min(MAX_TIMEOUT),
+            },
         };
         if consistency == Consistency::Linearizable && query.is_batchable() && !more.is_empty() {
             map_store_result(&self.store, self.store.wait_until_readable(options).await)?;
@@ -479,13 +474,6 @@ impl MetadataNode {
         Ok(entries)
     }
 
-    fn credential(&self, entry: &MountEntry) -> Result<Credential, Failure> {
-        let result = self
-            .store
-            .with_state(|state| state.sealed_credential(entry.id));
-        result.map_err(failure)
-    }
-
     /// Adds the times of the last syncs to the response to a query that started at `queried_at`.
     fn with_sync_ages(&self, mut response: QueryResponse, queried_at: Duration) -> QueryResponse {
         let now = self.monotonic.now();
@@ -558,8 +546,4 @@ fn isolate_rejection(
         }
         proposed => proposed,
     }
-}
-
-fn cap_timeout(deadline: Duration) -> Duration {
-    deadline.min(MAX_TIMEOUT)
 }

@@ -185,6 +185,15 @@ fn check_instance<T>(
     Err(Failure::new(ErrorKind::PermissionDenied, message))
 }
 
+impl MetadataNode {
+    /// Returns the current term and the live block nodes. Fails unless this server is the leader.
+    pub(crate) async fn live_view(&self) -> Result<(u64, ClusterView), Failure> {
+        let term = require_leader(&self.store)?.term;
+        let registered = registered_view(&self.store).await?;
+        Ok((term, self.liveness.live_view(term, registered)))
+    }
+}
+
 /// Returns all registered block nodes, whether alive or not, except removed ones. The version
 /// number of the returned list comes from the replicated state.
 pub(crate) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {

@@ -10,8 +10,6 @@ use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::time::{Instant, sleep};
 
-use super::node::registered_view;
-use super::require_leader;
 use crate::block_nodes::cache_policy::pin_capacity;
 use crate::node::MetadataNode;
 
@@ -57,10 +55,7 @@ impl MetadataNode {
     async fn pin_capacity(&self) -> Result<u64, Failure> {
         let deadline = Instant::now() + self.liveness.expiry();
         loop {
-            let term = require_leader(&self.store)?.term;
-            let view = self
-                .liveness
-                .live_view(term, registered_view(&self.store).await?);
+            let (term, view) = self.live_view().await?;
             let heartbeats = self.liveness.last_heartbeats(term);
             match pin_capacity(&view, |node| Some(&heartbeats.get(&node)?.tiers[..])) {
                 Some(capacity) => return Ok(capacity),
@@ -82,10 +77,7 @@ impl MetadataNode {
     ) -> Result<Vec<PinStatus>, Failure> {
         let now = SystemClock.now();
         pins.retain(|status| !status.pin.is_expired(now));
-        let term = require_leader(&self.store)?.term;
-        let view = self
-            .liveness
-            .live_view(term, registered_view(&self.store).await?);
+        let (term, view) = self.live_view().await?;
         self.cache_policy.add_status(term, &mut pins, &view);
         Ok(pins)
     }

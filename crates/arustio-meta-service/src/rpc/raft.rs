@@ -77,9 +77,8 @@ impl RaftService for RaftHandler {
         request: Request<wire::BindMemberRequest>,
     ) -> Result<Response<wire::BindMemberResponse>, Status> {
         Peer::of(&request)?.require_member()?;
-        Ok(Response::new(
-            self.record_binding(request.into_inner()).await?,
-        ))
+        let response = self.record_binding(request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn send_messages(
@@ -101,10 +100,10 @@ impl RaftService for RaftHandler {
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         Peer::of(&request)?.require_member()?;
-        Ok(Response::new(
-            self.begin_snapshot(Peer::of(&request)?, request.into_inner())
-                .await?,
-        ))
+        let response = self
+            .begin_snapshot(Peer::of(&request)?, request.into_inner())
+            .await?;
+        Ok(Response::new(response))
     }
 }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::s3_key::{self, S3KeySecrets};
-use arustio_meta::ReadOptions;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
 use arustio_proto::users::v1::s3_key_service_server::S3KeyService;
@@ -22,7 +21,7 @@ use arustio_types::access::{Authority, OIDC_PREFIX};
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord, SYSTEM_USER};
 use arustio_types::meta::users::{AccessChange, check_name};
-use arustio_types::meta::{Command, Consistency, RequestContext};
+use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use futures::future::try_join_all;
@@ -79,9 +78,8 @@ impl S3KeyService for S3KeyHandler {
         limit_to_token_expiry(&mut request);
         require_leader(&self.node.get_or_unavailable()?.store)?;
         let manager = self.manager(Caller::of(&request)?).await?;
-        Ok(Response::new(
-            self.create(&manager, request.get_ref()).await?,
-        ))
+        let response = self.create(&manager, request.get_ref()).await?;
+        Ok(Response::new(response))
     }
 
     async fn create_temporary_s3_key(
@@ -90,9 +88,8 @@ impl S3KeyService for S3KeyHandler {
     ) -> Result<Response<wire::CreateS3KeyResponse>, Status> {
         require_leader(&self.node.get_or_unavailable()?.store)?;
         let endpoint = Caller::of(&request)?.peer;
-        Ok(Response::new(
-            self.create_temporary(endpoint, request.get_ref()).await?,
-        ))
+        let response = self.create_temporary(endpoint, request.get_ref()).await?;
+        Ok(Response::new(response))
     }
 
     async fn list_s3_keys(
@@ -153,8 +150,7 @@ impl S3KeyHandler {
     /// Returns the metadata node, once its state includes every acknowledged change.
     async fn current_node(&self) -> Result<&MetadataNode, Failure> {
         let node = self.node.get_or_unavailable()?;
-        let options = ReadOptions::from(Consistency::Linearizable);
-        map_store_result(&node.store, node.store.wait_until_readable(options).await)?;
+        node.catch_up().await?;
         Ok(node)
     }
 

@@ -179,9 +179,8 @@ impl StoreAccessService for StoreAccessHandler {
             return Ok(Response::new(Some(Err(rejection)).into()));
         }
         let user = UserKey::new(caller.principal.authority, &caller.principal.user);
-        Ok(Response::new(
-            self.refresher.refresh(user, request).await.into(),
-        ))
+        let result = self.refresher.refresh(user, request).await;
+        Ok(Response::new(result.into()))
     }
 
     async fn issue_credential(
@@ -214,9 +213,8 @@ impl StoreAccessService for StoreAccessHandler {
         let privilege = Privilege::of(&permissions).min(Privilege::Write);
         self.audit
             .record_as(privilege, &caller, action, &target, outcome);
-        Ok(Response::new(
-            issued.map(|(credential, _)| credential).into(),
-        ))
+        let result = issued.map(|(credential, _)| credential);
+        Ok(Response::new(result.into()))
     }
 
     async fn get_write_access(
@@ -226,10 +224,11 @@ impl StoreAccessService for StoreAccessHandler {
         // The table of RPCs admits only administrators.
         let (node, caller, _) = self.identify(&request).await?;
         let path = FsPath::new(&request.get_ref().path).map_err(failure)?;
-        let Some(mount) = node.unsealed_mount_at(&path)? else {
+        let Some(entry) = node.mount_at(&path)? else {
             let message = "it is not a mount point; see: arustio fs mount";
             return Err(Failure::new(ErrorKind::NotFound, message).on(&path).into());
         };
+        let mount = node.unseal_mount(entry)?;
         if mount.write_access(&node.allowed_stores) == WriteAccess::OwnCredentials {
             return Ok(Response::new(Ok(WriteAccess::OwnCredentials).into()));
         }
@@ -369,8 +368,7 @@ impl MetadataNode {
         principal: &Principal,
         entry: MountEntry,
     ) -> Result<QueryResponse, Failure> {
-        let permissions = self.store.with_state(|state| state.permissions(principal));
-        let permissions = permissions.map_err(failure)?;
+        let permissions = self.local_permissions(principal)?;
         let (mode, secrets) = if permissions == Permissions::Admin {
             (StoreAccessMode::Direct, self.unseal_secrets(&entry)?)
         } else if entry.spec.readonly || !permissions.allows(entry.id, Access::Write) {
@@ -411,17 +409,26 @@ impl MetadataNode {
     }
 
     /// Returns the mount whose mount point is `path`, if there is one.
-    fn unsealed_mount_at(&self, path: &FsPath) -> Result<Option<UnsealedMount>, Failure> {
-        let entry = self.mount_at(path)?;
-        entry.map(|entry| self.unseal_mount(entry)).transpose()
+    fn mount_at(&self, path: &FsPath) -> Result<Option<MountEntry>, Failure> {
+        let mut mounts = self.mounts()?.into_iter();
+        Ok(mounts.find(|entry| entry.spec.path == *path))
     }
 
-    fn mount_at(&self, path: &FsPath) -> Result<Option<MountEntry>, Failure> {
+    /// Returns the mounts in the local state, which may be outdated.
+    pub(crate) fn mounts(&self) -> Result<Vec<MountEntry>, Failure> {
         let mounts = self.store.with_state(|state| state.query(Query::Mounts));
         let QueryResponse::Mounts(mounts) = mounts.map_err(failure)? else {
-            return Ok(None);
+            let message = "unexpected response type for the mount query";
+            return Err(Failure::new(ErrorKind::Internal, message));
         };
-        Ok(mounts.into_iter().find(|entry| entry.spec.path == *path))
+        Ok(mounts)
+    }
+
+    /// Returns the stored credential of a mount.
+    pub(super) fn credential(&self, entry: &MountEntry) -> Result<Credential, Failure> {
+        self.store
+            .with_state(|state| state.sealed_credential(entry.id))
+            .map_err(failure)
     }
 
     fn unseal_mount(&self, entry: MountEntry) -> Result<UnsealedMount, Failure> {
@@ -430,10 +437,7 @@ impl MetadataNode {
     }
 
     fn unseal_secrets(&self, entry: &MountEntry) -> Result<SecretOptions, Failure> {
-        let credential = self
-            .store
-            .with_state(|state| state.sealed_credential(entry.id));
-        match credential.map_err(failure)? {
+        match self.credential(entry)? {
             Credential::Sealed(sealed) => {
                 let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
                 unsealed.map_err(|error| Failure::of(&error).on(&entry.spec.path))

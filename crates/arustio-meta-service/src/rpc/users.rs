@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arustio_auth::access_token;
 use arustio_meta::namespace::Namespace;
-use arustio_meta::{Consensus, MetadataStore as _, ReadOptions};
+use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::convert::encode_access;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
@@ -19,7 +19,7 @@ use arustio_service::error::failure;
 use arustio_service::random::random;
 use arustio_types::access::{Authority, OIDC_PREFIX, Permissions};
 use arustio_types::meta::users::{AccessChange, Grant, Grantee, TokenRecord, User};
-use arustio_types::meta::{Command, Consistency, RequestContext};
+use arustio_types::meta::{Command, RequestContext};
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
@@ -149,9 +149,8 @@ impl UserService for UserHandler {
                                select another server with --server";
             Failure::new(ErrorKind::Unsupported, message)
         })?;
-        let store = &self.node.get_or_unavailable()?.store;
-        let permissions = store.with_state(|state| state.permissions(&caller.principal));
-        let is_admin = permissions.map_err(failure)? == Permissions::Admin;
+        let node = self.node.get_or_unavailable()?;
+        let is_admin = node.local_permissions(&caller.principal)? == Permissions::Admin;
         let header = request.metadata().get("authorization");
         let token = header.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
         let login = (console.0)(caller, token, is_admin);
@@ -164,10 +163,9 @@ impl UserService for UserHandler {
 impl UserHandler {
     /// Returns the metadata store, once its state includes every acknowledged change.
     async fn current_store(&self) -> Result<&Consensus<Namespace>, Failure> {
-        let store = &*self.node.get_or_unavailable()?.store;
-        let options = ReadOptions::from(Consistency::Linearizable);
-        map_store_result(store, store.wait_until_readable(options).await)?;
-        Ok(store)
+        let node = self.node.get_or_unavailable()?;
+        node.catch_up().await?;
+        Ok(&node.store)
     }
 
     fn after(&self, millis: u64) -> Timestamp {

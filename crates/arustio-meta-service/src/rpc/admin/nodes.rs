@@ -12,9 +12,8 @@ use arustio_service::auth::audit::Privilege;
 use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_service::net::dial::context;
+use arustio_types::NodeId;
 use arustio_types::cluster::NodeEntry;
-use arustio_types::meta::{Consistency, Query, QueryResponse};
-use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
 use super::{AdminHandler, request_timeout};
@@ -31,18 +30,12 @@ impl AdminHandler {
     pub(crate) async fn list_nodes_of(
         metadata: &MetadataNode,
     ) -> Result<wire::ListNodesResponse, Failure> {
-        let MetadataNode {
-            store, liveness, ..
-        } = metadata;
-        let term = require_leader(store)?.term;
-        let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
-        let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {
-            let message = "unexpected response type for the block node query";
-            return Err(Failure::new(ErrorKind::Internal, message));
-        };
-        let view = liveness.live_view(term, node::registered_view(store).await?);
+        require_leader(&metadata.store)?;
+        metadata.catch_up().await?;
+        let entries = node::node_entries(&metadata.store).await?;
+        let (term, view) = metadata.live_view().await?;
         let live: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
-        let heartbeats = liveness.last_heartbeats(term);
+        let heartbeats = metadata.liveness.last_heartbeats(term);
         let states = entries.iter().map(|entry| {
             let has_current_quotas = metadata
                 .cache_policy

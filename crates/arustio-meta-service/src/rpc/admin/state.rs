@@ -3,20 +3,19 @@
 //! Each operation scans a copy of the state while the server keeps running. A backup includes every
 //! change acknowledged before the request. A verification works without a leader.
 
+use arustio_meta::Consensus;
 use arustio_meta::backup::{self, BackupSummary};
 use arustio_meta::consensus::StateCheckpoint;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::error::StoreError;
 use arustio_meta::inspect::{self, VerifyReport};
 use arustio_meta::namespace::Namespace;
-use arustio_meta::{Consensus, ReadOptions};
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::back_up_state_response::Kind as BackUp;
 use arustio_proto::admin::v1::verify_state_response::Kind as Verify;
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
 use arustio_types::WallClock as _;
-use arustio_types::meta::Consistency;
 use arustio_types::{ErrorKind, LogIndex, NodeId, SystemClock};
 
 use super::state_scan::{ResponseStream, ScanSink};
@@ -47,8 +46,7 @@ impl AdminHandler {
         request: wire::BackUpStateRequest,
     ) -> Result<ResponseStream<wire::BackUpStateResponse>, Failure> {
         let node = self.addressed_node(request.member)?;
-        let options = ReadOptions::from(Consistency::Linearizable);
-        map_store_result(&node.store, node.store.wait_until_readable(options).await)?;
+        node.catch_up().await?;
         let member = node.store.identity().member;
         self.scanner.start_scan(
             node,

@@ -8,13 +8,12 @@ use arustio_proto::admin::v1 as wire;
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
-use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use tokio::time::Instant;
 
 use crate::node::MetadataNode;
-use crate::rpc::{map_store_result, node, require_leader};
+use crate::rpc::{map_store_result, require_leader};
 
 /// The maximum number of mounts in a summary, which keeps it below gRPC's limit of 4 MiB.
 const MAX_LISTED_MOUNTS: usize = 800;
@@ -52,7 +51,7 @@ pub(crate) async fn summary_of(
     };
     let failing = effects.iter().filter(|effect| effect.last_error.is_some());
     let failing_pending = failing.count() as u64;
-    let mut mounts = mounts(metadata).await?;
+    let mut mounts = metadata.mounts()?;
     mounts.sort_by_key(|entry| entry.id);
     mounts.truncate(MAX_LISTED_MOUNTS);
     let mut ledger = metadata.usage.ledger(require_leader(store)?.term);
@@ -86,21 +85,7 @@ pub(crate) async fn summary_of(
     })
 }
 
-/// Returns the mounts in this server's state, which may be outdated.
-pub(crate) async fn mounts(metadata: &MetadataNode) -> Result<Vec<MountEntry>, Failure> {
-    let result = metadata
-        .store
-        .query(Query::Mounts, Consistency::Stale.into());
-    let QueryResponse::Mounts(mounts) = map_store_result(&metadata.store, result.await)? else {
-        let message = "unexpected response type for the mounts query";
-        return Err(Failure::new(ErrorKind::Internal, message));
-    };
-    Ok(mounts)
-}
-
 pub(crate) async fn live_nodes(metadata: &MetadataNode) -> Result<BTreeSet<u64>, Failure> {
-    let term = require_leader(&metadata.store)?.term;
-    let registered = node::registered_view(&metadata.store).await?;
-    let view = metadata.liveness.live_view(term, registered);
+    let (_, view) = metadata.live_view().await?;
     Ok(view.nodes.iter().map(|node| node.id.get()).collect())
 }

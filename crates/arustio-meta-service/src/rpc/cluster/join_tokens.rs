@@ -23,7 +23,7 @@ use arustio_types::token::{BearerToken, CaFingerprint};
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::time::timeout;
 
-use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up};
+use super::{ClusterHandler, PROPOSAL_TIMEOUT};
 use crate::node::MetadataNode;
 use crate::rpc::{map_store_result, require_done, require_leader};
 
@@ -57,7 +57,7 @@ impl ClusterHandler {
     /// Returns the tokens that admit servers now, in the order in which they expire.
     pub(super) async fn valid_tokens(&self) -> Result<wire::ListJoinTokensResponse, Failure> {
         let node = self.node.get_or_unavailable()?;
-        catch_up(node).await?;
+        node.catch_up().await?;
         let records = node.store.with_state(Namespace::join_tokens);
         let mut records = records.map_err(failure)?;
         let key_ids = key_ids(node);
@@ -77,7 +77,7 @@ impl ClusterHandler {
         let ca = self.tls.fingerprint();
         let verified = join_token::verify(&ring, ca, text, role, SystemClock.now());
         let (claims, key) = verified.map_err(failure)?;
-        catch_up(node).await?;
+        node.catch_up().await?;
         let stored = node.store.with_state(|state| state.join_token(claims.id));
         match stored.map_err(failure)? {
             Some(JoinTokenRecord { revoked: false, .. }) => {}

@@ -16,7 +16,7 @@ use arustio_service::net::dial::is_address;
 use arustio_transport::token::is_loopback;
 use arustio_types::{ErrorKind, NodeId, SystemClock, WallClock as _};
 
-use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
+use super::{ClusterHandler, PROPOSAL_TIMEOUT, membership_on_leader};
 use crate::node::MetadataNode;
 use crate::node::reserve_node_id;
 use crate::raft::promotion;
@@ -105,7 +105,7 @@ pub(super) async fn check_not_removed(
     node: &MetadataNode,
     instance: u128,
 ) -> Result<bool, Failure> {
-    catch_up(node).await?;
+    node.catch_up().await?;
     let entries = node_entries(&node.store).await?;
     match entries.iter().find(|entry| entry.instance == instance) {
         Some(entry) if entry.removed => {

@@ -28,16 +28,16 @@ use arustio_service::error::failure;
 use arustio_service::net::dial::context;
 use arustio_service::random::random;
 use arustio_service::tasks::blocking;
+use arustio_types::meta::Command;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::MountEntry;
-use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, NodeId};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::{ClusterHandler, PROPOSAL_TIMEOUT, catch_up, membership_on_leader};
+use super::{ClusterHandler, PROPOSAL_TIMEOUT, membership_on_leader};
 use crate::node::MetadataNode;
-use crate::rpc::{map_store_result, required, s3_keys, wrong_member_error};
+use crate::rpc::{map_store_result, require_done, required, s3_keys, wrong_member_error};
 use crate::secrets::seal::SealError;
 
 /// Timeout for one step on one member.
@@ -119,7 +119,7 @@ impl ClusterHandler {
             };
             if step == RotationStep::Retire {
                 // A stale read on this member must not find a credential under the old key.
-                catch_up(node).await?;
+                node.catch_up().await?;
             }
             let keys = Arc::clone(&node.key_store);
             let tls = Arc::clone(&self.tls);
@@ -231,11 +231,8 @@ async fn reseal_credentials(node: &MetadataNode) -> Result<u64, Failure> {
     let store = &node.store;
     // The checkpoint is a log entry after every command that was sealed with an older key.
     map_store_result(store, store.create_checkpoint(PROPOSAL_TIMEOUT).await)?;
-    let mounts = store.query(Query::Mounts, Consistency::Linearizable.into());
-    let QueryResponse::Mounts(mounts) = map_store_result(store, mounts.await)? else {
-        let message = "unexpected response type for the mount query";
-        return Err(Failure::new(ErrorKind::Internal, message));
-    };
+    node.catch_up().await?;
+    let mounts = node.mounts()?;
     let mut resealed = 0;
     // The commands of a batch share one write to the Raft log.
     for batch in mounts.chunks(RESEAL_BATCH_SIZE) {
@@ -252,8 +249,7 @@ async fn reseal(node: &MetadataNode, mount: &MountEntry) -> Result<bool, Failure
     let store = &node.store;
     let path = &mount.spec.path;
     let _sealing = node.sealing.read().await;
-    let old = store.with_state(|state| state.sealed_credential(mount.id));
-    let old = old.map_err(failure)?;
+    let old = node.credential(mount)?;
     let Credential::Sealed(sealed) = &old else {
         return Ok(false);
     };
@@ -270,13 +266,8 @@ async fn reseal(node: &MetadataNode, mount: &MountEntry) -> Result<bool, Failure
     let mount = mount.id;
     let command = Command::ResealCredential { mount, old, new };
     let proposed = store.propose(context(PROPOSAL_TIMEOUT), command).await;
-    match map_store_result(store, proposed)?.outcome {
-        Outcome::Done => Ok(true),
-        other => {
-            let message = format!("unexpected outcome of resealing a credential: {other:?}");
-            Err(Failure::new(ErrorKind::Internal, message))
-        }
-    }
+    let outcome = map_store_result(store, proposed)?.outcome;
+    require_done(outcome, "resealing a credential").map(|()| true)
 }
 
 /// Returns the error for a member on which `step` failed. Its kind is not retryable, so that the
