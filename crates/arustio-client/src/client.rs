@@ -125,12 +125,6 @@ pub(crate) struct Services {
 }
 
 impl Client {
-    pub(crate) fn new(services: Services) -> Self {
-        Self {
-            services: Arc::new(services),
-        }
-    }
-
     /// Shuts down this client and all of its clones: aborts open writers, waits for changes in
     /// progress, waits for cache fills that make progress, and closes the session.
     ///

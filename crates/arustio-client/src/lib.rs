@@ -75,6 +75,7 @@
 #![forbid(unsafe_code)]
 #![warn(unnameable_types)]
 
+mod base_services;
 pub mod blocking;
 mod client;
 mod control;

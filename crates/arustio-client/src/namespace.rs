@@ -1,8 +1,9 @@
 //! Namespace operations, such as list, mkdir, rename, delete and mount, with one type for each.
 //!
 //! Each mutation runs a command ([`commands`]) and executes the command's effects before it
-//! returns ([`crate::effects`]). It must run as a [change](ClientTasks::change), which is not
-//! interrupted between the two.
+//! returns ([`crate::effects`]). It must run as a
+//! [change](arustio_client_core::runtime::tasks::ClientTasks::change),
+//! which is not interrupted between the two.
 
 mod batch_delete;
 pub(crate) mod commands;
@@ -20,12 +21,6 @@ mod scan;
 
 use std::sync::Arc;
 
-use arustio_block_client::cache::BlockCache;
-use arustio_client_core::runtime::entropy::Entropy;
-use arustio_client_core::runtime::tasks::ClientTasks;
-use arustio_meta_client::MetadataClient;
-use arustio_meta_client::status_cache::StatusCache;
-
 use self::batch_delete::BatchDeleter;
 use self::commands::CommandRunner;
 use self::delete::Deleter;
@@ -39,28 +34,12 @@ use self::preflight::PreflightChecks;
 use self::prune::DirPruner;
 use self::rename::Renamer;
 use self::scan::TreeScanner;
-use crate::effects::{BackgroundMoves, EffectScheduler, WaitPolicy};
-use crate::mounts::MountTable;
-use crate::sync::SyncServices;
-
-/// The services from which each part of a [`NamespaceServices`] takes those that it uses.
-pub(crate) struct NamespaceDependencies {
-    pub(crate) commands: Arc<CommandRunner>,
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) sync: SyncServices,
-    pub(crate) effects: Arc<EffectScheduler>,
-    pub(crate) moves: Arc<BackgroundMoves>,
-    pub(crate) waits: Arc<WaitPolicy>,
-    pub(crate) statuses: Arc<StatusCache>,
-    pub(crate) entropy: Arc<Entropy>,
-    pub(crate) tasks: ClientTasks,
-}
+use crate::base_services::BaseServices;
 
 /// The namespace operations of a client. Each part uses only parts that are declared before it.
 #[derive(Debug)]
 pub(crate) struct NamespaceServices {
+    pub(crate) commands: Arc<CommandRunner>,
     pub(crate) lister: Arc<DirLister>,
     pub(crate) checks: Arc<PreflightChecks>,
     pub(crate) creator: Arc<DirCreator>,
@@ -76,20 +55,114 @@ pub(crate) struct NamespaceServices {
 }
 
 impl NamespaceServices {
-    pub(crate) fn new(services: &NamespaceDependencies) -> Self {
-        let lister = Arc::new(DirLister::new(services));
-        let checks = Arc::new(PreflightChecks::new(services));
-        let creator = Arc::new(DirCreator::new(services));
-        let pruner = Arc::new(DirPruner::new(services, &creator));
+    pub(crate) fn new(base: &BaseServices) -> Self {
+        let commands = Arc::new(CommandRunner::new(base));
+        let lister = Arc::new(DirLister {
+            lookup: Arc::clone(&base.sync.lookup),
+            metadata: Arc::clone(&base.metadata),
+            mounts: Arc::clone(&base.mounts),
+            merger: Arc::clone(&base.sync.merger),
+            delegator: Arc::clone(&base.sync.delegator),
+            outages: Arc::clone(&base.sync.outages),
+            dir_sync: Arc::clone(&base.sync.dir_sync),
+            invalidations: Arc::clone(&base.sync.invalidations),
+            tasks: base.tasks.clone(),
+        });
+        let checks = Arc::new(PreflightChecks {
+            lookup: Arc::clone(&base.sync.lookup),
+            commands: Arc::clone(&commands),
+            metadata: Arc::clone(&base.metadata),
+            mounts: Arc::clone(&base.mounts),
+            dir_sync: Arc::clone(&base.sync.dir_sync),
+            entry_sync: Arc::clone(&base.sync.entry_sync),
+            entropy: Arc::clone(&base.entropy),
+        });
+        let creator = Arc::new(DirCreator {
+            commands: Arc::clone(&commands),
+            entry_sync: Arc::clone(&base.sync.entry_sync),
+            effects: Arc::clone(&base.effects.scheduler),
+            entropy: Arc::clone(&base.entropy),
+        });
+        let pruner = Arc::new(DirPruner {
+            commands: Arc::clone(&commands),
+            metadata: Arc::clone(&base.metadata),
+            mounts: Arc::clone(&base.mounts),
+            merger: Arc::clone(&base.sync.merger),
+            effects: Arc::clone(&base.effects.scheduler),
+            creator: Arc::clone(&creator),
+        });
         Self {
-            renamer: Renamer::new(services, &checks, &creator),
-            deleter: Deleter::new(services, &checks),
-            batch_deleter: BatchDeleter::new(services, &checks, &pruner),
-            entry_attributes: Arc::new(EntryAttributes::new(services)),
-            object_attributes: ObjectAttributes::new(services, &checks, &creator, &pruner),
-            scanner: TreeScanner::new(services),
-            mount_manager: MountManager::new(services),
-            pin_manager: PinManager::new(services, &lister),
+            renamer: Renamer {
+                commands: Arc::clone(&commands),
+                metadata: Arc::clone(&base.metadata),
+                mounts: Arc::clone(&base.mounts),
+                cache: Arc::clone(&base.cache),
+                entry_sync: Arc::clone(&base.sync.entry_sync),
+                effects: Arc::clone(&base.effects.scheduler),
+                moves: Arc::clone(&base.effects.moves),
+                entropy: Arc::clone(&base.entropy),
+                checks: Arc::clone(&checks),
+                creator: Arc::clone(&creator),
+            },
+            deleter: Deleter {
+                lookup: Arc::clone(&base.sync.lookup),
+                commands: Arc::clone(&commands),
+                mounts: Arc::clone(&base.mounts),
+                cache: Arc::clone(&base.cache),
+                merger: Arc::clone(&base.sync.merger),
+                dir_sync: Arc::clone(&base.sync.dir_sync),
+                effects: Arc::clone(&base.effects.scheduler),
+                entropy: Arc::clone(&base.entropy),
+                checks: Arc::clone(&checks),
+            },
+            batch_deleter: BatchDeleter {
+                lookup: Arc::clone(&base.sync.lookup),
+                commands: Arc::clone(&commands),
+                mounts: Arc::clone(&base.mounts),
+                cache: Arc::clone(&base.cache),
+                merger: Arc::clone(&base.sync.merger),
+                dir_sync: Arc::clone(&base.sync.dir_sync),
+                effects: Arc::clone(&base.effects.scheduler),
+                entropy: Arc::clone(&base.entropy),
+                checks: Arc::clone(&checks),
+            },
+            entry_attributes: Arc::new(EntryAttributes {
+                lookup: Arc::clone(&base.sync.lookup),
+                commands: Arc::clone(&commands),
+            }),
+            object_attributes: ObjectAttributes {
+                lookup: Arc::clone(&base.sync.lookup),
+                metadata: Arc::clone(&base.metadata),
+                mounts: Arc::clone(&base.mounts),
+                waits: Arc::clone(&base.effects.waits),
+                statuses: Arc::clone(&base.sync.lookup.statuses),
+                entropy: Arc::clone(&base.entropy),
+                checks: Arc::clone(&checks),
+                creator: Arc::clone(&creator),
+                pruner: Arc::clone(&pruner),
+            },
+            scanner: TreeScanner {
+                lookup: Arc::clone(&base.sync.lookup),
+                metadata: Arc::clone(&base.metadata),
+                dir_sync: Arc::clone(&base.sync.dir_sync),
+            },
+            mount_manager: MountManager {
+                lookup: Arc::clone(&base.sync.lookup),
+                commands: Arc::clone(&commands),
+                metadata: Arc::clone(&base.metadata),
+                mounts: Arc::clone(&base.mounts),
+                cache: Arc::clone(&base.cache),
+                dir_sync: Arc::clone(&base.sync.dir_sync),
+                new_paths: Arc::clone(&base.sync.new_paths),
+                entropy: Arc::clone(&base.entropy),
+                tasks: base.tasks.clone(),
+            },
+            pin_manager: PinManager {
+                commands: Arc::clone(&commands),
+                metadata: Arc::clone(&base.metadata),
+                lister: Arc::clone(&lister),
+            },
+            commands,
             lister,
             checks,
             creator,

@@ -34,8 +34,8 @@ use arustio_client_core::config::ReadConfig;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
 
+use crate::base_services::BaseServices;
 use crate::mounts::MountTable;
-use crate::sync::SyncServices;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;
 use crate::sync::read_headers::ReadHeaders;
@@ -64,26 +64,17 @@ pub(crate) struct ReadPath {
     consecutive_misses: AtomicU64,
 }
 
-/// The services that a [`ReadPath`] uses.
-pub(crate) struct ReadDependencies {
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) sync: SyncServices,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) tasks: ClientTasks,
-}
-
 impl ReadPath {
     /// Creates the read path of a client.
-    pub(crate) fn new(services: ReadDependencies, config: ReadConfig) -> Self {
+    pub(crate) fn new(base: &BaseServices, config: ReadConfig) -> Self {
         Self {
-            lookup: services.sync.lookup,
-            metadata: services.metadata,
-            entry_sync: services.sync.entry_sync,
-            read_headers: services.sync.read_headers,
-            mounts: services.mounts,
-            cache: services.cache,
-            tasks: services.tasks,
+            lookup: Arc::clone(&base.sync.lookup),
+            metadata: Arc::clone(&base.metadata),
+            entry_sync: Arc::clone(&base.sync.entry_sync),
+            read_headers: Arc::clone(&base.sync.read_headers),
+            mounts: Arc::clone(&base.mounts),
+            cache: Arc::clone(&base.cache),
+            tasks: base.tasks.clone(),
             config,
             consecutive_misses: AtomicU64::new(0),
         }

@@ -43,15 +43,16 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::base_services::BaseServices;
 use crate::effects::abandoned::IntentGuard;
 use crate::effects::{
-    EffectScheduler, Effects, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
+    EffectScheduler, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
     query_uploads,
 };
 use crate::mounts::{MountTable, OpenedMount};
+use crate::namespace::NamespaceServices;
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::entry_attributes::EntryAttributes;
-use crate::sync::SyncServices;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;
 use crate::sync::proof::AbsenceProver;
@@ -182,45 +183,31 @@ pub(crate) struct WritePath {
     cache_timeout: Duration,
 }
 
-/// The services that a [`WritePath`] uses.
-pub(crate) struct WriteDependencies {
-    pub(crate) commands: Arc<CommandRunner>,
-    pub(crate) entry_attributes: Arc<EntryAttributes>,
-    pub(crate) metadata: Arc<dyn MetadataClient>,
-    pub(crate) sessions: Sessions,
-    pub(crate) mounts: Arc<MountTable>,
-    pub(crate) cache: Arc<BlockCache>,
-    pub(crate) sync: SyncServices,
-    pub(crate) clock: Arc<dyn WallClock>,
-    pub(crate) entropy: Arc<Entropy>,
-    pub(crate) tasks: ClientTasks,
-}
-
 impl WritePath {
     /// Creates the write path of a client.
     pub(crate) fn new(
-        services: WriteDependencies,
-        effects: &Effects,
+        base: &BaseServices,
+        namespace: &NamespaceServices,
         config: &ClientConfig,
     ) -> Self {
         Self {
-            lookup: services.sync.lookup,
-            commands: services.commands,
-            entry_attributes: services.entry_attributes,
-            metadata: services.metadata,
-            sessions: services.sessions,
-            mounts: services.mounts,
-            cache: services.cache,
-            entry_sync: services.sync.entry_sync,
-            prover: services.sync.prover,
-            scheduler: Arc::clone(&effects.scheduler),
-            running: effects.running.clone(),
-            pending: effects.commands.clone(),
-            uploads: effects.uploads.clone(),
-            waits: Arc::clone(&effects.waits),
-            clock: services.clock,
-            entropy: services.entropy,
-            tasks: services.tasks,
+            lookup: Arc::clone(&base.sync.lookup),
+            commands: Arc::clone(&namespace.commands),
+            entry_attributes: Arc::clone(&namespace.entry_attributes),
+            metadata: Arc::clone(&base.metadata),
+            sessions: base.sessions.clone(),
+            mounts: Arc::clone(&base.mounts),
+            cache: Arc::clone(&base.cache),
+            entry_sync: Arc::clone(&base.sync.entry_sync),
+            prover: Arc::clone(&base.sync.prover),
+            scheduler: Arc::clone(&base.effects.scheduler),
+            running: base.effects.running.clone(),
+            pending: base.effects.commands.clone(),
+            uploads: base.effects.uploads.clone(),
+            waits: Arc::clone(&base.effects.waits),
+            clock: Arc::clone(&base.clock),
+            entropy: Arc::clone(&base.entropy),
+            tasks: base.tasks.clone(),
             config: config.write.clone(),
             cache_timeout: config.read.node_timeout,
         }

@@ -37,15 +37,15 @@ use arustio_ufs::uri::UfsUri;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
+use crate::base_services::BaseServices;
 use crate::client::usage_reporter::UsageReporter;
 use crate::client::{Client, Services};
 use crate::effects::{EffectDependencies, Effects, WaitNotifier, WaitPolicy};
 use crate::mounts::{MountTable, StoreAccess};
-use crate::namespace::commands::CommandRunner;
-use crate::namespace::{NamespaceDependencies, NamespaceServices};
-use crate::read::{ReadDependencies, ReadPath};
+use crate::namespace::NamespaceServices;
+use crate::read::ReadPath;
 use crate::sync::{SyncDependencies, SyncServices};
-use crate::write::{WriteDependencies, WritePath};
+use crate::write::WritePath;
 
 /// Connects to the metadata service at `host:port` and returns a client with default settings.
 ///
@@ -445,7 +445,7 @@ impl Builder {
             sessions: sessions.clone(),
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
-            statuses: Arc::clone(&statuses),
+            statuses,
             tasks: tasks.clone(),
             entropy: Arc::clone(&entropy),
             has_delegation_token: self.has_delegation_token,
@@ -460,63 +460,35 @@ impl Builder {
             waits: Arc::new(WaitPolicy::new(&config, Arc::clone(&entropy), self.notice)),
             tasks: tasks.clone(),
         });
-        let commands = Arc::new(CommandRunner::new(
-            sessions.clone(),
-            &sync,
-            Arc::clone(&effects.scheduler),
-            Arc::clone(&mounts),
-        ));
-        let namespace = NamespaceServices::new(&NamespaceDependencies {
-            commands: Arc::clone(&commands),
-            metadata: Arc::clone(&metadata),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            sync: sync.clone(),
-            effects: Arc::clone(&effects.scheduler),
-            moves: Arc::clone(&effects.moves),
-            waits: Arc::clone(&effects.waits),
-            statuses,
-            entropy: Arc::clone(&entropy),
-            tasks: tasks.clone(),
-        });
-        let read = ReadPath::new(
-            ReadDependencies {
-                metadata: Arc::clone(&metadata),
-                sync: sync.clone(),
-                mounts: Arc::clone(&mounts),
-                cache: Arc::clone(&cache),
-                tasks: tasks.clone(),
-            },
-            config.read.clone(),
-        );
-        let dependencies = WriteDependencies {
-            commands,
-            entry_attributes: Arc::clone(&namespace.entry_attributes),
-            metadata: Arc::clone(&metadata),
-            sessions: sessions.clone(),
-            mounts: Arc::clone(&mounts),
-            cache: Arc::clone(&cache),
-            sync: sync.clone(),
-            clock: self.clock,
-            entropy: Arc::clone(&entropy),
-            tasks: tasks.clone(),
-        };
-        Ok(Client::new(Services {
-            namespace,
-            read: Arc::new(read),
-            write: Arc::new(WritePath::new(dependencies, &effects, &config)),
+        let base = BaseServices {
             metadata,
             sessions,
             mounts,
-            entropy,
             cache,
             sync,
             effects,
+            clock: self.clock,
+            entropy,
+            tasks,
+        };
+        let namespace = NamespaceServices::new(&base);
+        let services = Arc::new(Services {
+            read: Arc::new(ReadPath::new(&base, config.read.clone())),
+            write: Arc::new(WritePath::new(&base, &namespace, &config)),
+            namespace,
+            metadata: base.metadata,
+            sessions: base.sessions,
+            mounts: base.mounts,
+            entropy: base.entropy,
+            cache: base.cache,
+            sync: base.sync,
+            effects: base.effects,
+            tasks: base.tasks,
             usage,
             reporter,
-            tasks,
             fill_linger: config.read.fill_linger,
-        }))
+        });
+        Ok(Client { services })
     }
 }
 

@@ -23,7 +23,6 @@ use arustio_ufs::{EntryKind, ObjectEntry, UfsError, VersionCheck};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
-use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
@@ -105,34 +104,17 @@ struct MountBatch<'a> {
 /// Deletes files and markers in batches.
 #[derive(Debug)]
 pub(crate) struct BatchDeleter {
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    merger: Arc<Merger>,
-    effects: Arc<EffectScheduler>,
-    checks: Arc<PreflightChecks>,
-    pruner: Arc<DirPruner>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) cache: Arc<BlockCache>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) effects: Arc<EffectScheduler>,
+    pub(super) checks: Arc<PreflightChecks>,
+    pub(super) pruner: Arc<DirPruner>,
 }
 
 impl BatchDeleter {
-    pub(super) fn new(
-        services: &NamespaceDependencies,
-        checks: &Arc<PreflightChecks>,
-        pruner: &Arc<DirPruner>,
-    ) -> Self {
-        Self {
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            cache: Arc::clone(&services.cache),
-            merger: Arc::clone(&services.sync.merger),
-            effects: Arc::clone(&services.effects),
-            checks: Arc::clone(checks),
-            pruner: Arc::clone(pruner),
-        }
-    }
-
     /// Deletes those of `targets` that need no special treatment. If the caller is going to prune
     /// the directories below `top`, the listings also cover those.
     pub(crate) fn delete_batch<'a>(

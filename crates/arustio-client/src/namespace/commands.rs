@@ -58,19 +58,14 @@ pub(crate) struct ExecutedCommand {
 }
 
 impl CommandRunner {
-    pub(crate) fn new(
-        sessions: Sessions,
-        sync: &SyncServices,
-        effects: Arc<EffectScheduler>,
-        mounts: Arc<MountTable>,
-    ) -> Self {
+    pub(crate) fn new(base: &BaseServices) -> Self {
         Self {
-            sessions,
-            dir_sync: Arc::clone(&sync.dir_sync),
-            entry_sync: Arc::clone(&sync.entry_sync),
-            prover: Arc::clone(&sync.prover),
-            effects,
-            mounts,
+            sessions: base.sessions.clone(),
+            dir_sync: Arc::clone(&base.sync.dir_sync),
+            entry_sync: Arc::clone(&base.sync.entry_sync),
+            prover: Arc::clone(&base.sync.prover),
+            effects: Arc::clone(&base.effects.scheduler),
+            mounts: Arc::clone(&base.mounts),
         }
     }
 

@@ -13,7 +13,6 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
-use super::NamespaceDependencies;
 use super::commands::{CommandRunner, guard_of};
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::EffectScheduler;
@@ -29,32 +28,18 @@ const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
 /// Deletes one file, tree or directory marker at a time.
 #[derive(Debug)]
 pub(crate) struct Deleter {
-    lookup: Arc<PathLookup>,
-    commands: Arc<CommandRunner>,
-    mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    merger: Arc<Merger>,
-    dir_sync: Arc<DirSync>,
-    effects: Arc<EffectScheduler>,
-    entropy: Arc<Entropy>,
-    checks: Arc<PreflightChecks>,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) cache: Arc<BlockCache>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) dir_sync: Arc<DirSync>,
+    pub(super) effects: Arc<EffectScheduler>,
+    pub(super) entropy: Arc<Entropy>,
+    pub(super) checks: Arc<PreflightChecks>,
 }
 
 impl Deleter {
-    pub(super) fn new(services: &NamespaceDependencies, checks: &Arc<PreflightChecks>) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            commands: Arc::clone(&services.commands),
-            mounts: Arc::clone(&services.mounts),
-            cache: Arc::clone(&services.cache),
-            merger: Arc::clone(&services.sync.merger),
-            dir_sync: Arc::clone(&services.sync.dir_sync),
-            effects: Arc::clone(&services.effects),
-            entropy: Arc::clone(&services.entropy),
-            checks: Arc::clone(checks),
-        }
-    }
-
     /// Deletes the entry at `path` and, unless `options` exclude them, its objects.
     pub(crate) async fn delete(
         &self,

@@ -9,7 +9,6 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 
-use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::sync::listing::SyncDepth;
 use crate::sync::lookup::PathLookup;
@@ -17,18 +16,11 @@ use crate::sync::lookup::PathLookup;
 /// Changes the attributes of namespace entries.
 #[derive(Debug)]
 pub(crate) struct EntryAttributes {
-    lookup: Arc<PathLookup>,
-    commands: Arc<CommandRunner>,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) commands: Arc<CommandRunner>,
 }
 
 impl EntryAttributes {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            commands: Arc::clone(&services.commands),
-        }
-    }
-
     /// Applies `change` to `path`, provided that it has the `expected` attributes.
     pub(crate) async fn set_attributes(
         &self,

@@ -44,7 +44,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::NamespaceDependencies;
 use crate::mounts::MountTable;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
@@ -70,32 +69,18 @@ const FIRST_PAGE_ENTRIES: usize = 512;
 /// Starts directory listings.
 #[derive(Debug)]
 pub(crate) struct DirLister {
-    lookup: Arc<PathLookup>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    merger: Arc<Merger>,
-    delegator: Arc<SyncDelegator>,
-    outages: Arc<OutageDetector>,
-    dir_sync: Arc<DirSync>,
-    invalidations: Arc<Invalidations>,
-    tasks: ClientTasks,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) delegator: Arc<SyncDelegator>,
+    pub(super) outages: Arc<OutageDetector>,
+    pub(super) dir_sync: Arc<DirSync>,
+    pub(super) invalidations: Arc<Invalidations>,
+    pub(super) tasks: ClientTasks,
 }
 
 impl DirLister {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            merger: Arc::clone(&services.sync.merger),
-            delegator: Arc::clone(&services.sync.delegator),
-            outages: Arc::clone(&services.sync.outages),
-            dir_sync: Arc::clone(&services.sync.dir_sync),
-            invalidations: Arc::clone(&services.sync.invalidations),
-            tasks: services.tasks.clone(),
-        }
-    }
-
     /// Streams the entries of a directory, or of its whole tree if `options.recursive` is set. For
     /// a file, returns the file's own status.
     pub(crate) fn list(

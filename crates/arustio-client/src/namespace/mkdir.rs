@@ -11,7 +11,6 @@ use arustio_types::FsPath;
 use arustio_types::meta::command::{CreateMode, MkdirArgs};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 
-use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::effects::{EffectScheduler, MarkerAttributes};
 use crate::sync::entry::{EntrySync, SyncOutcome};
@@ -19,22 +18,13 @@ use crate::sync::entry::{EntrySync, SyncOutcome};
 /// Creates directories and their markers.
 #[derive(Debug)]
 pub(crate) struct DirCreator {
-    commands: Arc<CommandRunner>,
-    entry_sync: Arc<EntrySync>,
-    effects: Arc<EffectScheduler>,
-    entropy: Arc<Entropy>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) effects: Arc<EffectScheduler>,
+    pub(super) entropy: Arc<Entropy>,
 }
 
 impl DirCreator {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            commands: Arc::clone(&services.commands),
-            entry_sync: Arc::clone(&services.sync.entry_sync),
-            effects: Arc::clone(&services.effects),
-            entropy: Arc::clone(&services.entropy),
-        }
-    }
-
     /// Creates a directory and, inside a mount, its marker object in the store.
     pub(crate) async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         let write_id = self.entropy.write_id();

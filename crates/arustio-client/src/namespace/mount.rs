@@ -29,7 +29,6 @@ use arustio_ufs::probe::{
 use arustio_ufs::registry::OpenRequest;
 use arustio_ufs::uri::Scheme;
 
-use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::control::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::mounts::MountTable;
@@ -40,32 +39,18 @@ use crate::sync::new_paths::NewPaths;
 /// Changes the mounts of the cluster and the settings of their paths.
 #[derive(Debug)]
 pub(crate) struct MountManager {
-    lookup: Arc<PathLookup>,
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    dir_sync: Arc<DirSync>,
-    new_paths: Arc<NewPaths>,
-    entropy: Arc<Entropy>,
-    tasks: ClientTasks,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) cache: Arc<BlockCache>,
+    pub(super) dir_sync: Arc<DirSync>,
+    pub(super) new_paths: Arc<NewPaths>,
+    pub(super) entropy: Arc<Entropy>,
+    pub(super) tasks: ClientTasks,
 }
 
 impl MountManager {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            cache: Arc::clone(&services.cache),
-            dir_sync: Arc::clone(&services.sync.dir_sync),
-            new_paths: Arc::clone(&services.sync.new_paths),
-            entropy: Arc::clone(&services.entropy),
-            tasks: services.tasks.clone(),
-        }
-    }
-
     pub(crate) async fn mount(&self, request: MountRequest) -> Result<MountOutcome> {
         let mut open_request = self.parse_mount(&request)?;
         let mounts = self.metadata.query_mounts().await?;

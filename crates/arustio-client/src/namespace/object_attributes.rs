@@ -18,7 +18,6 @@ use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{ObjectTags, Payload, UfsError, UfsWriteOptions, WriteMode};
 
-use super::NamespaceDependencies;
 use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
@@ -29,37 +28,18 @@ use crate::sync::lookup::PathLookup;
 /// Reads and changes the attributes of objects in the store.
 #[derive(Debug)]
 pub(crate) struct ObjectAttributes {
-    lookup: Arc<PathLookup>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    waits: Arc<WaitPolicy>,
-    statuses: Arc<StatusCache>,
-    entropy: Arc<Entropy>,
-    checks: Arc<PreflightChecks>,
-    creator: Arc<DirCreator>,
-    pruner: Arc<DirPruner>,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) waits: Arc<WaitPolicy>,
+    pub(super) statuses: Arc<StatusCache>,
+    pub(super) entropy: Arc<Entropy>,
+    pub(super) checks: Arc<PreflightChecks>,
+    pub(super) creator: Arc<DirCreator>,
+    pub(super) pruner: Arc<DirPruner>,
 }
 
 impl ObjectAttributes {
-    pub(super) fn new(
-        services: &NamespaceDependencies,
-        checks: &Arc<PreflightChecks>,
-        creator: &Arc<DirCreator>,
-        pruner: &Arc<DirPruner>,
-    ) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            waits: Arc::clone(&services.waits),
-            statuses: Arc::clone(&services.statuses),
-            entropy: Arc::clone(&services.entropy),
-            checks: Arc::clone(checks),
-            creator: Arc::clone(creator),
-            pruner: Arc::clone(pruner),
-        }
-    }
-
     /// Replaces the tags of a file or a directory marker, and records their number.
     pub(crate) async fn set_tags(&self, path: &FsPath, tags: &ObjectTags) -> Result<()> {
         let (status, mounted, key) = self.object_at_rest(path).await?;

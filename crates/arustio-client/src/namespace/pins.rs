@@ -13,7 +13,6 @@ use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use tokio::time::{Instant, sleep};
 
-use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use super::list::DirLister;
 use crate::control::PinOptions;
@@ -27,20 +26,12 @@ const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Manages the pins of the cluster.
 #[derive(Debug)]
 pub(crate) struct PinManager {
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    lister: Arc<DirLister>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) lister: Arc<DirLister>,
 }
 
 impl PinManager {
-    pub(super) fn new(services: &NamespaceDependencies, lister: &Arc<DirLister>) -> Self {
-        Self {
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            lister: Arc::clone(lister),
-        }
-    }
-
     /// Reserves space for the files at and under `path`, and waits until the block nodes enforce
     /// the pin.
     pub(crate) async fn pin(&self, path: &FsPath, options: PinOptions) -> Result<PinStatus> {

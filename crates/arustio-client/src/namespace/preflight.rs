@@ -16,7 +16,6 @@ use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Quer
 use arustio_types::{ErrorKind, FsPath, MountId, UfsKey};
 use arustio_ufs::probe::check_delete_permission;
 
-use super::NamespaceDependencies;
 use super::commands::CommandRunner;
 use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::entry::{EntrySync, SyncOutcome};
@@ -57,28 +56,16 @@ impl DirectoryChecks {
 /// Checks a path in the store before it is deleted, renamed or rewritten.
 #[derive(Debug)]
 pub(crate) struct PreflightChecks {
-    lookup: Arc<PathLookup>,
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    dir_sync: Arc<DirSync>,
-    entry_sync: Arc<EntrySync>,
-    entropy: Arc<Entropy>,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) dir_sync: Arc<DirSync>,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) entropy: Arc<Entropy>,
 }
 
 impl PreflightChecks {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            dir_sync: Arc::clone(&services.sync.dir_sync),
-            entry_sync: Arc::clone(&services.sync.entry_sync),
-            entropy: Arc::clone(&services.entropy),
-        }
-    }
-
     /// Refreshes the metadata of `path` from the store before a delete or rename, and returns
     /// whether the path exists. A delete or rename affects only the object version that the
     /// namespace has recorded (guarantee P3). Without this refresh, a newer object

@@ -16,7 +16,6 @@ use arustio_types::{ErrorKind, FsPath, MountId};
 use arustio_ufs::key::common_prefix;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand, guard_of};
 use super::mkdir::DirCreator;
 use crate::effects::EffectScheduler;
@@ -32,26 +31,15 @@ pub(super) type EmptyDirs = BTreeMap<FsPath, Option<FileStatus>>;
 /// Finds and removes empty directories.
 #[derive(Debug)]
 pub(crate) struct DirPruner {
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    merger: Arc<Merger>,
-    effects: Arc<EffectScheduler>,
-    creator: Arc<DirCreator>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) merger: Arc<Merger>,
+    pub(super) effects: Arc<EffectScheduler>,
+    pub(super) creator: Arc<DirCreator>,
 }
 
 impl DirPruner {
-    pub(super) fn new(services: &NamespaceDependencies, creator: &Arc<DirCreator>) -> Self {
-        Self {
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            merger: Arc::clone(&services.sync.merger),
-            effects: Arc::clone(&services.effects),
-            creator: Arc::clone(creator),
-        }
-    }
-
     /// Removes `dirs` and their ancestors below `top`, while they are empty and have no marker.
     /// `pages` are listings from earlier in this call, without the keys that it has deleted.
     pub(crate) async fn prune_dirs(

@@ -13,7 +13,6 @@ use arustio_types::meta::command::RenameArgs;
 use arustio_types::meta::{Command, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
-use super::NamespaceDependencies;
 use super::commands::{CommandRunner, ExecutedCommand};
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
@@ -25,38 +24,19 @@ use crate::sync::listing::SyncDepth;
 /// Renames files and directories.
 #[derive(Debug)]
 pub(crate) struct Renamer {
-    commands: Arc<CommandRunner>,
-    metadata: Arc<dyn MetadataClient>,
-    mounts: Arc<MountTable>,
-    cache: Arc<BlockCache>,
-    entry_sync: Arc<EntrySync>,
-    effects: Arc<EffectScheduler>,
-    moves: Arc<BackgroundMoves>,
-    entropy: Arc<Entropy>,
-    checks: Arc<PreflightChecks>,
-    creator: Arc<DirCreator>,
+    pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) mounts: Arc<MountTable>,
+    pub(super) cache: Arc<BlockCache>,
+    pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) effects: Arc<EffectScheduler>,
+    pub(super) moves: Arc<BackgroundMoves>,
+    pub(super) entropy: Arc<Entropy>,
+    pub(super) checks: Arc<PreflightChecks>,
+    pub(super) creator: Arc<DirCreator>,
 }
 
 impl Renamer {
-    pub(super) fn new(
-        services: &NamespaceDependencies,
-        checks: &Arc<PreflightChecks>,
-        creator: &Arc<DirCreator>,
-    ) -> Self {
-        Self {
-            commands: Arc::clone(&services.commands),
-            metadata: Arc::clone(&services.metadata),
-            mounts: Arc::clone(&services.mounts),
-            cache: Arc::clone(&services.cache),
-            entry_sync: Arc::clone(&services.sync.entry_sync),
-            effects: Arc::clone(&services.effects),
-            moves: Arc::clone(&services.moves),
-            entropy: Arc::clone(&services.entropy),
-            checks: Arc::clone(checks),
-            creator: Arc::clone(creator),
-        }
-    }
-
     /// Renames `from` to `to`, and moves its objects as `options` specify.
     pub(crate) async fn rename(
         &self,

@@ -12,7 +12,6 @@ use arustio_types::meta::query::UsagePart;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
-use super::NamespaceDependencies;
 use crate::control::{SyncOptions, SyncSummary};
 use crate::sync::listing::DirSync;
 use crate::sync::lookup::PathLookup;
@@ -25,20 +24,12 @@ const MAX_LOAD_ROUNDS: usize = 16;
 /// Syncs and counts whole directories and trees.
 #[derive(Debug)]
 pub(crate) struct TreeScanner {
-    lookup: Arc<PathLookup>,
-    metadata: Arc<dyn MetadataClient>,
-    dir_sync: Arc<DirSync>,
+    pub(super) lookup: Arc<PathLookup>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) dir_sync: Arc<DirSync>,
 }
 
 impl TreeScanner {
-    pub(super) fn new(services: &NamespaceDependencies) -> Self {
-        Self {
-            lookup: Arc::clone(&services.sync.lookup),
-            metadata: Arc::clone(&services.metadata),
-            dir_sync: Arc::clone(&services.sync.dir_sync),
-        }
-    }
-
     /// Syncs `path` and its entries with the store, and returns what has changed.
     pub(crate) async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let known = match self.metadata.query_stat(path).await {
