@@ -175,7 +175,7 @@ impl Client {
                 .await
         });
         let found = found.instrument(timing::operation("stat", path)).await;
-        found.map_err(|error| error.at(path).during("stat"))
+        found.context("stat", path)
     }
 
     /// Opens exactly the version that [`find_file`](Self::find_file) has returned, as
@@ -193,9 +193,7 @@ impl Client {
             it.read.open_version(found, &options).await
         });
         let reader = reader.instrument(timing::operation("open", &path)).await;
-        Ok(Box::new(
-            reader.map_err(|error| error.at(&path).during("open"))?,
-        ))
+        Ok(Box::new(reader.context("open", &path)?))
     }
 
     /// Makes this client's later lookups and listings reflect all changes that the store has now at
@@ -296,7 +294,7 @@ impl FileSystem for Client {
             it.read.open(&path, options).await
         });
         let opened = open.instrument(timing::operation("open", path)).await;
-        let reader = opened.map_err(|error| error.at(path).during("open"))?;
+        let reader = opened.context("open", path)?;
         Ok(Box::new(reader))
     }
 
@@ -307,7 +305,7 @@ impl FileSystem for Client {
     ) -> Result<Box<dyn FileWriter>> {
         let created = self.services.write.create(path, options);
         let created = created.instrument(timing::operation("create", path)).await;
-        let writer = created.map_err(|error| error.at(path).during("create"))?;
+        let writer = created.context("create", path)?;
         Ok(Box::new(writer))
     }
 
@@ -319,7 +317,7 @@ impl FileSystem for Client {
     ) -> Result<FileStatus> {
         let created = self.services.write.symlink(target, path, options);
         let created = created.instrument(timing::operation("link", path)).await;
-        created.map_err(|error| error.at(path).during("link"))
+        created.context("link", path)
     }
 
     async fn copy_with(
@@ -344,7 +342,7 @@ impl FileSystem for Client {
                 .status)
         });
         let status = status.instrument(timing::operation("stat", path)).await;
-        status.map_err(|error| error.at(path).during("stat"))
+        status.context("stat", path)
     }
 
     async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
@@ -353,9 +351,7 @@ impl FileSystem for Client {
         let status = self.query(&root, |it, _| async move {
             it.sync.lookup.locate(directory).await
         });
-        status
-            .await
-            .map_err(|error| error.during("locate a directory"))
+        status.await.during("locate a directory")
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
@@ -368,9 +364,7 @@ impl FileSystem for Client {
         let usage = self.query(path, |it, path| async move {
             it.namespace.scanner.usage(&path, options).await
         });
-        usage
-            .await
-            .map_err(|error| error.at(path).during("compute the usage of"))
+        usage.await.context("compute the usage of", path)
     }
 
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
@@ -379,7 +373,7 @@ impl FileSystem for Client {
             it.effects.waits.store_retry().run(mkdir).await
         });
         let created = created.instrument(timing::operation("mkdir", path)).await;
-        created.map_err(|error| error.at(path).during("create directory"))
+        created.context("create directory", path)
     }
 
     async fn rename_with(
@@ -419,7 +413,7 @@ impl FileSystem for Client {
             it.effects.waits.store_retry().run(delete).await
         });
         let removed = removed.instrument(timing::operation("delete", path)).await;
-        removed.map_err(|error| error.at(path).during("remove"))
+        removed.context("remove", path)
     }
 
     async fn delete_files(
@@ -446,7 +440,7 @@ impl FileSystem for Client {
         let changed = changed
             .instrument(timing::operation("set_attributes", path))
             .await;
-        changed.map_err(|error| error.at(path).during("change the attributes of"))
+        changed.context("change the attributes of", path)
     }
 }
 
@@ -468,9 +462,7 @@ impl MountControl for Client {
         let updated = self.change(&path, |it, _| async move {
             it.namespace.mount_manager.update_mount(request).await
         });
-        updated
-            .await
-            .map_err(|error| error.at(&path).during("update mount"))
+        updated.await.context("update mount", &path)
     }
 
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
@@ -486,9 +478,7 @@ impl MountControl for Client {
         let unmounted = self.change(path, |it, path| async move {
             it.namespace.mount_manager.unmount(&path, force).await
         });
-        unmounted
-            .await
-            .map_err(|error| error.at(path).during("unmount"))
+        unmounted.await.context("unmount", path)
     }
 
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
@@ -497,24 +487,21 @@ impl MountControl for Client {
             &root,
             |it, _| async move { it.metadata.query_mounts().await },
         );
-        mounts.await.map_err(|error| error.during("list mounts"))
+        mounts.await.during("list mounts")
     }
 
     async fn conf(&self, path: &FsPath) -> Result<PathConfView> {
         let conf = self.query(path, |it, path| async move {
             it.metadata.path_conf(&path).await
         });
-        conf.await
-            .map_err(|error| error.at(path).during("read settings of"))
+        conf.await.context("read settings of", path)
     }
 
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()> {
         let changed = self.change(path, |it, path| async move {
             it.namespace.mount_manager.set_conf(&path, set, unset).await
         });
-        changed
-            .await
-            .map_err(|error| error.at(path).during("change settings of"))
+        changed.await.context("change settings of", path)
     }
 
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
@@ -523,7 +510,7 @@ impl MountControl for Client {
             it.sync.lookup.statuses.invalidate_tree(&path);
             synced
         });
-        synced.await.map_err(|error| error.at(path).during("sync"))
+        synced.await.context("sync", path)
     }
 
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
@@ -560,16 +547,14 @@ impl CacheControl for Client {
         let pinned = self.change(path, |it, path| async move {
             it.namespace.pin_manager.pin(&path, options).await
         });
-        pinned.await.map_err(|error| error.at(path).during("pin"))
+        pinned.await.context("pin", path)
     }
 
     async fn unpin(&self, path: &FsPath) -> Result<()> {
         let unpinned = self.change(path, |it, path| async move {
             it.namespace.pin_manager.unpin(&path).await
         });
-        unpinned
-            .await
-            .map_err(|error| error.at(path).during("unpin"))
+        unpinned.await.context("unpin", path)
     }
 
     async fn pins(&self) -> Result<Vec<PinStatus>> {
@@ -577,12 +562,12 @@ impl CacheControl for Client {
         let pins = self.query(&root, |it, _| async move {
             it.namespace.pin_manager.pins().await
         });
-        pins.await.map_err(|error| error.during("list pins"))
+        pins.await.during("list pins")
     }
 
     async fn free(&self, path: &FsPath) -> Result<FreeSummary> {
         let freed = self.query(path, |it, path| async move { it.free_blocks(&path).await });
-        freed.await.map_err(|error| error.at(path).during("free"))
+        freed.await.context("free", path)
     }
 
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>> {
@@ -596,9 +581,7 @@ impl CacheControl for Client {
             let status = it.sync.lookup.stat(&path, Freshness::Normal).await?;
             it.cache.location(status).await
         });
-        location
-            .await
-            .map_err(|error| error.at(path).during("locate the blocks of"))
+        location.await.context("locate the blocks of", path)
     }
 }
 
@@ -608,7 +591,7 @@ impl RecoveryControl for Client {
         let items = self
             .call(|it| async move { pending::list_with_paths(&it.metadata).await })
             .await;
-        let items = items.map_err(|error| error.during("list pending operations"))?;
+        let items = items.during("list pending operations")?;
         Ok(items
             .into_iter()
             .map(|pending_op| pending_op.item)
@@ -617,9 +600,7 @@ impl RecoveryControl for Client {
 
     async fn settle_pending(&self) -> Result<PendingReport> {
         let report = self.call(|it| async move { it.effects.recovery.settle_pending().await });
-        report
-            .await
-            .map_err(|error| error.during("complete pending operations"))
+        report.await.during("complete pending operations")
     }
 
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport> {
@@ -627,9 +608,7 @@ impl RecoveryControl for Client {
             path,
             |it, path| async move { it.effects.undo.run(&path).await },
         );
-        report
-            .await
-            .map_err(|error| error.during("undo the changes under"))
+        report.await.during("undo the changes under")
     }
 
     async fn decide_held(&self, path: &FsPath, decision: HeldDecision) -> Result<PendingReport> {
@@ -638,16 +617,14 @@ impl RecoveryControl for Client {
         });
         report
             .await
-            .map_err(|error| error.during("decide about the held operations under"))
+            .during("decide about the held operations under")
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
         let lost = lost.to_vec();
         let dismissed =
             self.call(|it| async move { it.effects.recovery.dismiss_lost_files(&lost).await });
-        dismissed
-            .await
-            .map_err(|error| error.during("dismiss the reports of lost files"))
+        dismissed.await.during("dismiss the reports of lost files")
     }
 
     fn lease_holder(&self) -> LeaseHolder {
@@ -658,9 +635,7 @@ impl RecoveryControl for Client {
         let revoked = self.call(|it| async move {
             abandoned::revoke_sessions(&it.effects.scheduler, exited).await
         });
-        revoked
-            .await
-            .map_err(|error| error.during("end the sessions of an exited client"))
+        revoked.await.during("end the sessions of an exited client")
     }
 }
 
@@ -699,6 +674,22 @@ impl Client {
     }
 }
 
+/// Adds what the caller has requested to an error that does not name it yet.
+trait ErrorContext {
+    fn during(self, operation: &'static str) -> Self;
+    fn context(self, operation: &'static str, path: &FsPath) -> Self;
+}
+
+impl<T> ErrorContext for Result<T> {
+    fn during(self, operation: &'static str) -> Self {
+        self.map_err(|error| error.during(operation))
+    }
+
+    fn context(self, operation: &'static str, path: &FsPath) -> Self {
+        self.map_err(|error| error.at(path).during(operation))
+    }
+}
+
 impl Services {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
         let status = self.sync.lookup.stat(path, Freshness::Normal).await?;
@@ -721,8 +712,11 @@ impl Services {
             summary.files += files.len() as u64;
             let cached = self.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();
-            if !status.mount_point {
-                self.evict_files(&files, &mut summary).await?;
+            for file in files.iter().filter(|_| !status.mount_point) {
+                if let Some(content) = file.content_id() {
+                    let removed = self.evict(&file.path, BlockSelector::Content(content));
+                    summary.unreachable = summary.unreachable.max(removed.await?);
+                }
             }
         }
         if let Some(mount) = status.mount.filter(|_| status.mount_point) {
@@ -732,16 +726,6 @@ impl Services {
             }
         }
         Ok(summary)
-    }
-
-    async fn evict_files(&self, files: &[FileStatus], summary: &mut FreeSummary) -> Result<()> {
-        for file in files {
-            if let Some(content) = file.content_id() {
-                let removed = self.evict(&file.path, BlockSelector::Content(content));
-                summary.unreachable = summary.unreachable.max(removed.await?);
-            }
-        }
-        Ok(())
     }
 
     /// Evicts the selected blocks of `path`, and returns the number of unreachable nodes.

@@ -116,15 +116,14 @@ impl NamespaceServices {
                 checks: Arc::clone(&checks),
             },
             batch_deleter: BatchDeleter {
-                lookup: Arc::clone(&base.sync.lookup),
                 commands: Arc::clone(&commands),
+                metadata: Arc::clone(&base.metadata),
                 mounts: Arc::clone(&base.mounts),
                 cache: Arc::clone(&base.cache),
                 merger: Arc::clone(&base.sync.merger),
-                dir_sync: Arc::clone(&base.sync.dir_sync),
                 effects: Arc::clone(&base.effects.scheduler),
-                entropy: Arc::clone(&base.entropy),
                 checks: Arc::clone(&checks),
+                pruner: Arc::clone(&pruner),
             },
             entry_attributes: Arc::new(EntryAttributes {
                 lookup: Arc::clone(&base.sync.lookup),

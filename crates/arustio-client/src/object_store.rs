@@ -128,10 +128,7 @@ impl ArustioStore {
                 }
                 status => status?,
             };
-            let guard = Guard {
-                path: path.clone(),
-                id: status.id,
-            };
+            let guard = status.guard();
             match change(vec![guard]).await {
                 Err(error) if error.kind() == ErrorKind::Moved => {}
                 changed => return changed.map(drop),

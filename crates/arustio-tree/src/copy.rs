@@ -265,10 +265,7 @@ impl TreeRunner<'_> {
                     self.create_parents_without_links(Some(path), depth)?;
                 }
                 self.make_directory(&place).await?;
-                return Ok(JobOutcome {
-                    uncounted: true,
-                    ..JobOutcome::default()
-                });
+                return Ok(JobOutcome::uncounted());
             }
         };
         let _permit = self.acquire_permits(size).await;
@@ -329,16 +326,21 @@ impl TreeRunner<'_> {
             }
             _ => self.transfer(from, to, overwrite, keep_links).await?,
         };
+        Ok(self.report_copied(to, bytes, read))
+    }
+
+    /// Reports a file or link as copied, and returns what that adds to the summary.
+    pub(crate) fn report_copied(&self, to: &TreePath, bytes: u64, read: ReadStats) -> JobOutcome {
         (self.on_event)(TreeEvent::Copied {
             to: &to.to_string(),
             bytes,
             read: &read,
         });
-        Ok(JobOutcome {
+        JobOutcome {
             bytes,
             read,
             ..JobOutcome::default()
-        })
+        }
     }
 
     /// Copies a file with [`FileSystem::copy_with`], and returns its size and the statistics.
@@ -429,16 +431,7 @@ impl TreeRunner<'_> {
                 return Err(copy_error(ErrorKind::Unsupported, from, message));
             }
         }
-        let bytes = target.len() as u64;
-        (self.on_event)(TreeEvent::Copied {
-            to: &to.to_string(),
-            bytes,
-            read: &ReadStats::default(),
-        });
-        Ok(JobOutcome {
-            bytes,
-            ..JobOutcome::default()
-        })
+        Ok(self.report_copied(to, target.len() as u64, ReadStats::default()))
     }
 
     /// Creates the local `directory` and its parents, and fails if any of its last `depth`

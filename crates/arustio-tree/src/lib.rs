@@ -214,6 +214,15 @@ struct JobOutcome {
     read: ReadStats,
 }
 
+impl JobOutcome {
+    fn uncounted() -> Self {
+        Self {
+            uncounted: true,
+            ..Self::default()
+        }
+    }
+}
+
 /// Runs copy, mirror, rename, delete and attribute operations on whole trees of one [`FileSystem`].
 #[derive(derive_more::Debug)]
 #[debug("TreeRunner {{ fs: {fs:?}, at_once: {concurrency:?}, .. }}")]

@@ -19,7 +19,6 @@ use std::collections::{HashSet, VecDeque};
 use arustio_client::{DeleteOptions, FsError, Result, SyncOptions};
 use arustio_client_core::error::is_not_found;
 use arustio_client_core::setters;
-use arustio_types::meta::Guard;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
 use futures::stream::{self, BoxStream, Peekable};
@@ -537,10 +536,7 @@ impl TreeRunner<'_> {
                 modified: Some(modified),
                 ..AttributeChange::default()
             };
-            let guard = Guard {
-                path: status.path.clone(),
-                id: status.id,
-            };
+            let guard = status.guard();
             let _ = self
                 .fs
                 .update_attributes(
@@ -574,10 +570,7 @@ impl TreeRunner<'_> {
                             self.touch(side, &name, &source, &target).await;
                         }
                         state.lock().unchanged += 1;
-                        return Ok(JobOutcome {
-                            uncounted: true,
-                            ..JobOutcome::default()
-                        });
+                        return Ok(JobOutcome::uncounted());
                     }
                 }
                 step
@@ -586,19 +579,11 @@ impl TreeRunner<'_> {
         if !options.dry_run {
             return self.step(step, true, true).await;
         }
-        let mut bytes = 0;
-        if let CopyStep::File { to, size, .. } = &step {
-            bytes = size.unwrap_or_default();
-            (self.on_event)(TreeEvent::Copied {
-                to: &to.to_string(),
-                bytes,
-                read: &Default::default(),
-            });
-        }
-        Ok(JobOutcome {
-            uncounted: matches!(step, CopyStep::Directory { .. }),
-            bytes,
-            ..JobOutcome::default()
+        Ok(match step {
+            CopyStep::File { to, size, .. } => {
+                self.report_copied(&to, size.unwrap_or_default(), Default::default())
+            }
+            CopyStep::Directory { .. } => JobOutcome::uncounted(),
         })
     }
 

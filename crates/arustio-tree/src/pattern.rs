@@ -2,6 +2,7 @@
 //! of a component, and `**` matches any text including slashes.
 
 use arustio_client::{FileSystem, Freshness, FsError, ListOptions, Result, StatOptions};
+use arustio_client_core::error::is_not_found;
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use glob::{MatchOptions, Pattern};
@@ -275,7 +276,7 @@ pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
             return Err(FsError::on(ErrorKind::NotADirectory, &literal, message));
         }
         Ok(_) => return Ok(vec![literal]),
-        Err(error) if is_missing(&error) => {}
+        Err(error) if is_not_found(&error) => {}
         Err(error) => return Err(error),
     }
     if !input.contains(['*', '?']) {
@@ -313,12 +314,6 @@ fn require_matches(matches: Vec<FsPath>, input: &str) -> Result<Vec<FsPath>> {
     Ok(matches)
 }
 
-/// Returns whether the error means that the path does not exist, including because one of its
-/// ancestors is a file.
-fn is_missing(error: &FsError) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
-}
-
 async fn existing(
     fs: &dyn FileSystem,
     paths: Vec<FsPath>,
@@ -329,7 +324,7 @@ async fn existing(
         let mut found = fs
             .stat(&path, StatOptions::new().freshness(Freshness::Strict))
             .await;
-        if found.as_ref().is_err_and(is_missing) {
+        if found.as_ref().is_err_and(is_not_found) {
             // A name that is only cached as missing would be omitted without an error.
             found = fs
                 .stat(&path, StatOptions::new().freshness(Freshness::Refresh))
@@ -338,7 +333,7 @@ async fn existing(
         match found {
             Ok(status) if only_directories && !status.is_dir() => {}
             Ok(_) => matches.push(path),
-            Err(error) if is_missing(&error) => {}
+            Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error),
         }
     }

@@ -16,7 +16,7 @@ use arustio_types::{ContentMd5, Encryption, ErrorKind, FsPath, ObjectHeaders};
 use arustio_ufs::{ObjectTags, StorageOptions};
 use futures::TryStreamExt as _;
 
-use super::Client;
+use super::{Client, ErrorContext as _};
 use crate::write::copy::ProgressSink;
 use crate::write::writer::Writer;
 
@@ -60,7 +60,7 @@ impl Client {
         let set = self.change(path, |it, path| async move {
             Box::pin(it.namespace.object_attributes.set_tags(&path, &tags)).await
         });
-        set.await.map_err(|error| error.at(path).during("tag"))
+        set.await.context("tag", path)
     }
 
     pub(super) async fn copy_file(
@@ -142,7 +142,7 @@ impl FileCopy<'_> {
             return Ok(Copied::new(status));
         }
         let writer = client.services.write.create(self.to, options).await;
-        let mut writer = Box::new(writer.map_err(|error| error.at(self.to).during("create"))?);
+        let mut writer = Box::new(writer.context("create", self.to)?);
         let mut read = match self.fill(&mut writer, source).await {
             Ok(read) => read,
             Err(error) => {

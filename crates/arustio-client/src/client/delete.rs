@@ -9,7 +9,6 @@ use arustio_client_core::fs::{
     DeleteOptions, DeleteOutcome, DeleteTarget, FileSystem as _, Freshness, StatOptions,
 };
 use arustio_client_core::telemetry::timing;
-use arustio_types::meta::Guard;
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::MAX_DELETES_PER_BATCH;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -150,10 +149,7 @@ impl Client {
         match self.stat(path, options).await {
             Ok(file) if !file.is_dir() && target.accepts(&file) => {
                 dirs.lock().extend(path.parent());
-                let guard = Guard {
-                    path: path.clone(),
-                    id: file.id,
-                };
+                let guard = file.guard();
                 let mut options = DeleteOptions::new().guards(vec![guard]);
                 options.version = file.source.map(|source| source.version);
                 self.delete(path, options).await?;

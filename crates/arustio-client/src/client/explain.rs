@@ -1,7 +1,7 @@
 //! The diagnostic methods of [`Client`].
 
 use arustio_block_client::location::CachedRange;
-use arustio_client_core::error::Result;
+use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::Freshness;
 use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
@@ -9,7 +9,7 @@ use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use futures::future::BoxFuture;
 
-use super::Client;
+use super::{Client, ErrorContext as _};
 use crate::control::{Explanation, ReadCost};
 
 impl Client {
@@ -38,9 +38,7 @@ impl Client {
         let explained = self.query(path, |_, path| async move {
             client.build_explanation(&path).await
         });
-        explained
-            .await
-            .map_err(|error| error.at(path).during("explain"))
+        explained.await.context("explain", path)
     }
 
     /// Checks that this client can list the store of `mount`, with one request.
@@ -55,7 +53,11 @@ impl Client {
         counters.is_probed.store(true, Ordering::Relaxed);
         self.call(|it| async move {
             // A diagnosis reports the cause of an outage instead of waiting for its end.
-            let check = it.namespace.mount_manager.check_store(mount);
+            let check = async {
+                let mounted = it.mounts.mounted(mount).await?;
+                let listed = arustio_ufs::probe::check_list_permission(&*mounted.ufs).await;
+                listed.map_err(FsError::caused_by)
+            };
             arustio_ufs::layer::with_retry_timeout(std::time::Duration::ZERO, check).await
         })
         .await

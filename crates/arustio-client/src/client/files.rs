@@ -1,7 +1,7 @@
 //! The one-call methods of [`Client`], which are named as in `tokio::fs`.
 //!
 //! They are built on the [`FileSystem`] trait. A method that applies to only one kind of entry
-//! checks the kind and then sends its request with a [`Guard`] on the entry's id, so that it cannot
+//! checks the kind and then sends its request with a guard on the entry's id, so that it cannot
 //! affect an entry that replaced the one it checked.
 
 use std::pin::Pin;
@@ -14,13 +14,13 @@ use arustio_client_core::fs::{
     Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use arustio_client_core::runtime::tasks::inline_calls;
-use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 
-use super::Client;
+use super::{Client, ErrorContext as _};
 use crate::read::LinkPolicy;
 use crate::read::reader::read_to_end;
 
@@ -125,7 +125,7 @@ impl Client {
         let batches = Arc::clone(&self.services.read).read_batches(paths.clone(), links);
         let files = batches.flat_map(|(start, results)| stream::iter((start..).zip(results)));
         let with_context = move |(position, contents): (usize, Result<Bytes>)| {
-            let contents = contents.map_err(|error| error.at(&paths[position]).during("read"));
+            let contents = contents.context("read", &paths[position]);
             (position, contents)
         };
         files.map(with_context).boxed()
@@ -289,7 +289,7 @@ impl Client {
             let error = FsError::on(ErrorKind::NotADirectory, &path, "it is not a directory");
             return Err(error.during("list"));
         }
-        let options = ListOptions::new().guards(guard(&path, &status));
+        let options = ListOptions::new().guards(vec![status.guard()]);
         Ok(ReadDir(self.list(&path, options).fuse().boxed()))
     }
 
@@ -437,7 +437,7 @@ impl Client {
             let options = DeleteOptions::new()
                 .recursive(is_tree)
                 .keep_parent(true)
-                .guards(guard(path, &status));
+                .guards(vec![status.guard()]);
             match self.delete(path, options).await {
                 Err(error) if error.kind() == ErrorKind::Moved => {}
                 deleted => return deleted?.check_complete(path),
@@ -499,12 +499,4 @@ impl Removal {
 
 fn parse(path: impl AsRef<str>) -> Result<FsPath> {
     Ok(FsPath::new(path.as_ref())?)
-}
-
-/// Returns the guards that require `path` to still be the entry that `status` describes.
-fn guard(path: &FsPath, status: &FileStatus) -> Vec<Guard> {
-    vec![Guard {
-        path: path.clone(),
-        id: status.id,
-    }]
 }

@@ -9,7 +9,7 @@ use arustio_ufs::UfsListOptions;
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
 
-use super::Client;
+use super::{Client, ErrorContext as _};
 use crate::control::MountControl as _;
 use crate::control::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
 
@@ -23,9 +23,7 @@ impl FuseSupport for Client {
         let moved = self.query(directory, |it, directory| async move {
             it.effects.moves.wait_for(&directory).await
         });
-        moved
-            .await
-            .map_err(|error| error.at(directory).during("finish the renames into"))
+        moved.await.context("finish the renames into", directory)
     }
 
     async fn can_be_pruned(&self, mount: MountId, has_marker: bool) -> Result<bool> {

@@ -9,7 +9,7 @@ use arustio_types::meta::command::CreateMode;
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
-use super::Client;
+use super::{Client, ErrorContext as _};
 use crate::write::checked_headers;
 
 /// # Directory markers
@@ -55,9 +55,7 @@ impl Client {
             let write = || it.namespace.creator.write_marker(&path, mode, &[]);
             it.effects.waits.store_retry().run(write).await
         });
-        written
-            .await
-            .map_err(|error| error.at(path).during("write the marker of"))
+        written.await.context("write the marker of", path)
     }
 
     /// Writes a marker like [`write_marker`](Self::write_marker), and gives it the headers, tags and
@@ -84,9 +82,7 @@ impl Client {
             )
             .await
         });
-        written
-            .await
-            .map_err(|error| error.at(path).during("write the marker of"))
+        written.await.context("write the marker of", path)
     }
 
     /// Returns the status of a directory with the headers of its marker, which cost a `HEAD`. They
@@ -118,9 +114,7 @@ impl Client {
         let confirmed = self.query(path, |it, path| async move {
             it.namespace.checks.confirm_absent(&path).await
         });
-        confirmed
-            .await
-            .map_err(|error| error.at(path).during("confirm the absence of"))
+        confirmed.await.context("confirm the absence of", path)
     }
 
     /// Checks that the store has no object whose key is the name of the directory `dir`, without a
@@ -149,9 +143,7 @@ impl Client {
             let delete = || it.namespace.deleter.delete_marker(&path);
             it.effects.waits.store_retry().run(delete).await
         });
-        deleted
-            .await
-            .map_err(|error| error.at(path).during("delete the marker of"))
+        deleted.await.context("delete the marker of", path)
     }
 
     /// Renames like [`rename`](Self::rename), but leaves the keys that a copy and a delete in the
@@ -221,6 +213,6 @@ impl Client {
                 .prune_dirs([dir].into(), &top, &[])
                 .await
         });
-        pruned.await.map_err(|error| error.at(path).during("prune"))
+        pruned.await.context("prune", path)
     }
 }

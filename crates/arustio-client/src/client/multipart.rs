@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use tracing::Instrument as _;
 
-use super::{Client, Services};
+use super::{Client, ErrorContext as _, Services};
 use crate::control::{MultipartControl, UploadInfo, UploadOptions};
 
 #[async_trait]
@@ -32,7 +32,7 @@ impl MultipartControl for Client {
             .instrument(timing::operation("start_upload", path))
             .await;
         let created = created.map(UndeliveredUpload::deliver);
-        created.map_err(|error| error.at(path).during("start an upload to"))
+        created.context("start an upload to", path)
     }
 
     async fn upload_info(&self, path: &FsPath, id: &str) -> Result<UploadInfo> {
@@ -41,7 +41,7 @@ impl MultipartControl for Client {
             it.write.open_upload(&path, &id).await
         });
         let found = found.await.map(UploadInfo::from_record);
-        found.map_err(|error| error.at(path).during("find the upload to"))
+        found.context("find the upload to", path)
     }
 
     async fn upload_part(
@@ -56,9 +56,7 @@ impl MultipartControl for Client {
         let stored = self.query(path, |it, path| async move {
             it.write.upload_part(&path, &id, number, length, body).await
         });
-        stored
-            .await
-            .map_err(|error| error.at(path).during("upload a part of"))
+        stored.await.context("upload a part of", path)
     }
 
     async fn copy_part(
@@ -74,9 +72,7 @@ impl MultipartControl for Client {
         let stored = self.query(path, |it, path| async move {
             it.write.copy_part(&path, &id, number, &source, range).await
         });
-        stored
-            .await
-            .map_err(|error| error.at(path).during("copy a part of"))
+        stored.await.context("copy a part of", path)
     }
 
     async fn list_parts(&self, path: &FsPath, id: &str) -> Result<Vec<PartInfo>> {
@@ -84,9 +80,7 @@ impl MultipartControl for Client {
         let parts = self.query(path, |it, path| async move {
             it.write.list_parts(&path, &id).await
         });
-        parts
-            .await
-            .map_err(|error| error.at(path).during("list the parts of"))
+        parts.await.context("list the parts of", path)
     }
 
     async fn list_uploads(
@@ -102,9 +96,7 @@ impl MultipartControl for Client {
                 .list_uploads(&directory, &prefix, after, limit)
                 .await
         });
-        let found = found
-            .await
-            .map_err(|error| error.at(directory).during("list the uploads in"))?;
+        let found = found.await.context("list the uploads in", directory)?;
         Ok(found.into_iter().map(UploadInfo::from_record).collect())
     }
 
@@ -130,9 +122,7 @@ impl MultipartControl for Client {
         let aborted = self.change(path, |it, path| async move {
             it.write.abort_upload(&path, &id).await
         });
-        aborted
-            .await
-            .map_err(|error| error.at(path).during("abort the upload to"))
+        aborted.await.context("abort the upload to", path)
     }
 }
 

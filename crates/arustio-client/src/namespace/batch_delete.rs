@@ -23,7 +23,7 @@ use arustio_ufs::{EntryKind, ObjectEntry, UfsError, VersionCheck};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 
-use super::commands::{CommandRunner, guard_of};
+use super::commands::CommandRunner;
 use super::preflight::{DirectoryChecks, PreflightChecks};
 use super::prune::DirPruner;
 use crate::effects::{EffectScheduler, ObjectDeletion, StartedDelete};
@@ -498,7 +498,7 @@ fn key_of(mounted: &OpenedMount, target: &DeleteTarget) -> Result<UfsKey> {
 /// Returns the command that deletes `target`, provided that its entry still has `status`.
 fn delete_command(status: &FileStatus, target: &DeleteTarget) -> Command {
     let path = target.path.clone();
-    let guards = guard_of(status);
+    let guards = vec![status.guard()];
     if target.is_marker {
         return Command::SetMarker {
             path,

@@ -12,18 +12,19 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::{DeleteArgs, PendingOn, Proof, RenameArgs};
-use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
+use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 
+use crate::base_services::BaseServices;
 use crate::effects::EffectScheduler;
 use crate::effects::wait::PendingWait;
 use crate::mounts::MountTable;
+use crate::sync::MAX_SYNC_ROUNDS;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::proof::AbsenceProver;
-use crate::sync::{MAX_SYNC_ROUNDS, SyncServices};
 
 /// Builds one attempt of a command from the proofs collected so far.
 type CommandBuilder<'a> = dyn Fn(Vec<Proof>) -> Command + Sync + 'a;
@@ -82,6 +83,12 @@ impl CommandRunner {
     ) -> Result<ExecutedCommand> {
         self.execute_with_wait_policy(|_| false, depth, build_command)
             .await
+    }
+
+    /// Executes a command that takes no proofs and has no effects, and returns its outcome.
+    pub(crate) async fn submit(&self, command: Command) -> Result<Outcome> {
+        let executed = self.execute(SyncDepth::Entries, |_| command.clone());
+        Ok(executed.await?.outcome)
     }
 
     /// Executes a command like [`execute`](Self::execute). If an unfinished operation blocks the
@@ -218,13 +225,6 @@ impl CommandRunner {
             }
         })
     }
-}
-
-/// Returns the guards of a command that applies only while `entry` is at its path.
-pub(super) fn guard_of(entry: &FileStatus) -> Vec<Guard> {
-    let path = entry.path.clone();
-    let id = entry.id;
-    vec![Guard { path, id }]
 }
 
 /// Returns the path under which `command` must leave no key in the store, and the kind of error if it

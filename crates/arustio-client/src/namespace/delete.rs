@@ -13,7 +13,7 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
-use super::commands::{CommandRunner, guard_of};
+use super::commands::CommandRunner;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::EffectScheduler;
 use crate::mounts::{MountTable, OpenedMount};
@@ -137,7 +137,7 @@ impl Deleter {
             return Err(FsError::on(ErrorKind::NotADirectory, path, message));
         }
         if !dir.mount_point && self.mounts.has_real_directories(&dir).await? {
-            let options = DeleteOptions::new().guards(guard_of(&dir));
+            let options = DeleteOptions::new().guards(vec![dir.guard()]);
             return match self.delete(path, options).await {
                 Err(error) if error.kind() == ErrorKind::NotEmpty => Ok(()),
                 deleted => deleted.map(drop),

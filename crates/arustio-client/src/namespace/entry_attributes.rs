@@ -10,7 +10,6 @@ use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::commands::CommandRunner;
-use crate::sync::listing::SyncDepth;
 use crate::sync::lookup::PathLookup;
 
 /// Changes the attributes of namespace entries.
@@ -33,18 +32,13 @@ impl EntryAttributes {
         self.lookup
             .stat_guarded(path, Freshness::Normal, &guards)
             .await?;
-        let build_command = |_| Command::SetAttributes {
+        let command = Command::SetAttributes {
             path: path.clone(),
-            change: change.clone(),
-            expected: expected.clone(),
-            guards: guards.clone(),
+            change,
+            expected,
+            guards,
         };
-        match self
-            .commands
-            .execute(SyncDepth::Entries, build_command)
-            .await?
-            .outcome
-        {
+        match self.commands.submit(command).await? {
             Outcome::AttributesSet(status) => Ok(status),
             other => Err(unexpected("changing attributes", &other)),
         }
@@ -67,10 +61,7 @@ impl EntryAttributes {
         if missing == AttributeChange::default() {
             return Ok(status);
         }
-        let guard = Guard {
-            path: status.path.clone(),
-            id: status.id,
-        };
+        let guard = status.guard();
         match self
             .set_attributes(
                 &status.path,

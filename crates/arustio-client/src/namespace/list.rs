@@ -97,21 +97,13 @@ impl DirLister {
         };
         let list = |sender| async move {
             let mut listing = Listing {
-                start_after: options.start_after,
-                seek_in_store: options.seek_in_store,
-                on_demand: options.on_demand,
-                guards: options.guards,
                 lister: &lister,
+                options,
                 started: Instant::now(),
-                earlier_calls: options.elapsed,
                 top_limit: None,
                 sender,
                 paused: Arc::default(),
                 page_entries: AtomicUsize::new(FIRST_PAGE_ENTRIES),
-                hint: options.hint,
-                recursive: options.recursive,
-                skip_mounts: options.skip_mounts,
-                freshness: options.freshness,
             };
             let span = timing::operation("list", &path);
             let listed = listing.run(&path).instrument(span).await;
@@ -134,9 +126,8 @@ type EntryBatch = Box<dyn Iterator<Item = FileStatus> + Send>;
 /// The task of one listing.
 struct Listing<'a> {
     lister: &'a DirLister,
+    options: ListOptions,
     started: Instant,
-    /// How long the listing had been running in earlier calls ([`ListOptions::elapsed`]).
-    earlier_calls: Duration,
     /// The [`Self::age_limit`] of the top directory, from before its status was queried.
     top_limit: Option<Duration>,
     sender: mpsc::Sender<EntryBatch>,
@@ -146,19 +137,6 @@ struct Listing<'a> {
     paused: Arc<AtomicBool>,
     /// The maximum number of entries in the next page.
     page_entries: AtomicUsize,
-    hint: ListingHint,
-    recursive: bool,
-    skip_mounts: bool,
-    freshness: Freshness,
-    /// The name after which the listing starts. Only set if the listing is not recursive.
-    start_after: Option<String>,
-    /// Whether the store listing may also start there ([`ListOptions::seek_in_store`]).
-    seek_in_store: bool,
-    /// See [`ListOptions::on_demand`].
-    on_demand: bool,
-    /// Paths that must still resolve to given file ids. They are sent with the request for every
-    /// page.
-    guards: Vec<Guard>,
 }
 
 /// A directory that is being listed.
@@ -255,7 +233,7 @@ impl Traversal<'_> {
 
 impl<'a> Listing<'a> {
     async fn run(&mut self, path: &FsPath) -> Result<()> {
-        if self.recursive && self.start_after.is_some() {
+        if self.options.recursive && self.options.start_after.is_some() {
             let message = "start_after cannot be used in a recursive listing";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
@@ -263,25 +241,26 @@ impl<'a> Listing<'a> {
         let status = self
             .lister
             .lookup
-            .stat_guarded(path, self.freshness, &self.guards)
+            .stat_guarded(path, self.options.freshness, &self.options.guards)
             .await?;
         if !status.is_dir() {
             return self.send_entries(vec![status]).await;
         }
-        let own = Guard {
-            path: path.clone(),
-            id: status.id,
-        };
-        if !self.guards.is_empty() && !self.guards.contains(&own) {
-            self.guards.push(own);
+        let own = status.guard();
+        if !self.options.guards.is_empty() && !self.options.guards.contains(&own) {
+            self.options.guards.push(own);
         }
         let listed = self.traverse(status).await;
-        listed.map_err(|error| error.unguarded(&self.guards))?;
-        let is_complete =
-            self.start_after.is_none() && self.hint.name_prefix.is_empty() && !self.skip_mounts;
-        if is_complete && self.earlier_calls.is_zero() && self.freshness != Freshness::StaleOk {
+        listed.map_err(|error| error.unguarded(&self.options.guards))?;
+        let is_complete = self.options.start_after.is_none()
+            && self.options.hint.name_prefix.is_empty()
+            && !self.options.skip_mounts;
+        if is_complete
+            && self.options.elapsed.is_zero()
+            && self.options.freshness != Freshness::StaleOk
+        {
             let invalidations = &self.lister.invalidations;
-            invalidations.record_listing(path, self.recursive, self.started);
+            invalidations.record_listing(path, self.options.recursive, self.started);
         }
         Ok(())
     }
@@ -290,7 +269,7 @@ impl<'a> Listing<'a> {
         let mut open = Traversal::default();
         // The top directory and the mount points that the listing has entered.
         let mut roots = vec![top.clone()];
-        self.push(&mut open, top, &self.hint).await?;
+        self.push(&mut open, top, &self.options.hint).await?;
         while let Some(frame) = open.frames.last_mut() {
             let mut current = frame.path.clone();
             let walk = frame.walk.map(|at| &mut open.walks[at]);
@@ -364,7 +343,7 @@ impl<'a> Listing<'a> {
         dir: FileStatus,
         hint: &ListingHint,
     ) -> Result<()> {
-        let after = self.start_after.clone();
+        let after = self.options.start_after.clone();
         let path = dir.path.clone();
         let Some((walk, lock)) = self.sync_if_expired(dir, hint).await? else {
             let cursor = Cursor::Pages(Some(self.request_page(&path, after)));
@@ -383,8 +362,8 @@ impl<'a> Listing<'a> {
     /// Returns the age beyond which a sync of `dir` precedes this listing, if that has to be
     /// current, or else an invalidation. It is rounded down to the milliseconds of the protocol.
     fn age_limit(&self, dir: &FsPath) -> Option<Duration> {
-        let limit = if self.freshness >= Freshness::Strict {
-            self.earlier_calls.saturating_add(self.started.elapsed())
+        let limit = if self.options.freshness >= Freshness::Strict {
+            self.options.elapsed.saturating_add(self.started.elapsed())
         } else {
             self.lister.invalidations.max_listing_age(dir)?
         };
@@ -401,11 +380,14 @@ impl<'a> Listing<'a> {
         mut dir: FileStatus,
         hint: &ListingHint,
     ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
-        let Some(mount) = dir.mount.filter(|_| self.freshness != Freshness::StaleOk) else {
+        let Some(mount) = dir
+            .mount
+            .filter(|_| self.options.freshness != Freshness::StaleOk)
+        else {
             return Ok(None);
         };
         // Measured before the query, so that only a sync after the start can be within it.
-        let mut elapsed = self.earlier_calls;
+        let mut elapsed = self.options.elapsed;
         let mut limit = self.top_limit;
         if dir.freshness.is_none() {
             elapsed = elapsed.saturating_add(self.started.elapsed());
@@ -414,7 +396,7 @@ impl<'a> Listing<'a> {
         }
         let mounts = &self.lister.mounts;
         let interval = dir.freshness.and_then(|it| it.interval.max_age());
-        if self.freshness < Freshness::Strict {
+        if self.options.freshness < Freshness::Strict {
             limit.take_if(|limit| interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit));
         }
         if limit.is_some() && mounts.mounted(mount).await?.entry.spec.is_immutable() {
@@ -425,7 +407,7 @@ impl<'a> Listing<'a> {
         };
         let is_strict = limit.is_some();
         let hint = &ListingHint {
-            elapsed: self.earlier_calls.saturating_add(self.started.elapsed()),
+            elapsed: self.options.elapsed.saturating_add(self.started.elapsed()),
             ..hint.clone()
         };
         if !mounts.mounted(mount).await?.is_reader() {
@@ -450,7 +432,7 @@ impl<'a> Listing<'a> {
         } else {
             max_age
         };
-        let scope = if self.recursive {
+        let scope = if self.options.recursive {
             RefreshScope::Tree(max_age)
         } else {
             RefreshScope::Directory(max_age)
@@ -479,16 +461,16 @@ impl<'a> Listing<'a> {
             return Ok(None);
         };
         lock.yield_while(&self.paused);
-        let scope = if self.recursive {
+        let scope = if self.options.recursive {
             WalkScope::Tree
         } else {
             WalkScope::Entries
         };
         let mut walk = DirWalk::begin(&self.lister.merger, target_dir, scope).await?;
         walk.ticket = lock.ticket();
-        walk.prefetches = !self.on_demand;
-        if self.seek_in_store
-            && let Some(name) = &self.start_after
+        walk.prefetches = !self.options.on_demand;
+        if self.options.seek_in_store
+            && let Some(name) = &self.options.start_after
         {
             walk.seek_after(name);
         }
@@ -520,14 +502,14 @@ impl<'a> Listing<'a> {
                 }
                 match self.next_page(frame, walk.as_deref_mut()).await? {
                     None => return Ok(None),
-                    Some(page) if self.recursive && page.has_directories() => {
+                    Some(page) if self.options.recursive && page.has_directories() => {
                         frame.entries = Box::new(page.into_iter());
                     }
                     Some(page) => self.send_batch(Box::new(page.into_iter())).await?,
                 }
                 continue;
             };
-            let is_skipped = self.skip_mounts && entry.mount_point;
+            let is_skipped = self.options.skip_mounts && entry.mount_point;
             let dir = (entry.is_dir() && !is_skipped).then(|| entry.clone());
             batch.push(entry);
             if dir.is_some() || batch.len() == MAX_ENTRIES_PER_BATCH {
@@ -555,7 +537,7 @@ impl<'a> Listing<'a> {
                     }
                     return Ok(Some(entries));
                 }
-                if self.on_demand {
+                if self.options.on_demand {
                     self.wait_for_demand().await?;
                 }
                 if walk.next().await?.is_none() {
@@ -589,8 +571,8 @@ impl<'a> Listing<'a> {
     fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
         let metadata = Arc::clone(&self.lister.metadata);
         let dir = dir.clone();
-        let consistency = self.freshness.consistency();
-        let guards = self.guards.clone();
+        let consistency = self.options.freshness.consistency();
+        let guards = self.options.guards.clone();
         let limit = self.page_entries.load(Ordering::Relaxed);
         let next_limit = (2 * limit).min(MAX_LIST_ENTRIES);
         self.page_entries.store(next_limit, Ordering::Relaxed);
@@ -609,14 +591,14 @@ impl<'a> Listing<'a> {
         after: &mut Option<String>,
         below: &str,
     ) -> Result<(Entries, bool)> {
-        let consistency = self.freshness.consistency();
+        let consistency = self.options.freshness.consistency();
         let metadata = &self.lister.metadata;
         let page = metadata.page_guarded(
             dir,
             after.clone(),
             MAX_LIST_ENTRIES,
             consistency,
-            &self.guards,
+            &self.options.guards,
         );
         let mut page = page.await?;
         let final_count = page.entries.iter().take_while(|e| e.name < below).count();

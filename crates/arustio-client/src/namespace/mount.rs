@@ -32,7 +32,7 @@ use arustio_ufs::uri::Scheme;
 use super::commands::CommandRunner;
 use crate::control::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::mounts::MountTable;
-use crate::sync::listing::{DirSync, SyncDepth};
+use crate::sync::listing::DirSync;
 use crate::sync::lookup::PathLookup;
 use crate::sync::new_paths::NewPaths;
 
@@ -188,13 +188,6 @@ impl MountManager {
         }
     }
 
-    /// Checks that this client can list the store of an existing mount.
-    pub(crate) async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
-        let mounted = self.mounts.mounted(mount).await?;
-        let listed = check_list_permission(&*mounted.ufs).await;
-        listed.map_err(FsError::caused_by)
-    }
-
     pub(crate) async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
         let mut open_request = self.parse_mount(&request)?;
         self.mounts.discover_region(&mut open_request).await?;
@@ -216,16 +209,11 @@ impl MountManager {
     }
 
     pub(crate) async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary> {
-        let build_command = |_| Command::Unmount {
+        let command = Command::Unmount {
             path: path.clone(),
             force,
         };
-        let (mount, abandoned) = match self
-            .commands
-            .execute(SyncDepth::Entries, build_command)
-            .await?
-            .outcome
-        {
+        let (mount, abandoned) = match self.commands.submit(command).await? {
             Outcome::Unmounted { mount, abandoned } => (mount, abandoned),
             other => return Err(unexpected("unmounting", &other)),
         };
@@ -243,14 +231,12 @@ impl MountManager {
         set: PathConf,
         unset: Vec<String>,
     ) -> Result<()> {
-        let build_command = |_| Command::SetConf {
+        let command = Command::SetConf {
             path: path.clone(),
-            set: set.clone(),
-            unset: unset.clone(),
+            set,
+            unset,
         };
-        self.commands
-            .execute(SyncDepth::Entries, build_command)
-            .await?;
+        self.commands.submit(command).await?;
         self.new_paths.clear();
         Ok(())
     }
@@ -389,12 +375,7 @@ impl MountManager {
     }
 
     async fn record_mount(&self, command: Command) -> Result<MountOutcome> {
-        match self
-            .commands
-            .execute(SyncDepth::Entries, |_| command.clone())
-            .await?
-            .outcome
-        {
+        match self.commands.submit(command).await? {
             Outcome::Mounted { entry, already } => Ok(MountOutcome {
                 entry,
                 already_mounted: already,

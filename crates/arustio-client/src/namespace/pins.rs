@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep};
 use super::commands::CommandRunner;
 use super::list::DirLister;
 use crate::control::PinOptions;
-use crate::sync::listing::SyncDepth;
 
 /// How long `pin` waits for the block nodes. It covers the leader's walk of the largest pins, and
 /// the expiry of a node that has died.
@@ -50,8 +49,7 @@ impl PinManager {
             request.files += u64::from(entry.size > 0);
             request.bytes = request.bytes.saturating_add(entry.size);
         }
-        let command = |_| Command::Pin(request.clone());
-        self.commands.execute(SyncDepth::Entries, command).await?;
+        self.commands.submit(Command::Pin(request)).await?;
         cancellation::checkpoint()?;
         self.wait_for_pin(path).await
     }
@@ -81,8 +79,8 @@ impl PinManager {
     }
 
     pub(crate) async fn unpin(&self, path: &FsPath) -> Result<()> {
-        let command = |_| Command::Unpin { path: path.clone() };
-        self.commands.execute(SyncDepth::Entries, command).await?;
+        let command = Command::Unpin { path: path.clone() };
+        self.commands.submit(command).await?;
         Ok(())
     }
 

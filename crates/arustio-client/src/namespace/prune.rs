@@ -16,7 +16,7 @@ use arustio_types::{ErrorKind, FsPath, MountId};
 use arustio_ufs::key::common_prefix;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::commands::{CommandRunner, ExecutedCommand, guard_of};
+use super::commands::{CommandRunner, ExecutedCommand};
 use super::mkdir::DirCreator;
 use crate::effects::EffectScheduler;
 use crate::mounts::MountTable;
@@ -252,7 +252,7 @@ impl DirPruner {
                 recursive: false,
                 arustio_only: false,
                 proofs,
-                guards: guard_of(dir),
+                guards: vec![dir.guard()],
                 keep_parent: None,
                 version: None,
             })
@@ -278,7 +278,7 @@ impl DirPruner {
     async fn keep_dir(&self, dir: &FileStatus) -> Result<()> {
         if dir.source.is_none() {
             self.creator
-                .write_marker(&dir.path, CreateMode::Overwrite, &guard_of(dir))
+                .write_marker(&dir.path, CreateMode::Overwrite, &[dir.guard()])
                 .await?;
         }
         Ok(())

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result, is_not_found, not_found};
 use arustio_client_core::fs::{Freshness, Usage, UsageOptions};
 use arustio_meta_client::{MetadataClient, unexpected};
-use arustio_types::meta::query::UsagePart;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
@@ -74,9 +73,8 @@ impl TreeScanner {
             self.lookup.stat(path, Freshness::Normal).await?;
         }
         for _ in 0..MAX_LOAD_ROUNDS {
-            match self.sum_usage(path, options.stale_ok).await? {
-                Ok(usage) => return Ok(usage),
-                Err(unloaded) => self.load_all(&unloaded).await?,
+            if let Some(usage) = self.sum_usage(path, options.stale_ok).await? {
+                return Ok(usage);
             }
         }
         Err(FsError::on(
@@ -87,9 +85,9 @@ impl TreeScanner {
         ))
     }
 
-    /// Returns the totals for `path`, or an inner `Err` with the directories that have to be loaded
-    /// first. With `stale_ok`, returns the totals of whatever metadata any server has.
-    async fn sum_usage(&self, path: &FsPath, stale_ok: bool) -> Result<Result<Usage, Vec<FsPath>>> {
+    /// Returns the totals for `path`, or `None` if it had to load directories, which invalidates the
+    /// sums. With `stale_ok`, returns the totals of whatever metadata any server has.
+    async fn sum_usage(&self, path: &FsPath, stale_ok: bool) -> Result<Option<Usage>> {
         let consistency = if stale_ok {
             Consistency::Stale
         } else {
@@ -98,34 +96,26 @@ impl TreeScanner {
         let mut usage = Usage::default();
         let mut after = None;
         loop {
-            let part = self.usage_part(path, after, consistency).await?;
+            let query = Query::Usage {
+                path: path.clone(),
+                after,
+            };
+            let part = match self.metadata.checked_query(query, consistency).await? {
+                QueryResponse::Usage(part) => part,
+                QueryResponse::Absent(_) => return Err(not_found(path)),
+                other => return Err(unexpected("computing usage", &other)),
+            };
             if !part.unloaded.is_empty() && !stale_ok {
-                return Ok(Err(part.unloaded));
+                self.load_all(&part.unloaded).await?;
+                return Ok(None);
             }
             usage.files += part.files;
             usage.directories += part.directories;
             usage.bytes = usage.bytes.saturating_add(part.bytes);
             match part.next {
                 Some(next) => after = Some(next),
-                None => return Ok(Ok(usage)),
+                None => return Ok(Some(usage)),
             }
-        }
-    }
-
-    async fn usage_part(
-        &self,
-        path: &FsPath,
-        after: Option<FsPath>,
-        consistency: Consistency,
-    ) -> Result<UsagePart> {
-        let query = Query::Usage {
-            path: path.clone(),
-            after,
-        };
-        match self.metadata.checked_query(query, consistency).await? {
-            QueryResponse::Usage(part) => Ok(part),
-            QueryResponse::Absent(_) => Err(not_found(path)),
-            other => Err(unexpected("computing usage", &other)),
         }
     }
 

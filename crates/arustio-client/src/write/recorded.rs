@@ -31,7 +31,6 @@ use super::{PendingWrite, WritePath, checked_headers};
 use crate::control::UploadOptions;
 use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
 use crate::mounts::OpenedMount;
-use crate::sync::listing::SyncDepth;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.
@@ -136,13 +135,8 @@ impl WritePath {
     /// Changes the record of a multipart upload. Waits for, or takes over, a completion of that
     /// upload.
     async fn change_upload(&self, change: &UploadChange) -> Result<()> {
-        let command = |_| Command::ChangeUpload(change.clone());
-        match self
-            .commands
-            .execute(SyncDepth::Entries, command)
-            .await?
-            .outcome
-        {
+        let command = Command::ChangeUpload(change.clone());
+        match self.commands.submit(command).await? {
             Outcome::Done => Ok(()),
             other => Err(unexpected("changing an upload record", &other)),
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::guard::Guard;
 use super::setting::SyncInterval;
 use crate::block::BlockSize;
 use crate::content::{ContentId, Source};
@@ -173,6 +174,14 @@ pub fn is_within(age: Option<Duration>, max_age: Duration) -> bool {
 }
 
 impl FileStatus {
+    /// Returns the guard that holds while this entry is at its path.
+    pub fn guard(&self) -> Guard {
+        Guard {
+            path: self.path.clone(),
+            id: self.id,
+        }
+    }
+
     /// Creates the status of an empty, persisted entry outside all mounts, whose id is its inode
     /// number. The other fields are zero, empty or `false`.
     pub fn new(path: FsPath, inode: InodeId, kind: FileKind) -> Self {
