@@ -4,6 +4,13 @@
 //! canonicalizes the keys and separates secret values from plain ones. An unknown key is never
 //! ignored: it is an error that suggests the closest known key.
 
+#[cfg(feature = "http-client")]
+#[cfg_attr(
+    not(feature = "s3"),
+    allow(dead_code, reason = "only S3 uses all of it")
+)]
+pub(crate) mod endpoint;
+
 use std::collections::BTreeMap;
 
 use arustio_types::meta::credential::SecretOptions;

@@ -27,12 +27,6 @@ pub mod azure;
 pub mod capability;
 pub mod config;
 mod deadline;
-#[cfg(feature = "http-client")]
-#[cfg_attr(
-    not(feature = "s3"),
-    allow(dead_code, reason = "only S3 uses all of it")
-)]
-mod endpoint;
 pub mod error;
 #[cfg(feature = "gcs")]
 pub mod gcs;
@@ -53,11 +47,9 @@ pub mod probe;
 mod provider;
 pub mod redact;
 pub mod registry;
-pub mod resume;
 #[cfg(feature = "s3")]
 pub mod s3;
 pub mod secrets;
-pub mod smallest;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod timing;
@@ -68,7 +60,6 @@ mod write;
 
 pub use capability::{Capabilities, IdentityKind, LargeCopy, Support};
 pub use error::{KeyLocation, Result, UfsError};
-pub use resume::{PartBody, PartInfo, ResumedUpload};
 pub use ufs::{
     ConditionCheck, DeleteRequest, DeleteResult, Deleted, EntryKind, ListPage,
     MAX_DELETES_PER_BATCH, MAX_REWRITE_BYTES, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
@@ -76,5 +67,6 @@ pub use ufs::{
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, VersionCheck, WriteMode,
     Written, delete_many, delete_singly,
 };
+pub use upload::resume::{PartBody, PartInfo, ResumedUpload};
 pub use upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 pub use write::StorageOptions;

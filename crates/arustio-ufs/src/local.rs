@@ -31,6 +31,7 @@ mod rename;
 mod reserved;
 mod resume;
 mod shared;
+pub mod smallest;
 mod store;
 #[cfg(test)]
 mod tests;

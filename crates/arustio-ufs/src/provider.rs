@@ -160,7 +160,7 @@ impl OpenRequest {
         let overrides = overrides(&uri);
         #[cfg(any(feature = "s3", feature = "gcs"))]
         if matches!(uri.scheme(), Scheme::S3 | Scheme::Gcs) {
-            crate::endpoint::validate_endpoint_options(&options)?;
+            crate::config::endpoint::validate_endpoint_options(&options)?;
         }
         Ok(Self {
             uri,

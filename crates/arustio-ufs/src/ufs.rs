@@ -32,7 +32,7 @@ use futures::stream::{self, BoxStream};
 
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::resume::{PartInfo, ResumedUpload};
+use crate::upload::resume::{PartInfo, ResumedUpload};
 use crate::upload::{
     AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId, part_copy_unsupported,
 };

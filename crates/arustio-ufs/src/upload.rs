@@ -3,6 +3,8 @@
 //! An [`Upload`] is invisible until it is completed. Its ID is known before the first part is sent,
 //! so the caller can record it (W3) and another client can clean up after a crash.
 
+pub mod resume;
+
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use arustio_client::{FsError, Result};
 use arustio_types::ErrorKind;
-use arustio_ufs::smallest::SmallestItems;
+use arustio_ufs::local::smallest::SmallestItems;
 use rustix::fs::{AtFlags, CWD};
 
 use super::root::mount_id;

@@ -16,9 +16,9 @@ use crate::http::checksum::StreamedMd5;
 use crate::http::fault::{Fault, corrupted_part};
 use crate::http::messages::{parse_http_date, version_from_etag};
 use crate::http::transfer::StreamedBody;
-use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::ufs::{Payload, Written};
 use crate::upload::CompleteOptions;
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 
 /// Time limit for transfers that have no deadline. They also fail when they make no progress.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);

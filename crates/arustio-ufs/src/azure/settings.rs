@@ -1,6 +1,6 @@
 //! Resolves and validates the account, container and endpoint of an Azure mount.
 
-use crate::endpoint::checked_endpoint;
+use crate::config::endpoint::checked_endpoint;
 use crate::error::ConfigError;
 use crate::provider::{Environment, OpenRequest};
 use crate::uri::AZURE_CLOUDS;

@@ -25,12 +25,12 @@ use crate::error::{ConfigError, Result, UfsError};
 use crate::http::messages::READ_DEADLINE;
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::ResumedUpload;
 use crate::ufs::{
     Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
     UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, UploadEntry,
     WriteMode, Written,
 };
+use crate::upload::resume::ResumedUpload;
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The provider for `az://`, `abfs://`, `abfss://`, `wasb://` and `wasbs://` URIs.

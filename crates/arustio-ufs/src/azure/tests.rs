@@ -11,12 +11,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use crate::registry::{Environment, OpenRequest, UfsRegistry};
-use crate::resume::PartBody;
 use crate::secrets::Secrets;
 use crate::testing::UfsExt as _;
 use crate::ufs::{
     UfsCopyOptions, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
 };
+use crate::upload::resume::PartBody;
 use crate::upload::{CompleteOptions, UfsUploadOptions, UploadId};
 
 const DEADLINE: Duration = Duration::from_secs(60);

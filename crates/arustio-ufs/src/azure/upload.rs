@@ -26,8 +26,8 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::messages::{READ_DEADLINE, parse_http_date, random_id};
 use crate::layer::StoreRetryConfig;
-use crate::resume::{PartInfo, invalid_part};
 use crate::ufs::{ObjectEntry, Payload, UfsListOptions, UploadEntry, Written};
+use crate::upload::resume::{PartInfo, invalid_part};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
 /// Maximum number of parts that are deleted concurrently.

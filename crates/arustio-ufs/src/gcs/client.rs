@@ -22,8 +22,8 @@ use super::credentials::{Credentials, GOOGLE_ENDPOINT};
 use super::dialect::GCS_DIALECT;
 use super::metadata::{Attributes, Object};
 use crate::capability::{Capabilities, Support};
+use crate::config::endpoint::checked_endpoint;
 use crate::deadline::DeadlineTimer;
-use crate::endpoint::checked_endpoint;
 use crate::error::{ConfigError, Result, UfsError};
 use crate::http::client::{ClientSetup, client, read_body};
 use crate::http::fault::{

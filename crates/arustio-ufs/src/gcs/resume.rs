@@ -37,10 +37,10 @@ use crate::error::{KeyLocation, Result, UfsError};
 use crate::http::fault::{PreconditionFailure, corrupted_part, precondition_failure};
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::http::transfer::StreamedBody;
-use crate::resume::{
+use crate::ufs::{Payload, UfsListOptions, UploadEntry, WriteMode, Written};
+use crate::upload::resume::{
     PartBody, PartInfo, ResumedUpload, invalid_part, nothing_selected, selected_size,
 };
-use crate::ufs::{Payload, UfsListOptions, UploadEntry, WriteMode, Written};
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The metadata key under which a record stores the key of the final object.

@@ -24,12 +24,12 @@ use crate::error::{ConfigError, Result, UfsError};
 use crate::http::fault::{Fault, PreconditionFailure, precondition_failure};
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::ResumedUpload;
 use crate::ufs::{
     ConditionCheck, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions,
     UnderFileSystem, UploadEntry, WriteMode, Written,
 };
+use crate::upload::resume::ResumedUpload;
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The provider for `gs://` and `gcs://` URIs.

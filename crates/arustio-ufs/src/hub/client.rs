@@ -19,7 +19,7 @@ use reqwest::Url;
 
 use super::scope::{AddressScope, ForbiddenAddress};
 use super::throttle::Throttle;
-use crate::endpoint::checked_endpoint;
+use crate::config::endpoint::checked_endpoint;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::http::client::{ClientSetup, Dialect, client, read_body};
 use crate::http::fault::{

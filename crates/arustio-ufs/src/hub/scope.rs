@@ -14,7 +14,7 @@ use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::net::lookup_host;
 
-use crate::endpoint::is_link_local_address;
+use crate::config::endpoint::is_link_local_address;
 
 /// Timeout for resolving a host that is reached through a proxy. It is short, because a client
 /// behind a proxy often has no DNS server for public names.

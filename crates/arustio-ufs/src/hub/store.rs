@@ -15,12 +15,12 @@ use super::settings::endpoint;
 use crate::capability::{Capabilities, Support};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::ufs::{
     Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
     UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, UploadEntry,
     Written,
 };
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The provider for `hf://[datasets/]OWNER/REPO[@REVISION]` URIs.

@@ -26,13 +26,13 @@ use super::metrics::{CallRecorder, Operation, UfsMetrics};
 use super::retry::{RetryPolicy, RetryState, StoreRetryConfig};
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
-use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::secrets::Secrets;
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
     UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
 };
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// A store wrapper that retries requests, limits their concurrency and counts them.

@@ -13,12 +13,12 @@ use futures::stream::BoxStream;
 
 use crate::capability::Capabilities;
 use crate::error::Result;
-use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
 };
+use crate::upload::resume::{PartInfo, ResumedUpload};
 use crate::upload::{AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// A view of a store in which every key is relative to a fixed prefix.

@@ -17,9 +17,9 @@ use rustix::fs::{Access, AtFlags, FileType};
 use rustix::io::Errno;
 
 use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
+use super::smallest::SmallestItems;
 use super::tree::{Tree, blocking};
 use crate::error::Result;
-use crate::smallest::SmallestItems;
 use crate::ufs::{ListPage, Skipped, UfsListOptions};
 
 /// Maximum number of entries and common prefixes per listing page.

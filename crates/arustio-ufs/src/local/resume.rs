@@ -19,10 +19,10 @@ use super::commit::{StagedObject, names_in};
 use super::tree::{Tree, blocking};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::resume::{
+use crate::ufs::Written;
+use crate::upload::resume::{
     PartBody, PartInfo, ResumedUpload, invalid_part, nothing_selected, selected_size,
 };
-use crate::ufs::Written;
 use crate::upload::{CompleteOptions, UploadId};
 
 /// The prefix of the name of a part's file. The part's number follows.

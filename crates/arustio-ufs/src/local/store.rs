@@ -17,12 +17,12 @@ use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::ResumedUpload;
 use crate::ufs::{
     Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
     UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
     UnderFileSystem, UploadEntry, Written,
 };
+use crate::upload::resume::ResumedUpload;
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// The provider for `file://` and `local://` URIs.

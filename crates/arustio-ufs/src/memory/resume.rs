@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::state::{MemoryStore, PendingUpload, State};
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::ufs::{Payload, Written};
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::upload::{CompleteOptions, UploadId};
 
 /// A handle to a detached upload to a [`MemoryStore`].

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::error::{KeyLocation, Result};
-use crate::resume::PartInfo;
 use crate::ufs::{ListPage, ObjectEntry, Payload, UfsListOptions, WriteMode, Written};
 use crate::upload::UploadId;
+use crate::upload::resume::PartInfo;
 
 /// The contents of one `mem://` store, shared by all handles opened with the same name.
 #[derive(Debug)]

@@ -18,12 +18,12 @@ use super::upload::MemoryUpload;
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::ResumedUpload;
 use crate::ufs::{
     Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions, UfsDeleteOptions,
     UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
     UnderFileSystem, UploadEntry, Written, resolve_range,
 };
+use crate::upload::resume::ResumedUpload;
 use crate::upload::{AbortOptions, UfsUploadOptions, Upload, UploadId};
 
 /// Maximum size of one chunk of a response body, in bytes.

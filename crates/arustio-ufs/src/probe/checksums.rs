@@ -6,8 +6,8 @@ use futures::{StreamExt as _, stream};
 use super::scratch::Scratch;
 use crate::error::Result;
 use crate::layer::StoreRetryConfig;
-use crate::resume::PartBody;
 use crate::ufs::WriteMode;
+use crate::upload::resume::PartBody;
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions};
 
 /// The data of the test part. A single chunk would get a checksum in a header.

@@ -26,7 +26,7 @@ use tokio::process::Command;
 
 use super::settings::{Profile, StaticCredentials, aws_endpoint, own_region};
 use super::sts::{is_permanent, parse_credential, parse_sts_error, session_secrets};
-use crate::endpoint::checked_region;
+use crate::config::endpoint::checked_region;
 use crate::http::client::read_body;
 use crate::http::credential_cache::{CredentialCache, MAX_LIFETIME};
 use crate::http::credential_source::{SourceContext, failure_message, lifetime};

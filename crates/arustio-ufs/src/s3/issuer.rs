@@ -22,7 +22,7 @@ use super::policy::{PolicyScope, escape, session_policy};
 use super::presign::{PresignedObject, presigned_get};
 use super::settings::{S3Settings, aws_endpoint, client_setup};
 use super::sts::{is_permanent, parse_credential, parse_sts_error};
-use crate::endpoint::sts_endpoint;
+use crate::config::endpoint::sts_endpoint;
 use crate::error::{Result, UfsError};
 use crate::http::client::{client, read_body};
 use crate::http::fault::Fault;

@@ -20,7 +20,7 @@ use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
 use crate::http::fault::Fault;
 use crate::http::messages::{parse_http_date, quoted_etag, version_from_etag, with_timeout};
-use crate::resume::PartInfo;
+use crate::upload::resume::PartInfo;
 use crate::upload::{PartCopy, UploadId, part_copy_unsupported};
 
 /// How long a store may take to start its response. Some stores send nothing until they have copied

@@ -3,7 +3,7 @@
 use arustio_types::UfsKey;
 
 use super::request::{S3Request, SigningClient};
-use crate::endpoint::checked_region;
+use crate::config::endpoint::checked_region;
 use crate::error::Result;
 use crate::http::fault::{Fault, RequestContext};
 use crate::http::messages::{READ_DEADLINE, with_timeout};

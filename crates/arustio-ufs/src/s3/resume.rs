@@ -23,8 +23,8 @@ use crate::http::checksum::StreamedMd5;
 use crate::http::fault::{Fault, PreconditionFailure, corrupted_part};
 use crate::http::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
 use crate::http::transfer::StreamedBody;
-use crate::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::ufs::{Payload, Written};
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
 use crate::upload::{CompleteOptions, UploadId};
 
 /// The maximum length of a list of parts, which also bounds its pages. It allows each of S3's 10,000

@@ -8,7 +8,7 @@ use object_store::aws::AwsCredential;
 
 use super::ca_bundle::{CA_BUNDLE_OPTION, mount_roots, parse_roots};
 use crate::config::UfsOptions;
-use crate::endpoint::{checked_endpoint, checked_region};
+use crate::config::endpoint::{checked_endpoint, checked_region};
 use crate::error::ConfigError;
 use crate::http::client::ClientSetup;
 use crate::provider::{Environment, OpenRequest};

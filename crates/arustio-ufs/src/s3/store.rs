@@ -26,12 +26,12 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, Result};
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
-use crate::resume::{PartInfo, ResumedUpload};
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, UfsCopyOptions,
     UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsWriteOptions,
     UnderFileSystem, UploadEntry, WriteMode, Written,
 };
+use crate::upload::resume::{PartInfo, ResumedUpload};
 use crate::upload::{AbortOptions, PartCopy, UfsUploadOptions, Upload, UploadId};
 
 /// The provider for `s3://` and `s3a://` URIs.

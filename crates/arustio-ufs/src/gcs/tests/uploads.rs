@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::*;
 use crate::probe::conditions::{ConditionOutcome, ConditionTest};
 use crate::probe::scratch::Scratch;
-use crate::resume::PartBody;
 use crate::upload::CompleteOptions;
+use crate::upload::resume::PartBody;
 
 const STARTED: (u16, &str) = (
     200,

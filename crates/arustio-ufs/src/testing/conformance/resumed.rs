@@ -9,8 +9,8 @@ use futures::{StreamExt as _, stream};
 
 use super::{DEADLINE, StoreUnderTest, assert_kind};
 use crate::error::Result;
-use crate::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::ufs::WriteMode;
+use crate::upload::resume::{PartBody, PartInfo, ResumedUpload};
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, UploadId};
 
 /// Starts an upload to `name` and drops its handle. Returns its ID, and a function that resumes it.

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::config::UfsOptions;
+use super::UfsOptions;
 use crate::error::ConfigError;
 
 /// Validates a region name. Its characters are restricted because it becomes part of a host name.

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
 use futures::{Stream as _, StreamExt as _, TryStreamExt as _};
 
+use super::CompleteOptions;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::upload::CompleteOptions;
 use crate::write::{Payload, Written};
 
 /// A handle to a multipart upload that was started with
