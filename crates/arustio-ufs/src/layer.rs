@@ -14,6 +14,7 @@ mod rooted;
 pub use limit::LimitConfig;
 pub use managed::ManagedUfs;
 pub use metrics::{Operation, UfsMetrics};
+pub(crate) use retry::RetryPolicy;
 pub use retry::{StoreRetryConfig, share_retry_timeout, with_retry_timeout};
 pub use rooted::Rooted;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use arustio_types::{SystemClock, WallClock};
 
 use crate::error::{ConfigError, Result};
-use crate::layer::{LimitConfig, ManagedUfs, Rooted, UfsMetrics};
+use crate::layer::{LimitConfig, ManagedUfs, RetryPolicy, Rooted, UfsMetrics};
 use crate::local::LocalProvider;
 use crate::memory::MemoryProvider;
 use crate::presign::AccessIssuer;
@@ -138,8 +138,9 @@ impl UfsRegistry {
         }
         let store = provider.open(request)?;
         let secrets = request.secrets.clone();
-        let managed = ManagedUfs::new(store, LimitConfig::default(), self.seed, secrets);
-        let managed = managed.with_retry(request.retry.clone(), request.measured.is_some());
+        let is_mounted = request.measured.is_some();
+        let retry = RetryPolicy::new(request.retry.clone(), is_mounted, self.seed, secrets);
+        let managed = ManagedUfs::new(store, LimitConfig::default(), retry);
         let metrics = Arc::clone(&request.metrics);
         let managed = managed.with_metrics(
             Arc::clone(&metrics),

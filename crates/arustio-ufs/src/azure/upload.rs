@@ -24,10 +24,10 @@ use super::list;
 use super::metadata::Attributes;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::messages::{READ_DEADLINE, parse_http_date, random_id};
+use crate::http::messages::{READ_DEADLINE, random_id, response_time};
 use crate::layer::StoreRetryConfig;
 use crate::ufs::{ObjectEntry, Payload, UfsListOptions, UploadEntry, Written};
-use crate::upload::resume::{PartInfo, invalid_part};
+use crate::upload::resume::{PartInfo, check_no_gap};
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
 /// Maximum number of parts that are deleted concurrently.
@@ -76,13 +76,11 @@ pub(super) async fn list_uploads(
             response => response?,
         };
         let record = container.entry(&blob.key, response.headers())?;
-        let now = response.headers().get("date");
-        let now = now.and_then(|date| parse_http_date(date.to_str().ok()?));
-        let age = now.map_or(0, |now| now.millis() - record.modified.millis());
+        let now = response_time(response.headers()).unwrap_or_default();
         uploads.push(UploadEntry {
             key: key.clone(),
             id: UploadId::new(id),
-            age: Duration::from_millis(age.try_into().unwrap_or_default()),
+            age: now.since(record.modified),
             write_id: record.write_id,
         });
     }
@@ -285,10 +283,8 @@ impl Upload for BlockUpload {
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let parts = self.blocks.lock().clone();
-        if let Some((missing, _)) = (1..).zip(parts.keys()).find(|(want, have)| want != *have) {
-            let at = self.stored.container.location(&self.stored.key);
-            return Err(invalid_part(&at, missing));
-        }
+        let at = self.stored.container.location(&self.stored.key);
+        check_no_gap(&at, parts.keys())?;
         let blocks: Vec<_> = parts.into_values().flatten().collect();
         // If this future is dropped, the completion is in doubt.
         let was_set = self.abort_on_drop.swap(false, Ordering::Relaxed);

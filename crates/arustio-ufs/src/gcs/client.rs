@@ -330,8 +330,7 @@ impl Bucket {
         call.query = precondition(mode);
         let deadline = timer.check(self.description.location(key))?;
         let sent = with_timeout(deadline, self.send(call)).await;
-        let context = self.route.context(key, true, PreconditionFailure::Conflict);
-        match sent.map_err(|fault| context.into_error(fault)) {
+        match sent.map_err(|fault| self.route.write_error(key, fault)) {
             Ok(_) | Err(UfsError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }

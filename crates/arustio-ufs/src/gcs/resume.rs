@@ -34,12 +34,12 @@ use super::metadata::{Attributes, Object};
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::http::fault::{PreconditionFailure, corrupted_part, precondition_failure};
+use crate::http::fault::{corrupted_part, precondition_failure};
 use crate::http::messages::{READ_DEADLINE, with_timeout};
 use crate::http::transfer::StreamedBody;
 use crate::ufs::{Payload, UfsListOptions, UploadEntry, WriteMode, Written};
 use crate::upload::resume::{
-    PartBody, PartInfo, ResumedUpload, invalid_part, nothing_selected, selected_size,
+    PartBody, PartInfo, ResumedUpload, check_no_gap, invalid_part, nothing_selected, selected_size,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UfsUploadOptions, Upload, UploadId};
 
@@ -297,9 +297,7 @@ impl Upload for ComposedUpload {
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
         let timer = DeadlineTimer::new(options.deadline);
         let sent = self.sent.lock().clone();
-        if let Some((_, missing)) = sent.keys().zip(1..).find(|(have, want)| *have != want) {
-            return Err(invalid_part(&self.location(), missing));
-        }
+        check_no_gap(&self.location(), sent.keys())?;
         let sources = self.join(sent.into_values().collect(), timer).await?;
         self.publish(sources, &options, timer).await
     }
@@ -340,11 +338,10 @@ impl ResumedUpload for ComposedUpload {
             bucket.fetch(call).await
         };
         let (part, _) = sent.map_err(|fault| {
-            let context = bucket
-                .route
-                .context(&self.key, true, PreconditionFailure::Conflict);
             let cause = failure.get().cloned();
-            cause.unwrap_or_else(|| bucket.map_missing_bucket(context.into_error(fault)))
+            cause.unwrap_or_else(|| {
+                bucket.map_missing_bucket(bucket.route.write_error(&self.key, fault))
+            })
         })?;
         self.confirm(&part, DeadlineTimer::new(STAGING_DEADLINE))
             .await?;

@@ -21,7 +21,7 @@ use super::{list, read, resume};
 use crate::capability::{Capabilities, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, Result, UfsError};
-use crate::http::fault::{Fault, PreconditionFailure, precondition_failure};
+use crate::http::fault::{Fault, precondition_failure};
 use crate::presign::AccessIssuer;
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::ufs::{
@@ -264,10 +264,7 @@ impl UnderFileSystem for GcsUfs {
                 (None, None) => {
                     let what = "the response to a copy has neither an object nor a token";
                     let fault = Fault::InvalidResponse(what.to_owned());
-                    let context = bucket
-                        .route
-                        .context(target, true, PreconditionFailure::Conflict);
-                    return Err(context.into_error(fault));
+                    return Err(bucket.route.write_error(target, fault));
                 }
             };
         }

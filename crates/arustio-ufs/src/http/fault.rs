@@ -424,6 +424,12 @@ impl BucketRoute {
         }
     }
 
+    /// Converts the fault of a request that changes `key`, unless that request is create-only.
+    pub(crate) fn write_error(self: &Arc<Self>, key: &UfsKey, fault: Fault) -> UfsError {
+        let context = self.context(key, true, PreconditionFailure::Conflict);
+        context.into_error(fault)
+    }
+
     /// Returns the context of a request for `key` that changes nothing.
     pub(crate) fn read_context(self: &Arc<Self>, key: &UfsKey) -> RequestContext {
         self.context(key, false, PreconditionFailure::Stale)

@@ -23,10 +23,9 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 
 use super::limit::{ConcurrencyLimiter, LimitConfig};
 use super::metrics::{CallRecorder, Operation, UfsMetrics};
-use super::retry::{RetryPolicy, RetryState, StoreRetryConfig};
+use super::retry::{RetryPolicy, RetryState};
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
-use crate::secrets::Secrets;
 use crate::ufs::{
     DeleteRequest, Deleted, ListPage, ObjectEntry, ObjectTags, Payload, ReadBody, Skipped,
     UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
@@ -45,26 +44,18 @@ pub struct ManagedUfs {
 }
 
 impl ManagedUfs {
-    /// Wraps the store `inner`. `seed` is a random value for the backoff jitter. If `secrets` is
-    /// set, it is refreshed when the store rejects the credentials.
-    pub fn new(
+    /// Wraps the store `inner`.
+    pub(crate) fn new(
         inner: Arc<dyn UnderFileSystem>,
         limit: LimitConfig,
-        seed: u64,
-        secrets: Option<Secrets>,
+        retry: RetryPolicy,
     ) -> Self {
         Self {
             inner,
-            retry: Arc::new(RetryPolicy::new(seed, secrets)),
+            retry: Arc::new(retry),
             limiter: Arc::new(ConcurrencyLimiter::new(limit)),
             metrics: Arc::default(),
         }
-    }
-
-    /// Retries as `config` specifies. `is_mounted` is `false` for a store that is being tested.
-    pub(crate) fn with_retry(mut self, config: StoreRetryConfig, is_mounted: bool) -> Self {
-        self.retry = Arc::new(self.retry.configured(config, is_mounted));
-        self
     }
 
     /// Records into `metrics`. With `backend_counts_requests`, this layer records only bytes.

@@ -79,7 +79,7 @@ impl StoreRetryConfig {
     where
         F: Future<Output = Result<T>>,
     {
-        let policy = RetryPolicy::new(0, None).configured(self.clone(), false);
+        let policy = RetryPolicy::new(self.clone(), false, 0, None);
         Arc::new(policy).begin_read().run(request).await
     }
 
@@ -89,7 +89,7 @@ impl StoreRetryConfig {
     where
         F: Future<Output = Result<T>>,
     {
-        let policy = RetryPolicy::new(seed, None).configured(self.clone(), true);
+        let policy = RetryPolicy::new(self.clone(), true, seed, None);
         Arc::new(policy).begin_read().run(request).await
     }
 }
@@ -119,7 +119,7 @@ struct FailureSpan {
 
 /// The settings, jitter source and credentials shared by all requests to one store.
 #[derive(Debug)]
-pub(super) struct RetryPolicy {
+pub(crate) struct RetryPolicy {
     config: StoreRetryConfig,
     /// Whether the store has passed the checks of a mount, so that it has worked for some client.
     is_mounted: bool,
@@ -138,22 +138,18 @@ struct History {
 impl RetryPolicy {
     /// Creates a policy with the default settings. `seed` is a random value for the backoff jitter.
     /// If `secrets` is set, it is refreshed when the store rejects the credentials.
-    pub(super) fn new(seed: u64, secrets: Option<Secrets>) -> Self {
-        Self {
-            config: StoreRetryConfig::default(),
-            is_mounted: false,
-            jitter: AtomicU64::new(seed),
-            secrets,
-            history: Mutex::default(),
-        }
-    }
-
-    /// Returns a policy with the same seed and secrets, and the given settings.
-    pub(super) fn configured(&self, config: StoreRetryConfig, is_mounted: bool) -> Self {
+    pub(crate) fn new(
+        config: StoreRetryConfig,
+        is_mounted: bool,
+        seed: u64,
+        secrets: Option<Secrets>,
+    ) -> Self {
         Self {
             config,
             is_mounted,
-            ..Self::new(self.jitter.load(Ordering::Relaxed), self.secrets.clone())
+            jitter: AtomicU64::new(seed),
+            secrets,
+            history: Mutex::default(),
         }
     }
 

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
+use super::retry::RetryPolicy;
 use super::{LimitConfig, ManagedUfs};
 use crate::capability::Capabilities;
 use crate::error::Result;
@@ -284,8 +285,10 @@ async fn p5_deadline_includes_the_wait_for_a_permit() {
         initial_concurrency: 1,
         max_concurrency: 1,
     };
-    let limit =
-        |ufs| Arc::new(ManagedUfs::new(ufs, single_permit, 1, None)) as Arc<dyn UnderFileSystem>;
+    let limit = |ufs| {
+        let retry = RetryPolicy::new(Default::default(), false, 1, None);
+        Arc::new(ManagedUfs::new(ufs, single_permit, retry)) as Arc<dyn UnderFileSystem>
+    };
     let delay_next = async |ufs: &Arc<dyn UnderFileSystem>| {
         let ufs = Arc::clone(ufs);
         tokio::spawn(async move { ufs.head(&UfsKey::new("slow")).await });

@@ -97,7 +97,8 @@ mod tests {
     async fn a_shared_directory_passes_the_conformance_suite() {
         let dir = shared_dir();
         let ufs = LocalUfs::open_shared(dir.path().to_owned(), Arc::new(SystemClock)).unwrap();
-        let ufs = crate::layer::ManagedUfs::new(Arc::new(ufs), Default::default(), 1, None);
+        let retry = crate::layer::RetryPolicy::new(Default::default(), false, 1, None);
+        let ufs = crate::layer::ManagedUfs::new(Arc::new(ufs), Default::default(), retry);
         conformance::all(&StoreUnderTest::new(Arc::new(ufs), "")).await;
     }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::state::MemoryStore;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::ufs::{Payload, Written};
+use crate::upload::resume::check_no_gap;
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
 /// A multipart upload to a [`MemoryStore`].
@@ -50,15 +51,7 @@ impl Upload for MemoryUpload {
         let Some(pending) = state.uploads.get(&self.id) else {
             return Err(UfsError::NotFound { at });
         };
-        if pending
-            .parts
-            .keys()
-            .copied()
-            .ne(1..=pending.parts.len() as u32)
-        {
-            let what = "a part is missing".to_owned();
-            return Err(UfsError::InvalidArgument { at, what });
-        }
+        check_no_gap(&at, pending.parts.keys())?;
         store.check_precondition(&state, at, &self.at.key, &options.mode)?;
         let write_id = pending.write_id;
         let parts = pending.parts.values();

@@ -22,18 +22,17 @@ use super::client::Bucket;
 use super::delete::delete;
 use super::metadata::{WRITE_ID_HEADER, WriteHeaders, kept_by_copy, tag_count};
 use super::read::read;
-use super::request::{Header, S3Request};
+use super::request::S3Request;
 use super::storage::{ALGORITHM_HEADER, attributes};
 use super::tags::read_tags;
 use super::upload::{describe, omits_encryption};
 use super::write::{map_not_found_to_conflict, precondition_header, write};
-use super::xml::{ETagResponse, parse};
+use super::xml::ETagResponse;
 use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::client::read_body;
 use crate::http::fault::{Fault, precondition_failure};
-use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
+use crate::http::messages::{quoted_etag, version_from_etag};
 use crate::http::metadata::{from_http, to_http};
 use crate::ufs::{
     ConditionCheck, MAX_REWRITE_BYTES, ObjectTags, Payload, UfsCopyOptions, UfsDeleteOptions,
@@ -248,22 +247,14 @@ impl CopyJob<'_> {
         Ok(copied)
     }
 
-    fn copy_source(&self) -> Header {
-        let source = self.bucket.client.copy_source(self.source.key);
-        ("x-amz-copy-source", source)
-    }
-
-    fn source_condition(&self) -> Header {
-        let etag = quoted_etag(&self.options.source_version);
-        ("x-amz-copy-source-if-match", etag)
-    }
-
     /// Sends one `CopyObject`. The precondition on the source is always included, and the one on
     /// the target only if `send_target_condition` is set.
     async fn copy_object(&self, send_target_condition: bool) -> Result<Written> {
+        let source = self.bucket.client.copy_source(self.source.key);
+        let etag = quoted_etag(&self.options.source_version);
         let mut headers = vec![
-            self.copy_source(),
-            self.source_condition(),
+            ("x-amz-copy-source", source),
+            ("x-amz-copy-source-if-match", etag),
             ("x-amz-metadata-directive", "REPLACE".to_owned()),
             (WRITE_ID_HEADER, self.options.write_id.to_string()),
         ];
@@ -289,17 +280,13 @@ impl CopyJob<'_> {
             object_headers: object_headers.headers.clone(),
             ..S3Request::default()
         };
-        let done = with_timeout(self.remaining_time()?, async {
-            let (response, body) = self.bucket.client.send(request).await?.into_parts();
-            let done = parse::<ETagResponse>(&read_body(body).await?)?;
-            let version = version_from_etag(&done.e_tag, None);
-            Ok((version, done.with_headers(response.headers)))
-        });
-        let (version, response) = match done.await {
+        let sent = self.bucket.client.fetch(request, self.remaining_time()?);
+        let (done, response): (ETagResponse, _) = match sent.await {
             Ok(done) => done,
             Err(fault) => return Err(self.map_copy_error(fault).await),
         };
-        let mut written = object_headers.written(version, &response);
+        let response = done.with_headers(response);
+        let mut written = object_headers.written(version_from_etag(&done.e_tag, None), &response);
         if let Some(headers) = written.headers.as_mut().filter(|_| tags.is_none()) {
             Arc::make_mut(headers).storage.tag_count = self.source.tag_count;
         }

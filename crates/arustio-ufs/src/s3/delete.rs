@@ -27,7 +27,6 @@ use crate::capability::Support;
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::checksum::content_md5;
-use crate::http::fault::PreconditionFailure;
 use crate::http::messages::{quoted_etag, with_timeout};
 use crate::key::{common_prefix, just_before};
 use crate::ufs::{
@@ -94,11 +93,7 @@ pub(super) async fn delete(
         {
             continue;
         }
-        return match bucket
-            .route
-            .context(key, true, PreconditionFailure::Conflict)
-            .into_error(fault)
-        {
+        return match bucket.route.write_error(key, fault) {
             UfsError::NotFound { .. } => Ok(Deleted::default()),
             // Some stores fail the precondition if the object does not exist, which counts as
             // success here.
@@ -216,12 +211,7 @@ async fn delete_objects(
         body: document,
         ..S3Request::default()
     };
-    let to_error = |key, fault| {
-        bucket
-            .route
-            .context(key, true, PreconditionFailure::Conflict)
-            .into_error(fault)
-    };
+    let to_error = |key, fault| bucket.route.write_error(key, fault);
     let remaining = deadline_timer.check(bucket.location(&first.key))?;
     let response = match with_timeout(remaining, bucket.client.request(request)).await {
         Err(fault)

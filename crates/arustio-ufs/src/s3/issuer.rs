@@ -26,7 +26,7 @@ use crate::config::endpoint::sts_endpoint;
 use crate::error::{Result, UfsError};
 use crate::http::client::{client, read_body};
 use crate::http::fault::Fault;
-use crate::http::messages::{QUERY_ENCODE_SET, parse_http_date, with_timeout};
+use crate::http::messages::{QUERY_ENCODE_SET, response_time, with_timeout};
 use crate::presign::{AccessIssuer, CREDENTIAL_LIFETIME, TemporaryCredential};
 use crate::provider::OpenRequest;
 use crate::ufs::UfsListOptions;
@@ -55,7 +55,28 @@ impl AccessIssuer for S3Issuer {
         now: Timestamp,
         valid_for: Duration,
     ) -> Result<PresignedRead> {
-        Self::presign(self, source, now, valid_for).await
+        let bucket = &self.bucket;
+        let key = UfsKey::new(&format!("{}{}", self.request.uri.key_prefix(), source.key));
+        let to_error = |fault| {
+            let context = bucket.route.read_context(&key);
+            context.into_error(fault)
+        };
+        let credential = bucket.client.credentials().await.map_err(to_error)?;
+        let url = bucket.client.url(Some(&key), &[]).map_err(to_error)?;
+        let object = PresignedObject {
+            url: &url,
+            version: &source.version,
+            with_checksum: bucket.capabilities().trailing_checksums,
+        };
+        let signed = presigned_get(&self.settings, &credential, object, now, valid_for);
+        // A `GET` without a key would list the bucket.
+        match signed.filter(|_| !source.key.as_str().is_empty()) {
+            Some(url) => Ok(PresignedRead { url, valid_for }),
+            None => Err(UfsError::InvalidArgument {
+                at: bucket.location(&key),
+                what: "its key or version cannot be used in a presigned URL".to_owned(),
+            }),
+        }
     }
 
     async fn issue_credential(
@@ -82,42 +103,6 @@ impl S3Issuer {
             bucket: Bucket::open(request)?,
             http,
         })
-    }
-
-    /// Returns a URL that reads `source`, whose key is relative to the mount, from `now` until
-    /// `valid_for` has passed. A request must send the version in `If-Match`, and
-    /// `x-amz-checksum-mode: ENABLED` if the URL signs that header.
-    ///
-    /// # Errors
-    /// Fails if there are no credentials, or if the key or the version cannot be sent over HTTP.
-    pub async fn presign(
-        &self,
-        source: &Source,
-        now: Timestamp,
-        valid_for: Duration,
-    ) -> Result<PresignedRead> {
-        let bucket = &self.bucket;
-        let key = UfsKey::new(&format!("{}{}", self.request.uri.key_prefix(), source.key));
-        let to_error = |fault| {
-            let context = bucket.route.read_context(&key);
-            context.into_error(fault)
-        };
-        let credential = bucket.client.credentials().await.map_err(to_error)?;
-        let url = bucket.client.url(Some(&key), &[]).map_err(to_error)?;
-        let object = PresignedObject {
-            url: &url,
-            version: &source.version,
-            with_checksum: bucket.capabilities().trailing_checksums,
-        };
-        let signed = presigned_get(&self.settings, &credential, object, now, valid_for);
-        // A `GET` without a key would list the bucket.
-        match signed.filter(|_| !source.key.as_str().is_empty()) {
-            Some(url) => Ok(PresignedRead { url, valid_for }),
-            None => Err(UfsError::InvalidArgument {
-                at: bucket.location(&key),
-                what: "its key or version cannot be used in a presigned URL".to_owned(),
-            }),
-        }
     }
 
     /// Implements [`AccessIssuer::issue_credential`].
@@ -235,11 +220,7 @@ impl S3Issuer {
         if !parts.status.is_success() {
             return Err(parse_sts_error(parts.status.as_u16(), &body));
         }
-        let date = parts
-            .headers
-            .get("date")
-            .and_then(|date| date.to_str().ok());
-        parse_credential(&body, date.and_then(parse_http_date))
+        parse_credential(&body, response_time(&parts.headers))
     }
 
     /// Fails if the prefix needs escapes that the store does not understand. The credential would

@@ -20,13 +20,10 @@ use http::Method;
 
 use super::client::Bucket;
 use super::request::S3Request;
-use super::xml::{
-    ListObjectsResponse, ListUploadsResponse, decode_listed_key, parse, parse_listing_time,
-};
+use super::xml::{ListObjectsResponse, ListUploadsResponse, decode_listed_key, parse_listing_time};
 use crate::error::{Result, UfsError};
-use crate::http::client::read_body;
 use crate::http::fault::Fault;
-use crate::http::messages::{response_time, version_from_etag, with_timeout};
+use crate::http::messages::response_time;
 use crate::ufs::{ListPage, ObjectEntry, UfsListOptions, UploadEntry};
 use crate::upload::UploadId;
 
@@ -108,7 +105,7 @@ impl Listing {
             if page.key_count() > 0 || self.token.is_none() {
                 let is_truncated = self.token.is_some();
                 if std::mem::take(&mut self.derives_prefixes) {
-                    derive_prefixes(&mut page, prefix);
+                    derive_prefixes(&mut page, &self.options);
                     // The token is not valid for a listing with a delimiter.
                     self.token = None;
                 }
@@ -132,18 +129,13 @@ impl Listing {
     }
 }
 
-/// Replaces the objects in subdirectories of `prefix` with their common prefixes.
-fn derive_prefixes(page: &mut ListPage, prefix: &str) {
-    page.entries.retain(|entry| {
-        let name = entry.key.as_str().strip_prefix(prefix).unwrap_or_default();
-        let Some((dir, _)) = name.split_once('/') else {
-            return true;
-        };
-        let common_prefix = UfsKey::new(&format!("{prefix}{dir}/"));
-        page.common_prefixes.push(common_prefix);
-        false
-    });
+/// Replaces the objects in subdirectories with their common prefixes.
+fn derive_prefixes(page: &mut ListPage, options: &UfsListOptions) {
+    let prefix_of = |entry: &ObjectEntry| options.common_prefix(&entry.key);
+    let prefixes = page.entries.iter().filter_map(prefix_of);
+    page.common_prefixes.extend(prefixes);
     page.common_prefixes.dedup();
+    page.entries.retain(|entry| prefix_of(entry).is_none());
 }
 
 /// The parameters of one `ListObjectsV2` request.
@@ -217,11 +209,11 @@ impl PageRequest<'_> {
             query: &query,
             ..S3Request::default()
         };
-        let (body, store_time) = fetch_page(bucket, request).await?;
-        let response: ListObjectsResponse = parse(&body)?;
+        let (response, headers): (ListObjectsResponse, _) =
+            bucket.client.fetch(request, PAGE_TIMEOUT).await?;
         let is_truncated = response.is_truncated;
         let mut page = StorePage::decode(response)?;
-        page.page.store_time = store_time;
+        page.page.store_time = response_time(&headers);
         let problem = if is_truncated && page.token.is_none() {
             "a truncated listing page has no continuation token"
         } else if is_truncated && page.token.as_deref() == self.token {
@@ -267,19 +259,6 @@ impl StorePage {
             .chain(&self.page.common_prefixes)
             .map(UfsKey::as_str)
     }
-}
-
-/// Returns the body of the response to `request`, and its time on the store's clock.
-async fn fetch_page(
-    bucket: &Bucket,
-    request: S3Request<'_>,
-) -> Result<(Vec<u8>, Option<Timestamp>), Fault> {
-    let fetch = async {
-        let response = bucket.client.send(request).await?;
-        let store_time = response_time(response.headers());
-        Ok((read_body(response.into_body()).await?, store_time))
-    };
-    with_timeout(PAGE_TIMEOUT, fetch).await
 }
 
 fn out_of_order(bucket: &Bucket, prefix: &str) -> UfsError {
@@ -342,8 +321,9 @@ async fn uploads_page(
         query: &query,
         ..S3Request::default()
     };
-    let (body, now) = fetch_page(bucket, request).await?;
-    let uploads: ListUploadsResponse = parse(&body)?;
+    let (uploads, headers): (ListUploadsResponse, _) =
+        bucket.client.fetch(request, PAGE_TIMEOUT).await?;
+    let now = response_time(&headers);
     let encoding = uploads.encoding_type.as_deref();
     let mut found = Vec::new();
     for item in &uploads.upload {

@@ -19,7 +19,7 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::http::client::read_body;
 use crate::http::fault::Fault;
-use crate::http::messages::{parse_http_date, quoted_etag, version_from_etag, with_timeout};
+use crate::http::messages::{quoted_etag, response_time, version_from_etag, with_timeout};
 use crate::upload::resume::PartInfo;
 use crate::upload::{PartCopy, UploadId, part_copy_unsupported};
 
@@ -131,8 +131,7 @@ pub(super) async fn send_part_copy(
 
 async fn send(bucket: &Bucket, request: S3Request<'_>) -> Result<CopiedPart, Fault> {
     let response = with_timeout(RESPONSE_TIMEOUT, bucket.client.send(request)).await?;
-    let date = response.headers().get("date");
-    let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+    let modified = response_time(response.headers());
     let (response, body) = response.into_parts();
     let body = read_body(body).await?;
     match parse::<ETagResponse>(&body) {

@@ -10,7 +10,7 @@ use object_store::client::HttpResponse;
 use super::client::Bucket;
 use super::request::S3Request;
 use super::storage::CHECKSUM_MODE_HEADER;
-use super::xml::{ListVersionsResponse, decode_listed_key, parse};
+use super::xml::{ListVersionsResponse, decode_listed_key};
 use crate::error::{Result, UfsError};
 use crate::http::messages::{READ_DEADLINE, quoted_etag, version_from_etag, with_timeout};
 use crate::http::read::{
@@ -149,11 +149,10 @@ async fn find_version_id(
         ],
         ..S3Request::default()
     };
-    let listed = with_timeout(READ_DEADLINE, async {
-        parse::<ListVersionsResponse>(&bucket.client.request(request).await?)
-    });
+    let fetched = bucket.client.fetch(request, READ_DEADLINE).await;
     let context = bucket.route.read_context(key);
-    let listed = listed.await.map_err(|fault| context.into_error(fault))?;
+    let (listed, _): (ListVersionsResponse, _) =
+        fetched.map_err(|fault| context.into_error(fault))?;
     let encoding = listed.encoding_type.as_deref();
     let found = listed.version.into_iter().find(|item| {
         version_from_etag(&item.e_tag, None) == *wanted

@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arustio_types::{Encryption, UfsKey};
 use http::header::HOST;
@@ -18,6 +19,7 @@ use object_store::PutPayload;
 use object_store::aws::{AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::utf8_percent_encode;
+use serde::de::DeserializeOwned;
 
 use super::credentials::CredentialChain;
 use super::digests;
@@ -25,9 +27,10 @@ use super::presign::{requires_checksum_mode, sign_for_trailer};
 use super::settings::S3Settings;
 use super::storage::CHECKSUM_MODE_HEADER;
 use super::vendor::decompresses_gzip;
+use super::xml::parse;
 use crate::http::client::{AcceptGzip, read_body};
 use crate::http::fault::Fault;
-use crate::http::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key};
+use crate::http::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key, with_timeout};
 use crate::http::transfer::StreamedBody;
 use crate::ufs::Payload;
 
@@ -165,6 +168,19 @@ impl SigningClient {
         *request.uri_mut() = Uri::from_parts(target).map_err(|_| invalid())?;
         let sent = self.http.execute(request).await;
         sent.map_err(|error| Fault::from_error(&error))
+    }
+
+    /// Sends a request, and returns its parsed response and the response headers within `deadline`.
+    pub(super) async fn fetch<T: DeserializeOwned>(
+        &self,
+        request: S3Request<'_>,
+        deadline: Duration,
+    ) -> Result<(T, HeaderMap), Fault> {
+        let fetch = async {
+            let (response, body) = self.send(request).await?.into_parts();
+            Ok((parse(&read_body(body).await?)?, response.headers))
+        };
+        with_timeout(deadline, fetch).await
     }
 
     /// Signs and sends a request, and returns the whole response body.

@@ -17,11 +17,11 @@ use super::request::S3Request;
 use super::storage::attributes;
 use super::trailer;
 use super::upload::{complete, describe};
-use super::xml::{ListPartsResponse, complete_document, parse, parse_listing_time};
+use super::xml::{ListPartsResponse, complete_document, parse_listing_time};
 use crate::error::{Result, UfsError};
 use crate::http::checksum::StreamedMd5;
-use crate::http::fault::{Fault, PreconditionFailure, corrupted_part};
-use crate::http::messages::{READ_DEADLINE, parse_http_date, version_from_etag, with_timeout};
+use crate::http::fault::{Fault, corrupted_part};
+use crate::http::messages::{READ_DEADLINE, response_time, version_from_etag, with_timeout};
 use crate::http::transfer::StreamedBody;
 use crate::ufs::{Payload, Written};
 use crate::upload::resume::{PartBody, PartInfo, ResumedUpload, nothing_selected, selected_size};
@@ -58,12 +58,6 @@ impl ResumedS3Upload {
         }
     }
 
-    fn error(&self, fault: Fault, mutates: bool) -> UfsError {
-        let on_failure = PreconditionFailure::Conflict;
-        let context = self.bucket.route.context(&self.key, mutates, on_failure);
-        context.into_error(fault)
-    }
-
     /// Appends the next page of parts to `parts`, and returns whether more follow.
     async fn list_page(&self, parts: &mut Vec<PartInfo>) -> Result<bool, Fault> {
         let marker = parts.last().map_or(0, |part| part.number).to_string();
@@ -76,8 +70,8 @@ impl ResumedS3Upload {
             ],
             ..S3Request::default()
         };
-        let body = with_timeout(READ_DEADLINE, self.bucket.client.request(request)).await?;
-        let page: ListPartsResponse = parse(&body)?;
+        let (page, _): (ListPartsResponse, _) =
+            self.bucket.client.fetch(request, READ_DEADLINE).await?;
         let has_more = page.is_truncated && !page.part.is_empty();
         let max_parts = self.bucket.capabilities().max_parts;
         for part in page.part {
@@ -157,7 +151,7 @@ impl ResumedUpload for ResumedS3Upload {
         };
         let to_error = |fault| match failure.get() {
             Some(cause) => cause.clone(),
-            None => self.error(fault, true),
+            None => self.bucket.route.write_error(&self.key, fault),
         };
         let response = sent.map_err(to_error)?;
         let version = version_from_headers(response.headers()).map_err(to_error)?;
@@ -175,8 +169,7 @@ impl ResumedUpload for ResumedS3Upload {
                 instead: "run `arustio fs update-mount` on the mount to test the store again",
             });
         }
-        let date = response.headers().get("date");
-        let modified = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+        let modified = response_time(response.headers());
         let mut storage = attributes(response.headers());
         storage.checksum.take_if(|_| algorithm.is_none());
         Ok(PartInfo {
@@ -192,7 +185,8 @@ impl ResumedUpload for ResumedS3Upload {
         let mut parts = Vec::new();
         loop {
             let listed = self.list_page(&mut parts).await;
-            if !listed.map_err(|fault| self.error(fault, false))? {
+            let context = self.bucket.route.read_context(&self.key);
+            if !listed.map_err(|fault| context.into_error(fault))? {
                 return Ok(parts);
             }
         }

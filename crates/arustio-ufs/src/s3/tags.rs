@@ -8,7 +8,7 @@ use http::Method;
 
 use super::client::Bucket;
 use super::request::S3Request;
-use super::xml::{TaggingResponse, parse, tagging_document};
+use super::xml::{TaggingResponse, tagging_document};
 use crate::error::{Result, UfsError};
 use crate::http::checksum::content_md5;
 use crate::http::fault::PreconditionFailure;
@@ -23,16 +23,12 @@ pub(super) async fn read_tags(bucket: &Bucket, key: &UfsKey) -> Result<ObjectTag
         query: &[("tagging", "")],
         ..S3Request::default()
     };
-    let response = with_timeout(READ_DEADLINE, async {
-        parse::<TaggingResponse>(&bucket.client.request(request).await?)
-    });
-    let context = bucket.route.read_context(key);
-    let response = response
-        .await
-        .map_err(|fault| match context.into_error(fault) {
-            UfsError::NotFound { at } => UfsError::Stale { at },
-            error => error,
-        })?;
+    let fetched = bucket.client.fetch(request, READ_DEADLINE).await;
+    let to_error = |fault| match bucket.route.read_context(key).into_error(fault) {
+        UfsError::NotFound { at } => UfsError::Stale { at },
+        error => error,
+    };
+    let (response, _): (TaggingResponse, _) = fetched.map_err(to_error)?;
     let tags = response.tag_set.tag.into_iter();
     Ok(tags.map(|tag| (tag.key, tag.value)).collect())
 }

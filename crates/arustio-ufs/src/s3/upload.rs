@@ -20,13 +20,13 @@ use super::part_copy::{enforces_source_version, send_part_copy, verify_source};
 use super::request::{Header, S3Request};
 use super::storage::ALGORITHM_HEADER;
 use super::write::{map_not_found_to_conflict, precondition_header};
-use super::xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
+use super::xml::{CreateUploadResponse, ETagResponse, complete_document};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::http::client::read_body;
-use crate::http::fault::{Fault, PreconditionFailure, precondition_failure};
+use crate::http::fault::{Fault, precondition_failure};
 use crate::http::messages::{quoted_etag, version_from_etag, with_timeout};
 use crate::ufs::{ConditionCheck, Payload, StorageOptions, Written};
+use crate::upload::resume::check_no_gap;
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
 /// Deadline for the background abort of a dropped upload.
@@ -77,29 +77,23 @@ impl S3Upload {
             object_headers: object_headers.headers.clone(),
             ..S3Request::default()
         };
-        let started = with_timeout(deadline, async {
-            let (response, body) = bucket.client.send(request).await?.into_parts();
-            let started = parse::<CreateUploadResponse>(&read_body(body).await?)?;
-            Ok((started, response.headers))
-        });
-        let context = bucket
-            .route
-            .context(key, true, PreconditionFailure::Conflict);
+        let started = bucket.client.fetch(request, deadline).await;
         let lacks_algorithm = || UfsError::Unsupported {
             at: bucket.location(key),
             what: "this checksum of a multipart upload",
             instead: "start the upload without it",
         };
-        let (started, response) = match started.await.map_err(|fault| context.into_error(fault)) {
-            Err(UfsError::InvalidArgument { .. }) if !checksum.is_empty() => {
-                return Err(lacks_algorithm());
-            }
-            started => started?,
-        };
+        let (CreateUploadResponse { upload_id }, response) =
+            match started.map_err(|fault| bucket.route.write_error(key, fault)) {
+                Err(UfsError::InvalidArgument { .. }) if !checksum.is_empty() => {
+                    return Err(lacks_algorithm());
+                }
+                started => started?,
+            };
         let upload = Self {
             bucket: Arc::clone(bucket),
             key: key.clone(),
-            id: UploadId::new(&started.upload_id),
+            id: UploadId::new(&upload_id),
             write_id,
             headers: object_headers,
             copy_of: None,
@@ -113,11 +107,6 @@ impl S3Upload {
             return Err(lacks_algorithm());
         }
         Ok(upload)
-    }
-
-    /// Records the ETag of a part that the store has accepted.
-    fn record_part(&self, number: u32, etag: String) {
-        self.part_etags.lock().insert(number, etag);
     }
 
     /// Copies `range` of `source`, or all of it, into part `number` on the server side. Returns
@@ -141,7 +130,8 @@ impl S3Upload {
         match copied.await {
             Err(UfsError::Unsupported { .. }) => Ok(false),
             part => {
-                self.record_part(number, format!("\"{}\"", part?.etag));
+                let etag = format!("\"{}\"", part?.etag);
+                self.part_etags.lock().insert(number, etag);
                 Ok(true)
             }
         }
@@ -149,12 +139,7 @@ impl S3Upload {
 
     fn completion_document(&self) -> Result<String> {
         let part_etags = self.part_etags.lock();
-        let count = u32::try_from(part_etags.len()).unwrap_or(u32::MAX);
-        if part_etags.keys().copied().ne(1..=count) {
-            let what = "a part is missing".to_owned();
-            let at = self.bucket.location(&self.key);
-            return Err(UfsError::InvalidArgument { at, what });
-        }
+        check_no_gap(&self.bucket.location(&self.key), part_etags.keys())?;
         Ok(complete_document(
             part_etags
                 .iter()
@@ -178,14 +163,8 @@ impl Upload for S3Upload {
             ..S3Request::default()
         };
         let sent = self.bucket.put(request, deadline).await;
-        let context = self
-            .bucket
-            .route
-            .context(&self.key, true, PreconditionFailure::Conflict);
-        self.record_part(
-            number,
-            quoted_etag(&sent.map_err(|fault| context.into_error(fault))?.0),
-        );
+        let (version, _) = sent.map_err(|fault| self.bucket.route.write_error(&self.key, fault))?;
+        self.part_etags.lock().insert(number, quoted_etag(&version));
         Ok(())
     }
 
@@ -400,14 +379,10 @@ async fn send_completion(
         body: Bytes::from(document).into(),
         ..S3Request::default()
     };
-    with_timeout(deadline, async {
-        let (response, body) = bucket.client.send(request).await?.into_parts();
-        let done: ETagResponse = parse(&read_body(body).await?)?;
-        let version_id = response.headers.get("x-amz-version-id");
-        let version = version_from_etag(&done.e_tag, version_id.and_then(|id| id.to_str().ok()));
-        Ok((version, done.with_headers(response.headers)))
-    })
-    .await
+    let (done, headers): (ETagResponse, _) = bucket.client.fetch(request, deadline).await?;
+    let version_id = headers.get("x-amz-version-id");
+    let version = version_from_etag(&done.e_tag, version_id.and_then(|id| id.to_str().ok()));
+    Ok((version, done.with_headers(headers)))
 }
 
 /// Aborts a multipart upload. Succeeds if the upload does not exist.
@@ -425,11 +400,7 @@ pub(super) async fn abort(
     };
     match with_timeout(deadline, bucket.client.send(request)).await {
         Ok(_) => Ok(()),
-        Err(fault) => match bucket
-            .route
-            .context(key, true, PreconditionFailure::Conflict)
-            .into_error(fault)
-        {
+        Err(fault) => match bucket.route.write_error(key, fault) {
             UfsError::NotFound { .. } => Ok(()),
             error => Err(error),
         },

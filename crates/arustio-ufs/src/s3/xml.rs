@@ -32,18 +32,13 @@ impl ErrorBody {
 }
 
 /// One page of the response to `ListObjectsV2`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct ListObjectsResponse {
-    #[serde(default)]
     pub(super) contents: Vec<Contents>,
-    #[serde(default)]
     pub(super) common_prefixes: Vec<CommonPrefix>,
-    #[serde(default)]
     pub(super) is_truncated: bool,
-    #[serde(default)]
     pub(super) next_continuation_token: Option<String>,
-    #[serde(default)]
     pub(super) encoding_type: Option<String>,
 }
 
@@ -66,12 +61,10 @@ pub(super) struct CommonPrefix {
 }
 
 /// One page of the response to `ListObjectVersions`, without its delete markers.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct ListVersionsResponse {
-    #[serde(default)]
     pub(super) version: Vec<VersionItem>,
-    #[serde(default)]
     pub(super) encoding_type: Option<String>,
 }
 
@@ -85,18 +78,13 @@ pub(super) struct VersionItem {
 }
 
 /// One page of the response to `ListMultipartUploads`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct ListUploadsResponse {
-    #[serde(default)]
     pub(super) upload: Vec<UploadItem>,
-    #[serde(default)]
     pub(super) is_truncated: bool,
-    #[serde(default)]
     pub(super) next_key_marker: Option<String>,
-    #[serde(default)]
     pub(super) next_upload_id_marker: Option<String>,
-    #[serde(default)]
     pub(super) encoding_type: Option<String>,
 }
 
@@ -111,15 +99,12 @@ pub(super) struct UploadItem {
 }
 
 /// One page of the response to `ListParts`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct ListPartsResponse {
-    #[serde(default)]
     pub(super) part: Vec<PartItem>,
     /// Empty unless the upload was started with one.
-    #[serde(default)]
     pub(super) checksum_algorithm: String,
-    #[serde(default)]
     pub(super) is_truncated: bool,
 }
 

@@ -192,6 +192,15 @@ pub(crate) fn selected_size(
     })
 }
 
+/// Fails unless the ascending `numbers` of an upload's parts count from 1 without a gap.
+pub(crate) fn check_no_gap<'a>(
+    at: &KeyLocation,
+    numbers: impl Iterator<Item = &'a u32>,
+) -> Result<()> {
+    let gap = (1..).zip(numbers).find(|(want, have)| want != *have);
+    gap.map_or(Ok(()), |(missing, _)| Err(invalid_part(at, missing)))
+}
+
 /// Returns the error for a selected part that is missing or was replaced.
 pub(crate) fn invalid_part(at: &KeyLocation, number: u32) -> UfsError {
     UfsError::InvalidArgument {

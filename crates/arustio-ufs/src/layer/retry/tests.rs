@@ -17,7 +17,7 @@ fn config() -> StoreRetryConfig {
 }
 
 fn mounted(config: StoreRetryConfig) -> Arc<RetryPolicy> {
-    Arc::new(RetryPolicy::new(1, None).configured(config, true))
+    Arc::new(RetryPolicy::new(config, true, 1, None))
 }
 
 fn at() -> KeyLocation {

@@ -18,6 +18,7 @@ use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::store_access::{RefreshRequest, RefreshScope};
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{MountId, ObjectVersion, Source, SystemClock, Timestamp, UfsKey, WallClock};
+use arustio_ufs::presign::AccessIssuer as _;
 use arustio_ufs::registry::{Environment, OpenRequest};
 use arustio_ufs::s3::S3Issuer;
 use futures::TryStreamExt as _;
