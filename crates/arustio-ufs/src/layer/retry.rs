@@ -136,7 +136,7 @@ struct History {
 }
 
 impl RetryPolicy {
-    /// Creates a policy with the default settings. `seed` is a random value for the backoff jitter.
+    /// Creates a policy. `seed` is a random value for the backoff jitter.
     /// If `secrets` is set, it is refreshed when the store rejects the credentials.
     pub(crate) fn new(
         config: StoreRetryConfig,
