@@ -258,10 +258,8 @@ mod tests {
     use super::*;
 
     fn new_directory() -> ServerDirectory {
-        let config = ClientConfig {
-            addresses: ["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec(),
-            ..ClientConfig::default()
-        };
+        let mut config = ClientConfig::default();
+        config.addresses = ["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec();
         ServerDirectory::new(&config, Credentials::none(), 5).unwrap()
     }
 

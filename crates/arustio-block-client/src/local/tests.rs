@@ -141,10 +141,9 @@ fn pass_response(request: &Header, offset: u64) -> Header {
 }
 
 fn client(descriptors: usize) -> LocalBlocks {
-    client_with(LocalConfig {
-        descriptors,
-        ..LocalConfig::default()
-    })
+    let mut config = LocalConfig::default();
+    config.descriptors = descriptors;
+    client_with(config)
 }
 
 fn client_with(config: LocalConfig) -> LocalBlocks {
@@ -225,10 +224,8 @@ async fn concurrent_reads_of_a_block_share_one_descriptor_request() {
 
 #[tokio::test]
 async fn evicted_block_is_released_when_its_last_reader_drops_it() {
-    let one_block_config = LocalConfig {
-        bytes: ByteSize(LENGTH),
-        ..LocalConfig::default()
-    };
+    let mut one_block_config = LocalConfig::default();
+    one_block_config.bytes = ByteSize(LENGTH);
     let node = Node::start();
     let client = client_with(one_block_config);
     let info = node.info();

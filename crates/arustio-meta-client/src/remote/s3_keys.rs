@@ -191,7 +191,7 @@ fn decode_key(key: wire::S3KeyEntry) -> S3KeyInfo {
 
 #[cfg(test)]
 mod tests {
-    use crate::*;
+    use super::*;
 
     #[test]
     fn the_s3_key_endpoint_uses_plaintext_only_on_loopback_or_without_tls() {
