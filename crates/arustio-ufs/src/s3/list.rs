@@ -23,7 +23,7 @@ use super::request::S3Request;
 use super::xml::{ListObjectsResponse, ListUploadsResponse, decode_listed_key, parse_listing_time};
 use crate::error::{Result, UfsError};
 use crate::http::fault::Fault;
-use crate::http::messages::response_time;
+use crate::http::messages::{response_time, version_from_etag};
 use crate::ufs::{ListPage, ObjectEntry, UfsListOptions, UploadEntry};
 use crate::upload::UploadId;
 
