@@ -6,11 +6,11 @@ use arustio_block_client::cache::BlockCache;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_types::WallClock;
 
 use crate::effects::Effects;
-use crate::mounts::MountTable;
 use crate::sync::SyncServices;
 
 /// The argument of the constructors of those components. Each retains only the services that it uses.

@@ -58,6 +58,7 @@ use arustio_meta_client::MetadataClient;
 use arustio_meta_client::PathConfView;
 use arustio_meta_client::identity::CallerIdentity;
 use arustio_meta_client::lease::LeaseHolder;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 
 use crate::client::usage_reporter::UsageReporter;
@@ -68,7 +69,6 @@ use crate::control::{
 };
 use crate::effects::{Effects, RecoveryScanState, abandoned, pending};
 use crate::load;
-use crate::mounts::MountTable;
 use crate::namespace::NamespaceServices;
 use crate::read::ReadPath;
 use crate::sync::SyncServices;

@@ -82,7 +82,6 @@ mod control;
 mod effects;
 pub mod key_order;
 mod load;
-mod mounts;
 mod namespace;
 #[cfg(feature = "object-store")]
 pub mod object_store;

@@ -33,9 +33,9 @@ use arustio_block_client::cache::BlockCache;
 use arustio_client_core::config::ReadConfig;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 
 use crate::base_services::BaseServices;
-use crate::mounts::MountTable;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;
 use crate::sync::read_headers::ReadHeaders;

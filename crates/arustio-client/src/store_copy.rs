@@ -15,6 +15,8 @@ use arustio_client_core::runtime::copy_limits::{BUFFER_BYTES, WindowShare};
 use arustio_client_core::runtime::store_retry::{
     PART_DEADLINE, SMALL_REQUEST_DEADLINE, StoreRetry,
 };
+use arustio_meta_client::mounts::OpenedMount;
+use arustio_meta_client::mounts::copy_route::CopyRoute;
 use arustio_meta_client::session::SentRequest;
 use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, WriteId};
 use arustio_ufs::{
@@ -26,9 +28,6 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use crate::mounts::OpenedMount;
-use crate::mounts::copy_route::CopyRoute;
 
 /// The size in bytes of a part that the store copies, and of the largest object that it copies with
 /// one request. Amazon S3 takes about a second for it.

@@ -49,6 +49,7 @@ use arustio_client_core::config::ClientConfig;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_meta_client::status_cache::StatusCache;
 use parking_lot::Mutex;
@@ -69,7 +70,6 @@ use self::outage::{OutageDetector, StoreChecks};
 use self::proof::AbsenceProver;
 use self::read_headers::ReadHeaders;
 use self::revalidate::{MAX_BACKGROUND_SYNCS, Revalidator};
-use crate::mounts::MountTable;
 
 /// The maximum number of times that one operation checks the same path in the store. Only a path
 /// that other clients keep changing needs more, and the operation then fails.

@@ -31,6 +31,7 @@ use arustio_client_core::fs::{CreateOptions, FileWriter, Precondition};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::session::Sessions;
 use arustio_types::headers::{KeptEncoding, ObjectHeaders};
 use arustio_types::meta::FileStatus;
@@ -49,7 +50,6 @@ use crate::effects::{
     EffectScheduler, InFlightOps, PendingCommands, SentRequest, UploadCleaner, WaitPolicy,
     query_uploads,
 };
-use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::NamespaceServices;
 use crate::namespace::commands::CommandRunner;
 use crate::namespace::entry_attributes::EntryAttributes;

@@ -2,8 +2,8 @@
 //!
 //! [`MetadataClient`] is deliberately small: it proposes commands, runs queries, and acquires and
 //! releases sync locks. Leader discovery, backoff, and retries under the same request ID are hidden
-//! inside its implementations. Sessions and leases are built on top of it in `session`, and sync
-//! proofs in `commands`.
+//! inside its implementations. [`session`] builds sessions and leases on top of it, and [`mounts`]
+//! caches the mount table with the store access that the service has issued.
 
 #![forbid(unsafe_code)]
 
@@ -13,6 +13,7 @@ pub mod epoch;
 pub mod identity;
 pub mod leader_router;
 pub mod lease;
+pub mod mounts;
 mod queries;
 pub(crate) mod remote;
 mod request_batcher;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
@@ -28,7 +29,6 @@ use super::progress::EffectProgress;
 use super::schedule::{ClaimResult, EffectScheduler};
 use super::wait::POLL_BACKOFF;
 use super::wait_policy::WaitPolicy;
-use crate::mounts::MountTable;
 
 /// How often the finished moves are dropped from memory if no caller waits for them.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);

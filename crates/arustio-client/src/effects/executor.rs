@@ -9,6 +9,8 @@ use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
+use arustio_meta_client::mounts::copy_route::CopyRoute;
+use arustio_meta_client::mounts::{MountTable, OpenedMount, path_of};
 use arustio_meta_client::session::{SentRequest, Sessions};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::{PendingOn, PendingOp};
@@ -34,8 +36,6 @@ use super::step::rename::{self, ObjectMove, RenameSteps};
 use super::undo_log::{UncertainPaths, UndoLog};
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::mounts::copy_route::CopyRoute;
-use crate::mounts::{MountTable, OpenedMount, path_of};
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy, kept_class};
 use crate::sync::entry::EntrySync;
 

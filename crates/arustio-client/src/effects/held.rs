@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{EffectKind, HeldDecision};
@@ -17,7 +18,6 @@ use super::pending::{self, PendingOpEntry};
 use super::recovery::{Recovery, TAKEOVER_CONCURRENCY};
 use super::wait::busy_error;
 use crate::control::PendingReport;
-use crate::mounts::OpenedMount;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::DirSync;
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::{Intent, PathHold};
@@ -19,7 +20,6 @@ use arustio_types::{ErrorKind, SessionId};
 use super::commands::{Abandoned, PendingCommands};
 use super::in_flight::RunningGuard;
 use super::uploads::UploadCleaner;
-use crate::mounts::MountTable;
 use crate::sync::probe::link_target;
 
 /// Completes the intents that this client has taken over.

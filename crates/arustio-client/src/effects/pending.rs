@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::Result;
+use arustio_meta_client::mounts::path_of;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind, ObjectRename};
@@ -14,7 +15,6 @@ use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{EffectId, MountId, SessionId, UfsKey};
 
 use crate::control::{PendingItem, PendingKind};
-use crate::mounts::path_of;
 
 /// The fields of a [`QueryResponse::Pending`].
 struct PendingRecords {

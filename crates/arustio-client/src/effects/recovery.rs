@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_meta_client::{MetadataClient, clock_skew};
 use arustio_types::ErrorKind;
@@ -22,7 +23,6 @@ use super::schedule::{ClaimResult, EffectScheduler};
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
 use crate::control::{PendingItem, PendingReport};
-use crate::mounts::MountTable;
 
 /// The number of abandoned intents and effects that this client takes over and completes
 /// concurrently.

@@ -14,6 +14,7 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_meta_client::session::SentRequest;
 use arustio_meta_client::{clock_skew, unexpected};
 use arustio_types::meta::command::{PendingOn, PendingOp};
@@ -40,7 +41,6 @@ use super::origin::EffectOrigin;
 use super::step::end::End;
 use super::undo_log::UncertainPaths;
 use super::wait::PendingWait;
-use crate::mounts::OpenedMount;
 
 /// The maximum number of effects, such as object moves or deletes, that one command executes
 /// concurrently.

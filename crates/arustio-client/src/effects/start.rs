@@ -5,6 +5,7 @@ use std::sync::Arc;
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 
 use super::abandoned::sweep_orphans;
@@ -22,7 +23,6 @@ use super::undo::UndoRequests;
 use super::undo_log::UndoLog;
 use super::uploads::UploadCleaner;
 use super::wait_policy::WaitPolicy;
-use crate::mounts::MountTable;
 use crate::sync::SyncServices;
 
 /// The parts of a client that [`Effects`] are built on.

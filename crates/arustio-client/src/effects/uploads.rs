@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::session::Sessions;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::upload::{
@@ -22,7 +23,6 @@ use futures::StreamExt as _;
 
 use super::pending;
 use crate::control::PendingReport;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// The margin added to the age of an unfinished write or rename when deciding whether a multipart
 /// upload belongs to it. The computed age can be too low, because the metadata service's clock does

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::{DeleteArgs, PendingOn, Proof, RenameArgs};
 use arustio_types::meta::{Command, Outcome};
@@ -20,7 +21,6 @@ use futures::future::BoxFuture;
 use crate::base_services::BaseServices;
 use crate::effects::EffectScheduler;
 use crate::effects::wait::PendingWait;
-use crate::mounts::MountTable;
 use crate::sync::MAX_SYNC_ROUNDS;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::{DirSync, SyncDepth};

@@ -30,6 +30,7 @@ use arustio_client_core::fs::{Freshness, ListOptions};
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, UndecodedPage};
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
@@ -44,7 +45,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use crate::mounts::MountTable;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
 use crate::sync::listing::{DirSync, is_listable_in_outage, listing_max_age};

@@ -14,6 +14,7 @@ use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::{Credential, SecretOptions};
@@ -31,7 +32,6 @@ use arustio_ufs::uri::Scheme;
 
 use super::commands::CommandRunner;
 use crate::control::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
-use crate::mounts::MountTable;
 use crate::sync::listing::DirSync;
 use crate::sync::lookup::PathLookup;
 use crate::sync::new_paths::NewPaths;

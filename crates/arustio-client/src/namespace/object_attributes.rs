@@ -12,6 +12,7 @@ use arustio_client_core::fs::{CreateOptions, Freshness};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::status_cache::StatusCache;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::{FileStatus, QueryResponse};
@@ -22,7 +23,6 @@ use super::mkdir::DirCreator;
 use super::preflight::PreflightChecks;
 use super::prune::DirPruner;
 use crate::effects::{MarkerAttributes, WaitPolicy};
-use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::lookup::PathLookup;
 
 /// Reads and changes the attributes of objects in the store.

@@ -10,6 +10,7 @@ use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::command::{PendingOn, PendingOp, RenameArgs};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, QueryResponse};
@@ -17,7 +18,6 @@ use arustio_types::{ErrorKind, FsPath, MountId, UfsKey};
 use arustio_ufs::probe::check_delete_permission;
 
 use super::commands::CommandRunner;
-use crate::mounts::{MountTable, OpenedMount};
 use crate::sync::entry::{EntrySync, SyncOutcome};
 use crate::sync::listing::{DirSync, SyncDepth};
 use crate::sync::lookup::PathLookup;

@@ -8,6 +8,7 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{MkdirOptions, ObjectsMove, RenameOptions, RenameSummary};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::RenameArgs;
 use arustio_types::meta::{Command, Outcome, QueryResponse};
@@ -17,7 +18,6 @@ use super::commands::{CommandRunner, ExecutedCommand};
 use super::mkdir::DirCreator;
 use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::{BackgroundMoves, EffectScheduler};
-use crate::mounts::MountTable;
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::SyncDepth;
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use arustio_block_client::cache::fill_demand::FillDemand;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::ReadStats;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_proto::meta::v1::SignedLoadOrder;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
@@ -22,7 +23,6 @@ use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::effects::find_held_copy;
-use crate::mounts::OpenedMount;
 use crate::read::ReadPath;
 use crate::sync::found::LookupBody;
 

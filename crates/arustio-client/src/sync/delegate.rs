@@ -9,6 +9,7 @@ use std::time::Duration;
 use arustio_client_core::error::{FsError, Result, not_found};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_types::meta::store_access::{ListingHint, RefreshReport, RefreshRequest, RefreshScope};
 use arustio_types::{FsPath, MountId, UfsKey};
 use arustio_ufs::{KeyLocation, UfsError};
@@ -16,7 +17,6 @@ use futures::FutureExt as _;
 
 use super::merge::SyncDir;
 use crate::control::SyncSummary;
-use crate::mounts::MountTable;
 
 /// How often a listing that a server is running counts as progress (M14).
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::store_access::RefreshScope;
@@ -23,7 +24,6 @@ use super::neighbors::NeighborLister;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target, probe};
 use super::walk::stale_tree::remove_stale_tree;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// The result of checking a path that the namespace has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_client_core::error::Result;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::store_access::RefreshScope;
@@ -34,7 +35,6 @@ use super::entry::EntrySync;
 use super::merge::{Merger, SyncDir};
 use super::outage::OutageDetector;
 use super::probe::link_target;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// The number of a directory's files that are checked for being symbolic links one at a time,
 /// before the checks are batched.

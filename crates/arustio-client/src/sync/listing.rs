@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_client_core::fs::SyncFinding;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::status::is_within;
@@ -38,7 +39,6 @@ use super::report::findings;
 use super::walk::open_dir::CoveredRange;
 use super::walk::{DirWalk, WalkResult, WalkScope};
 use crate::control::SyncSummary;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// The maximum number of concurrent store listings in a recursive sync. Each holds a page in memory.
 const MAX_CONCURRENT_LISTINGS: usize = 8;

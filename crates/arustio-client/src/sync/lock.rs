@@ -13,6 +13,7 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_types::meta::sync::{
     LookupKind, SyncCompletion, SyncLockResult, SyncLookup, SyncPlan, SyncProgress, SyncRequest,
     SyncTarget,
@@ -21,8 +22,6 @@ use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::mounts::MountTable;
 
 /// Permission to refresh an entry or a directory from the store, which one client at a time holds.
 /// Dropping it releases the lock in the background.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{FirstRead, Freshness, StatOptions};
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::status_cache::{LookupStart, StatusCache};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId};
@@ -23,7 +24,6 @@ use super::merge::HeaderCheck;
 use super::outage::OutageDetector;
 use super::read_headers::ReadHeaders;
 use super::revalidate::{LookupRequest, Revalidator};
-use crate::mounts::MountTable;
 
 /// The maximum number of checks for a link target or headers in one stat. A check is retried if
 /// another task's check failed or the file was moved or replaced.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::session::Sessions;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::merge::{
@@ -23,7 +24,6 @@ use tokio::time::Instant;
 
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, merge_for_probe, probe};
-use crate::mounts::{MountTable, OpenedMount};
 
 /// The number of directory levels that are searched for a file that proves a directory to exist.
 const MAX_SEARCHED_LEVELS: usize = 16;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{Result, is_not_found};
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncCompletion, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
 };
@@ -20,7 +21,6 @@ use super::UNLIMITED_AGE;
 use super::lock::{SyncLock, SyncLocks};
 use super::merge::{EntryCheck, Merger};
 use super::walk::{DirWalk, WalkScope};
-use crate::mounts::OpenedMount;
 
 /// The shortest `sync.interval` in which the neighbors of an entry are likely to be read.
 const MIN_USEFUL_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,6 +13,7 @@ use std::time::Duration;
 use arustio_client_core::error::Result;
 use arustio_client_core::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::{Backoff, FsPath, MountId, UfsKey};
 use arustio_ufs::layer::with_retry_timeout;
 use futures::future::BoxFuture;
@@ -20,7 +21,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::probe::probe_prefix;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// How long a sync runs before the store is tested, and the interval between tests.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@
 //! symbolic link, its body is read too, because it holds the target.
 
 use arustio_client_core::error::Result;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::path::{MAX_TARGET, check_target};
@@ -16,7 +17,6 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::order::{file_entry, matches_entry};
-use crate::mounts::{MountTable, OpenedMount};
 
 /// What a store has at a path.
 #[derive(Debug, Clone, PartialEq)]

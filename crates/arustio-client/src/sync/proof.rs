@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use arustio_client_core::error::{Result, is_not_found};
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::{CreateMode, Proof};
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
@@ -29,7 +30,6 @@ use super::merge::Merger;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target};
 use super::walk::stale_tree::remove_stale_tree;
-use crate::mounts::{MountTable, OpenedMount};
 
 /// Obtains the proofs of absence that a command needs to create an entry.
 #[derive(Debug)]

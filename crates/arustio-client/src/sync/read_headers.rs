@@ -12,6 +12,7 @@ use std::time::Duration;
 use arustio_client_core::error::Result;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_meta_client::status_cache::header_bytes;
 use arustio_proto::node::v1::RegularFile;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
@@ -24,7 +25,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::merge::{Merger, SyncDir};
-use crate::mounts::OpenedMount;
 
 /// The memory limit for recent responses, which is enough for about 16,000 without user metadata.
 const MAX_RECENT_BYTES: usize = 4 << 20;

@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::SyncFinding;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::FsPath;
 use arustio_ufs::key::{KeyFault, classify_key};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
-
-use crate::mounts::OpenedMount;
 
 /// Lists the store under `path`, and streams the keys that are not valid paths.
 pub(super) fn findings(

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arustio_client_core::error::{FsError, Result, not_found};
 use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::FsPath;
 use arustio_types::meta::query::Absent;
@@ -24,7 +25,6 @@ use super::invalidations::{Invalidations, limit_interval};
 use super::merge::{EntryCheck, HeaderCheck};
 use super::new_paths::NewPaths;
 use super::outage::OutageDetector;
-use crate::mounts::MountTable;
 
 /// The maximum number of revalidations that one client runs in the background.
 pub(super) const MAX_BACKGROUND_SYNCS: usize = 8;

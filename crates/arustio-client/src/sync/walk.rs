@@ -28,6 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::merge::LeafDirectory;
 use arustio_types::meta::sync::{SyncCompletion, SyncProgress};
 use arustio_types::meta::{FileStatus, QueryResponse};
@@ -47,7 +48,6 @@ use super::lock::LockTicket;
 use super::merge::{Merger, SyncDir};
 use super::order::{self, DirPage};
 use crate::control::SyncSummary;
-use crate::mounts::OpenedMount;
 
 /// The number of store pages that are prefetched.
 const PREFETCH_PAGES: usize = 2;

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::FileCopyOptions;
 use arustio_client_core::runtime::store_retry::StoreRetry;
+use arustio_meta_client::mounts::OpenedMount;
+use arustio_meta_client::mounts::copy_route::CopyRoute;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
 use arustio_ufs::{AbortOptions, ObjectTags, PartCopy, PartInfo, UfsError, UploadId};
@@ -19,8 +21,6 @@ use parking_lot::Mutex;
 use super::commit::CommitOutcome;
 use super::{PendingWrite, WritePath};
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::mounts::OpenedMount;
-use crate::mounts::copy_route::CopyRoute;
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// How many times a copy is staged: for one request, in parts, and again if its upload was aborted.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{Committed, CreateOptions, Freshness};
 use arustio_client_core::runtime::cancellation;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::query::MAX_PAGE;
@@ -30,7 +31,6 @@ use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_
 use super::{PendingWrite, WritePath, checked_headers};
 use crate::control::UploadOptions;
 use crate::effects::{SMALL_REQUEST_DEADLINE, query_uploads};
-use crate::mounts::OpenedMount;
 
 /// The number of random low bits in an upload's ID. The others hold the time of creation in
 /// milliseconds, so that IDs sort by age.

@@ -12,6 +12,7 @@ use arustio_client_core::fs::{Committed, FileWriter, WriteStats};
 use arustio_client_core::runtime::cancellation::{self, Proposal};
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
@@ -31,7 +32,6 @@ use super::tee::Tee;
 use super::upload::{MultipartUpload, PartSizes, UploadStart};
 use super::{PendingWrite, take_front};
 use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
-use crate::mounts::OpenedMount;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
 /// memory overhead.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use arustio_client_core::error::{Result, is_not_found};
+use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::{FsPath, LogIndex, MountId, UfsKey};
 use arustio_ufs::key::just_before;
@@ -14,7 +15,6 @@ use arustio_ufs::{EntryKind, ObjectEntry, UfsListOptions};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Merger, SyncDir};
-use crate::mounts::OpenedMount;
 use crate::sync::order::{child_key, file_entry};
 
 /// The number of concurrent metadata requests of a batch. The leader proposes this many commands of

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::tasks::ClientTasks;
-use arustio_meta_client::MetadataClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::IssuedCredential;
 use arustio_types::{ErrorKind, MountId};
 use arustio_ufs::secrets::Secrets;
 use futures::FutureExt as _;
+
+use crate::MetadataClient;
 
 /// The delay after a failed renewal. The current credential is valid for minutes longer.
 const RETRY_DELAY: Duration = Duration::from_secs(20);

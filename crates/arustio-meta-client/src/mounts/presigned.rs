@@ -6,7 +6,6 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use arustio_meta_client::MetadataClient;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::PresignedRead;
 use arustio_types::{Identity, MountId, Source, UfsKey};
@@ -15,6 +14,8 @@ use futures::FutureExt as _;
 use lru::LruCache;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::MetadataClient;
 
 /// The maximum number of cached URLs per mount. Each takes less than 1 KiB, unless it contains a
 /// session token.

@@ -8,7 +8,7 @@
 //! Only administrators get a mount's secrets. [`issued`] holds the credential of other writers, and
 //! [`presigned`] the URLs of readers.
 
-pub(crate) mod copy_route;
+pub mod copy_route;
 mod issued;
 mod presigned;
 
@@ -23,7 +23,6 @@ use arustio_client_core::runtime::copy_limits::CopyLimits;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::runtime::upload_limits::UploadLimits;
 use arustio_client_core::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
-use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::store_access::StoreAccessMode;
@@ -43,38 +42,44 @@ use tokio::time::Instant;
 
 use self::copy_route::Bucket;
 use self::issued::IssuedSecrets;
+use crate::{MetadataClient, unexpected};
 
 /// The number of large batch deletes that a client runs concurrently in one mount. Further ones wait
 /// in order. Otherwise all would advance together, and none would finish before its caller times out.
 const MAX_DELETE_BATCHES: usize = 4;
 
 /// The name of the mount option that holds the store's endpoint URL.
-pub(crate) const ENDPOINT: &str = "endpoint";
+pub const ENDPOINT: &str = "endpoint";
 
 /// The backends, credentials and overrides with which this client opens stores.
 #[derive(Debug)]
-pub(crate) struct StoreAccess {
-    pub(crate) registry: Arc<UfsRegistry>,
-    pub(crate) retry: StoreRetryConfig,
-    pub(crate) environment: Environment,
-    pub(crate) overrides: UfsConfig,
+pub struct StoreAccess {
+    /// The supported store types.
+    pub registry: Arc<UfsRegistry>,
+    /// How requests to a store are retried.
+    pub retry: StoreRetryConfig,
+    /// The variables from which a store takes its options and credentials.
+    pub environment: Environment,
+    /// This client's own settings for stores.
+    pub overrides: UfsConfig,
     /// The stores that this process may access with its own credentials, or `None` for all stores.
     /// A recovery service sets this, because it finishes operations that other clients started.
-    pub(crate) trusted_stores: Option<Vec<UfsUri>>,
+    pub trusted_stores: Option<Vec<UfsUri>>,
     /// Whether to get access from the leader to a store that is not trusted and has no credentials.
     /// The S3 endpoint does, because an administrator cannot use their own identity there.
-    pub(crate) uses_leader_identity: bool,
+    pub uses_leader_identity: bool,
 }
 
 /// A cache of open mounts. Its single lock is held briefly and never across an await.
 #[derive(Debug)]
-pub(crate) struct MountTable {
+pub struct MountTable {
     metadata: Arc<dyn MetadataClient>,
     /// How long a cached mount is used without revalidation. This is the session TTL, which is how
     /// long a session lasts without contact with the metadata service.
     revalidate_after: Duration,
     tasks: ClientTasks,
-    pub(crate) access: StoreAccess,
+    /// How this client authenticates to the store.
+    pub access: StoreAccess,
     /// This machine's host name, to which `file://` mounts are bound.
     host: String,
     /// A text that identifies this process, to which `mem://` mounts are bound.
@@ -85,20 +90,22 @@ pub(crate) struct MountTable {
 
 /// A mount and its open store.
 #[derive(Debug)]
-pub(crate) struct OpenedMount {
-    pub(crate) entry: MountEntry,
-    pub(crate) ufs: Arc<dyn UnderFileSystem>,
+pub struct OpenedMount {
+    /// The entry in the mount table.
+    pub entry: MountEntry,
+    /// The mount's store.
+    pub ufs: Arc<dyn UnderFileSystem>,
     /// The mount's counters for this client's usage reports.
-    pub(crate) usage: Arc<MountCounters>,
+    pub usage: Arc<MountCounters>,
     /// The latency of the most recent `HEAD` request to the store, or `None` if there was none yet.
-    pub(crate) round_trip: Mutex<Option<Duration>>,
+    pub round_trip: Mutex<Option<Duration>>,
     /// One permit for each large batch delete in progress.
-    pub(crate) delete_batches: tokio::sync::Semaphore,
+    pub delete_batches: tokio::sync::Semaphore,
     /// Limits the upload parts in flight, and is created with the first part. Each mount
     /// has its own budget, so a store that hangs does not block the others.
-    pub(crate) upload_limits: OnceLock<UploadLimits>,
+    pub upload_limits: OnceLock<UploadLimits>,
     /// Limits the copies within this store.
-    pub(crate) copy_limits: CopyLimits,
+    pub copy_limits: CopyLimits,
     /// The bucket that contains the store, if that is in S3.
     bucket: Option<Bucket>,
     secrets: SecretOptions,
@@ -112,7 +119,7 @@ pub(crate) struct OpenedMount {
 
 impl OpenedMount {
     /// Fails with `Unsupported` if the store cannot hold what the caller has specified for `path`.
-    pub(crate) fn check_attributes(
+    pub fn check_attributes(
         &self,
         path: &FsPath,
         tags: Option<&ObjectTags>,
@@ -136,24 +143,24 @@ impl OpenedMount {
 
     /// Returns whether the credentials are the mount's or are issued by a server, which shows that a
     /// server can open the store.
-    pub(crate) fn has_mount_credentials(&self) -> bool {
+    pub fn has_mount_credentials(&self) -> bool {
         !self.secrets.is_empty() || self.issued.is_some()
     }
 
     /// Returns whether a rename should leave its objects to a server. A server needs the mount's own
     /// credentials for that, and an atomic rename is as fast as the handover.
-    pub(crate) fn suits_server_moves(&self) -> bool {
+    pub fn suits_server_moves(&self) -> bool {
         self.has_mount_credentials() && !self.ufs.capabilities().atomic_rename
     }
 
     /// Returns whether this client has only a read grant. It can then read given versions of
     /// objects, and needs a server for everything else.
-    pub(crate) fn is_reader(&self) -> bool {
+    pub fn is_reader(&self) -> bool {
         self.is_reader
     }
 
     /// Obtains the presigned URL for `source` ahead of a read, if the read needs one.
-    pub(crate) async fn prepare_read(&self, source: &Source) {
+    pub async fn prepare_read(&self, source: &Source) {
         if let Some(signer) = &self.read_signer {
             // Only a read of a noncurrent version sends the version ID.
             let mut source = source.clone();
@@ -165,7 +172,8 @@ impl OpenedMount {
 }
 
 impl MountTable {
-    pub(crate) fn new(
+    /// Creates a table in which no store is open yet.
+    pub fn new(
         metadata: Arc<dyn MetadataClient>,
         revalidate_after: Duration,
         tasks: ClientTasks,
@@ -188,7 +196,7 @@ impl MountTable {
 
     /// Returns the host or process to which a mount with this `scheme` is bound if this client
     /// creates it, or `None` if its URI refers to the same data everywhere (guarantee U8).
-    pub(crate) fn binding(&self, scheme: Scheme) -> Option<&str> {
+    pub fn binding(&self, scheme: Scheme) -> Option<&str> {
         match scheme {
             Scheme::File => Some(&self.host),
             Scheme::Mem => Some(&self.process),
@@ -198,7 +206,7 @@ impl MountTable {
 
     /// Validates a store URI and options from user input, and returns the request that opens the
     /// store.
-    pub(crate) fn parse<'a>(
+    pub fn parse<'a>(
         &self,
         uri: &str,
         options: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -226,7 +234,7 @@ impl MountTable {
 
     /// Adds the store's region to the options of `request`, if they have none and this client's
     /// default is wrong. Call this before `pin_location`, which derives the endpoint from it.
-    pub(crate) async fn discover_region(&self, request: &mut OpenRequest) -> Result<()> {
+    pub async fn discover_region(&self, request: &mut OpenRequest) -> Result<()> {
         if request.options.get("region").is_some() {
             return Ok(());
         }
@@ -244,7 +252,7 @@ impl MountTable {
     /// Adds the store's location to the options of `request`, so that every client resolves the
     /// mount to the same store. Missing values are taken from the `existing` mount, or else from
     /// this client's environment.
-    pub(crate) fn pin_location(
+    pub fn pin_location(
         &self,
         request: &mut OpenRequest,
         existing: Option<&MountSpec>,
@@ -264,7 +272,7 @@ impl MountTable {
     /// Pins a versioned store to a commit, so that all clients read the same files. The commit of
     /// the `existing` mount is kept, unless the URI changes or the request has another commit or an
     /// empty one.
-    pub(crate) async fn pin_commit(
+    pub async fn pin_commit(
         &self,
         request: &mut OpenRequest,
         existing: Option<&MountSpec>,
@@ -290,7 +298,7 @@ impl MountTable {
     }
 
     /// Adds the properties of the store that all clients must know to the options of `request`.
-    pub(crate) async fn detect_options(&self, request: &mut OpenRequest) -> Result<()> {
+    pub async fn detect_options(&self, request: &mut OpenRequest) -> Result<()> {
         let mapped_request = self.with_mapped_endpoint(request);
         let detected = self.access.registry.detect_options(&mapped_request).await;
         let mut options = detected.map_err(FsError::caused_by)?;
@@ -301,14 +309,14 @@ impl MountTable {
     }
 
     /// Opens a store for probing, without caching it.
-    pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
+    pub fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         let mut request = request.clone();
         request.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
         Ok(self.open_store(&request).map_err(FsError::caused_by)?.ufs)
     }
 
     /// Returns the registry and the request with which a probe opens the store of `request`.
-    pub(crate) fn probe_access(&self, request: &OpenRequest) -> (Arc<UfsRegistry>, OpenRequest) {
+    pub fn probe_access(&self, request: &OpenRequest) -> (Arc<UfsRegistry>, OpenRequest) {
         let mut request = self.with_mapped_endpoint(request).into_owned();
         request.metrics = Arc::clone(&self.usage_counters.mount(NO_MOUNT).ufs);
         (Arc::clone(&self.access.registry), request)
@@ -336,7 +344,7 @@ impl MountTable {
 
     /// Returns the open, writable mounts that have no credentials of their own. This client can
     /// write to them, but a server cannot unless its operator has authorized it.
-    pub(crate) fn writable_with_own_credentials(&self) -> Vec<MountId> {
+    pub fn writable_with_own_credentials(&self) -> Vec<MountId> {
         let open = self.open.lock();
         let writable = open
             .values()
@@ -347,7 +355,7 @@ impl MountTable {
 
     /// Makes the mount `entry` use `ufs`, a store from [`open`](Self::open), until the mount changes
     /// or is invalidated.
-    pub(crate) async fn reuse_store(
+    pub async fn reuse_store(
         &self,
         entry: &MountEntry,
         ufs: Arc<dyn UnderFileSystem>,
@@ -361,7 +369,7 @@ impl MountTable {
     }
 
     /// Returns a counter that changes while work advances in any store that `path` may involve.
-    pub(crate) fn progress(&self, path: &FsPath) -> u64 {
+    pub fn progress(&self, path: &FsPath) -> u64 {
         let open = self.open.lock();
         let unrelated = open.iter().filter(|(_, (_, mount))| {
             let root = &mount.entry.spec.path;
@@ -373,17 +381,17 @@ impl MountTable {
     }
 
     /// Records that another process has advanced work in `mount`, or in an unknown mount.
-    pub(crate) fn record_progress(&self, mount: Option<MountId>) {
+    pub fn record_progress(&self, mount: Option<MountId>) {
         self.usage_counters.record_progress(mount);
     }
 
     /// Removes a mount from the cache, so that its next use reopens it.
-    pub(crate) fn invalidate(&self, mount: MountId) {
+    pub fn invalidate(&self, mount: MountId) {
         self.open.lock().remove(&mount);
     }
 
     /// Removes all mounts from the cache, because this client's grants have changed.
-    pub(crate) fn invalidate_all(&self) {
+    pub fn invalidate_all(&self) {
         self.open.lock().clear();
     }
 
@@ -483,7 +491,7 @@ impl MountTable {
 
     /// Returns the open store of a mount, for an operation that needs more than a read grant. Fails
     /// with `PermissionDenied` if this client is only a reader.
-    pub(crate) async fn mounted_for_write(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
+    pub async fn mounted_for_write(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
         let mut mounted = self.mounted(mount).await?;
         if mounted.is_reader() {
             // The grant may have changed since the mount was cached.
@@ -501,7 +509,7 @@ impl MountTable {
     }
 
     /// Returns whether `dir` is in a store with real directories, which has no separate markers.
-    pub(crate) async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
+    pub async fn has_real_directories(&self, dir: &FileStatus) -> Result<bool> {
         let Some(mount) = dir.mount else {
             return Ok(false);
         };
@@ -511,7 +519,7 @@ impl MountTable {
 
     /// Checks with the metadata service that `mount` exists and that this client may write to it, and
     /// returns its current state. Fails with `Stale` or `PermissionDenied` otherwise.
-    pub(crate) async fn confirm_write_access(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
+    pub async fn confirm_write_access(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
         let cached = self.cached_entry(mount).map(|(_, mounted)| mounted);
         let current = self.fetch_mount(mount, cached).await?;
         self.mounted_for_write(mount).await?;
@@ -520,7 +528,7 @@ impl MountTable {
 
     /// Returns whether `error`, from a sync that this client ran as a writer, means that its grant on
     /// `mount` has been reduced to read access. The caller then has a server run the sync.
-    pub(crate) async fn became_reader(&self, mount: MountId, error: &FsError) -> bool {
+    pub async fn became_reader(&self, mount: MountId, error: &FsError) -> bool {
         if error.kind() != ErrorKind::PermissionDenied {
             return false;
         }
@@ -531,7 +539,7 @@ impl MountTable {
 
     /// Returns the open store of a mount. Queries the metadata service unless the cached entry is
     /// recent enough.
-    pub(crate) async fn mounted(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
+    pub async fn mounted(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
         let cached = self.cached_entry(mount);
         if let Some((checked_at, mounted)) = &cached
             && checked_at.elapsed() < self.revalidate_after
@@ -588,7 +596,7 @@ impl MountTable {
     ///
     /// The result comes from the cache where possible. An expired entry is revalidated in the
     /// background, so that open files keep working while the metadata service is down.
-    pub(crate) async fn check_still_mounted(self: &Arc<Self>, mount: MountId) -> Result<()> {
+    pub async fn check_still_mounted(self: &Arc<Self>, mount: MountId) -> Result<()> {
         if self.revalidate_in_background(mount, self.revalidate_after) {
             return Ok(());
         }
@@ -601,7 +609,7 @@ impl MountTable {
 
     /// Returns whether `mount` is open. If so, [`mounted`](Self::mounted) does not wait for the
     /// metadata service during the next half of a session TTL.
-    pub(crate) fn keep_open(self: &Arc<Self>, mount: MountId) -> bool {
+    pub fn keep_open(self: &Arc<Self>, mount: MountId) -> bool {
         self.revalidate_in_background(mount, self.revalidate_after / 2)
     }
 
@@ -622,19 +630,14 @@ impl MountTable {
     }
 
     /// Converts a store error like `store_failed`, and adds `path` to it.
-    pub(crate) fn ufs_failed(
-        &self,
-        mounted: &OpenedMount,
-        path: &FsPath,
-        error: UfsError,
-    ) -> FsError {
+    pub fn ufs_failed(&self, mounted: &OpenedMount, path: &FsPath, error: UfsError) -> FsError {
         self.store_failed(mounted, error).at(path)
     }
 
     /// Converts an error of a mount's store; the caller adds the path. If the credentials were
     /// rejected or the store's root is missing, the mount is invalidated so that its next use
     /// fetches it again.
-    pub(crate) fn store_failed(&self, mounted: &OpenedMount, error: UfsError) -> FsError {
+    pub fn store_failed(&self, mounted: &OpenedMount, error: UfsError) -> FsError {
         if matches!(
             error.kind(),
             ErrorKind::Unauthenticated | ErrorKind::PermissionDenied
@@ -647,7 +650,7 @@ impl MountTable {
 }
 
 /// Returns the path of the object `key` in the mount at `root`, or `None` if it has no valid path.
-pub(crate) fn path_of(root: &FsPath, key: &UfsKey) -> Option<FsPath> {
+pub fn path_of(root: &FsPath, key: &UfsKey) -> Option<FsPath> {
     root.join_relative(key.as_str().trim_end_matches('/')).ok()
 }
 
@@ -680,23 +683,23 @@ fn refreshable_secrets(
 
 impl OpenedMount {
     /// Returns the mount ID.
-    pub(crate) fn id(&self) -> MountId {
+    pub fn id(&self) -> MountId {
         self.entry.id
     }
 
     /// Returns the store key of the file at `path`.
-    pub(crate) fn file_key(&self, path: &FsPath) -> Result<UfsKey> {
+    pub fn file_key(&self, path: &FsPath) -> Result<UfsKey> {
         Ok(file_key(self.relative(path)?))
     }
 
     /// Returns the key prefix of the directory at `path`, which is also the key of its marker
     /// object.
-    pub(crate) fn directory_key(&self, path: &FsPath) -> Result<UfsKey> {
+    pub fn directory_key(&self, path: &FsPath) -> Result<UfsKey> {
         Ok(directory_key(self.relative(path)?))
     }
 
     /// Fails with `InvalidPath` if the key of a file at `path` is too long for the store.
-    pub(crate) fn check_key_len(&self, path: &FsPath) -> Result<()> {
+    pub fn check_key_len(&self, path: &FsPath) -> Result<()> {
         let checked = self
             .entry
             .spec

@@ -22,10 +22,13 @@ const DENIAL_TTL: Duration = Duration::from_secs(60);
 
 /// A store that contains both objects of a copy, and their keys in it.
 #[derive(Debug)]
-pub(crate) struct CopyRoute {
-    pub(crate) ufs: Arc<dyn UnderFileSystem>,
-    pub(crate) source: Source,
-    pub(crate) target: UfsKey,
+pub struct CopyRoute {
+    /// The store that executes the copy.
+    pub ufs: Arc<dyn UnderFileSystem>,
+    /// The source object, with its key in that store.
+    pub source: Source,
+    /// The key of the copy in that store.
+    pub target: UfsKey,
 }
 
 /// The whole S3 bucket of a mount, accessed with that mount's credentials and options.
@@ -75,7 +78,7 @@ impl Bucket {
 impl MountTable {
     /// Returns how the store can copy `file` to the key `target` of `destination`, or `None` if the
     /// client has to read the file. That read reports any error.
-    pub(crate) async fn copy_route(
+    pub async fn copy_route(
         &self,
         file: &FileStatus,
         destination: &OpenedMount,
