@@ -115,7 +115,7 @@ async fn u6_an_endpoint_that_has_never_responded_fails_early() {
         what: String::new(),
     };
     let policy = mounted(config());
-    let new = Arc::new(policy.configured(config(), false));
+    let new = Arc::new(RetryPolicy::new(config(), false, 1, None));
     assert_eq!(exhaust(new.begin_read(), error.clone()).await.0, 0);
     assert_eq!(exhaust(new.begin_read(), busy()).await.0, 60);
     assert_eq!(exhaust(policy.begin_read(), error.clone()).await.0, 5);
