@@ -15,7 +15,6 @@ mod multipart;
 mod s3_keys;
 pub(crate) mod usage_reporter;
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ use arustio_types::meta::pin::PinStatus;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::store_access::{RefreshReport, RefreshRequest};
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{ErrorKind, FsPath, InodeId, MountId, NodeId};
+use arustio_types::{ErrorKind, FsPath, InodeId, NodeId};
 use arustio_ufs::uri::redact_store_uri;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -261,12 +260,6 @@ impl Client {
     /// each source, since it connected.
     pub fn traffic(&self) -> ClientUsage {
         self.services.usage.total()
-    }
-
-    /// Returns [`traffic`](Self::traffic) by mount. The probes of a store before it is mounted have
-    /// the mount ID 0.
-    pub fn traffic_by_mount(&self) -> BTreeMap<MountId, ClientUsage> {
-        self.services.usage.by_mount()
     }
 
     /// Returns the block nodes that this client has failed to reach in the last two minutes and has
