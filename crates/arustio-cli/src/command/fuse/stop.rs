@@ -50,7 +50,7 @@ pub(super) async fn close_client(connection: &Connection) -> Result<(), FsError>
             Ok(()) => return connection.close().await,
             Err(error) => error,
         },
-        () = print_progress(&client) => unreachable!("it never returns"),
+        () = print_progress(client) => unreachable!("it never returns"),
         _ = tokio::signal::ctrl_c() => {
             let message = "interrupted before the renames had reached the store; finish them with \
                            `arustio fs pending --settle`";
