@@ -35,7 +35,7 @@ use arustio_meta_client::{MetadataClient, UndecodedPage};
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::store_access::{ListingHint, RefreshScope};
-use arustio_types::meta::{FileStatus, Guard, QueryResponse};
+use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
