@@ -8,6 +8,8 @@
 //! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
 //! to the guarantees in `docs/rules.md`.
 
+mod async_read;
+mod async_write;
 mod copy;
 mod delete;
 mod options;
@@ -23,6 +25,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 
+pub use async_read::{SMALL_READ_BYTES, SequentialReader};
+pub use async_write::SequentialWriter;
 pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use options::{

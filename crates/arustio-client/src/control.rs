@@ -11,6 +11,7 @@ use std::fmt;
 
 use arustio_block_client::location::FileLocation;
 use arustio_client_core::error::Result;
+use arustio_client_core::fs::SyncFinding;
 use arustio_meta_client::PathConfView;
 use arustio_meta_client::lease::LeaseHolder;
 use arustio_types::FsPath;

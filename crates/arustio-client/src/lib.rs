@@ -98,8 +98,8 @@ pub use arustio_client_core::error::{FsError, Result};
 pub use arustio_client_core::fs::{
     Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary, FileCopyOptions,
     FileReader, FileSystem, FileWriter, FirstRead, Freshness, ListOptions, MkdirOptions,
-    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, Usage, UsageOptions, WriteStats,
+    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary,
+    SequentialReader, SequentialWriter, StatOptions, SyncFinding, Usage, UsageOptions, WriteStats,
 };
 pub use arustio_client_core::fs::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use arustio_meta_client::PathConfView;
@@ -135,9 +135,7 @@ pub use control::{Explanation, ReadCost};
 pub use effects::progress::EffectProgress;
 pub use effects::{RecoveryScanState, WaitNotifier};
 pub use load::repair::{CacheRepair, LostBlocks};
-pub use read::sequential::SequentialReader;
 pub use sync::found::FoundEntry;
-pub use write::sequential::SequentialWriter;
 
 /// Runs the examples of the README as doc tests.
 #[cfg(doctest)]

@@ -11,7 +11,6 @@
 //! - `on_demand`: reads a range that the caller is waiting for.
 //! - `ahead`: reads ahead of sequential streams, within one memory budget.
 //! - `reader`: the file handle.
-//! - [`sequential`]: adapts a handle to `AsyncRead` and `AsyncSeek`.
 //! - `batch`: reads many small files with one request per server.
 
 mod ahead;
@@ -23,7 +22,6 @@ pub(crate) mod on_demand;
 pub(crate) mod open_content;
 pub(crate) mod plan;
 pub(crate) mod reader;
-pub(crate) mod sequential;
 
 use std::ops::Range;
 use std::sync::Arc;

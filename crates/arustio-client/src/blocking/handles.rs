@@ -4,15 +4,15 @@ use std::io::{self, SeekFrom};
 use std::sync::Arc;
 
 use arustio_client_core::error::Result;
-use arustio_client_core::fs::{Committed, FileReader, FileWriter};
+use arustio_client_core::fs::{
+    Committed, FileReader, FileWriter, SequentialReader, SequentialWriter,
+};
 use arustio_types::meta::FileStatus;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::wait::ProcessBound;
 use crate::client;
-use crate::read::sequential::SequentialReader;
-use crate::write::sequential::SequentialWriter;
 
 /// An open file that implements [`io::Read`] and [`io::Seek`], with read-ahead. It returns bytes of
 /// a single version of the file.

@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use arustio_client_core::error::FsError;
-use arustio_client_core::fs::SyncFinding;
 use arustio_client_core::setters;
 use arustio_types::FsPath;
 use arustio_types::meta::effect::MoveProgress;

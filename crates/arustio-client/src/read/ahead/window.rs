@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use arustio_client_core::config::ReadConfig;
+use arustio_client_core::fs::SMALL_READ_BYTES;
 use tokio::time::Instant;
 
 use super::split::Split;
@@ -27,8 +28,6 @@ const MIN_RUN_BYTES: u64 = 256 * KIB;
 /// A run of this many bytes is expected to continue, because it is longer than a column chunk of a
 /// columnar file.
 const LONG_RUN_BYTES: u64 = 3 * MIB;
-/// The cost of a read of up to this size is mostly its round trip.
-pub(crate) const SMALL_READ_BYTES: u64 = 64 * KIB;
 /// Concurrent reads of one stream arrive out of order by up to this many bytes.
 const MAX_REORDER_BYTES: u64 = 512 * KIB;
 

@@ -8,16 +8,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use arustio_client_core::error::Result;
-use arustio_client_core::fs::FileReader;
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncSeek, ReadBuf};
 
-use super::ahead::window::SMALL_READ_BYTES;
+use super::FileReader;
+use crate::error::Result;
 
+/// The cost of a read of up to this size is mostly its round trip.
+pub const SMALL_READ_BYTES: u64 = 64 << 10;
 /// The size limit of one positional read, which bounds the memory of a cursor.
 const MAX_READ_BYTES: usize = 16 << 20;
 
@@ -25,8 +26,8 @@ const MAX_READ_BYTES: usize = 16 << 20;
 ///
 /// # Examples
 /// ```no_run
-/// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
-/// let mut reader = fs.open("/data/model.bin").await?.into_async_read();
+/// # async fn example(file: Box<dyn arustio_client_core::fs::FileReader>) -> std::io::Result<()> {
+/// let mut reader = file.into_async_read();
 /// let mut local = tokio::fs::File::create("model.bin").await?;
 /// tokio::io::copy(&mut reader, &mut local).await?;
 /// # Ok(()) }

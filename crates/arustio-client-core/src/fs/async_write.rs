@@ -9,13 +9,14 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::fs::{Committed, FileWriter};
 use arustio_types::ErrorKind;
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWrite;
+
+use super::{Committed, FileWriter};
+use crate::error::{FsError, Result};
 
 /// The number of bytes that are buffered before they are passed to the inner writer.
 const BUFFER_SIZE: usize = 256 << 10;
@@ -29,8 +30,8 @@ const BUFFER_SIZE: usize = 256 << 10;
 /// ```no_run
 /// use tokio::io::AsyncWriteExt;
 ///
-/// # async fn example(fs: arustio_client::Client) -> std::io::Result<()> {
-/// let mut writer = fs.create("/data/model.bin").await?.into_async_write();
+/// # async fn example(file: Box<dyn arustio_client_core::fs::FileWriter>) -> std::io::Result<()> {
+/// let mut writer = file.into_async_write();
 /// let mut local = tokio::fs::File::open("model.bin").await?;
 /// tokio::io::copy(&mut local, &mut writer).await?;
 /// writer.shutdown().await?;
@@ -195,7 +196,6 @@ impl AsyncWrite for SequentialWriter {
 mod tests {
     use std::sync::Arc;
 
-    use arustio_client_core::fs::WriteStats;
     use arustio_types::ContentId;
     use arustio_types::meta::command::AttributeChange;
     use async_trait::async_trait;
@@ -203,6 +203,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
+    use crate::fs::WriteStats;
 
     /// A writer that records its input, and fails a write that would exceed `capacity` bytes.
     #[derive(Debug, Clone)]
