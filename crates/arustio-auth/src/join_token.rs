@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a3_a_token_admits_only_its_roles_until_it_expires() {
+    fn a_token_admits_only_its_roles_until_it_expires() {
         let roles = [JoinRole::Metadata, JoinRole::Block];
         for (role, other) in [(roles[0], roles[1]), (roles[1], roles[0])] {
             let text = issue(&ring(1), CA, &claims(role)).reveal();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a3_an_altered_or_foreign_token_is_rejected() {
+    fn an_altered_or_foreign_token_is_rejected() {
         let token = issue(&ring(1), CA, &claims(JoinRole::Block));
         let check = |ring, ca, token: &BearerToken| {
             verify(&ring, ca, &token.reveal(), JoinRole::Block, BEFORE).map(drop)

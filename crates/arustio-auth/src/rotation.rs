@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a4_members_accept_each_other_at_every_point_of_overlapping_rotations() {
+    fn members_accept_each_other_at_every_point_of_overlapping_rotations() {
         let first = StoredKeys::from_first_key([7; KEY_LEN]);
         explore([first.clone(), first], [0, 0]);
     }

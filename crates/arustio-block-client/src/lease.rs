@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r4_leases_outside_the_requested_range_are_invalid() {
+    fn leases_outside_the_requested_range_are_invalid() {
         let is_valid = |ranges: &[(u64, u64)]| {
             let lease = |&(start, end): &(u64, u64)| BlockLease {
                 id: 1,

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a8_a_read_is_recorded_once_per_user_and_window_in_bounded_memory() {
+    fn a_read_is_recorded_once_per_user_and_window_in_bounded_memory() {
         let reads = ReadAudit::default();
         let [ann, bob] = ["ann", "bob"].map(|name| {
             let mut caller = Caller::unnamed(Authority::User, ([10, 0, 0, 1], 1).into());

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn v5_a_user_at_the_limit_waits_and_delays_no_other_user() {
+    fn a_user_at_the_limit_waits_and_delays_no_other_user() {
         let limit = ViewLimit::default();
         let try_acquire = |user: &str| limit.acquire(user).now_or_never();
         let mut permits: Vec<_> = (0..100).filter_map(|_| try_acquire("ann")).collect();

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn v5_every_view_that_needs_no_administrator_is_limited() {
+    fn every_view_that_needs_no_administrator_is_limited() {
         for name in ["files", "usage", "explain", "pending", "mounts"] {
             assert!(is_expensive(name), "{name}");
         }

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn k2_attributes_select_only_a_path_and_an_owner() {
+    fn attributes_select_only_a_path_and_an_owner() {
         for (key, value) in [
             ("server", "hush:7411"),
             ("token", "hush"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn k6_the_fs_group_shares_the_files_even_if_the_volume_has_another_group() {
+    fn the_fs_group_shares_the_files_even_if_the_volume_has_another_group() {
         let attributes = parse(&[("path", "/data"), ("gid", "7")]).unwrap();
         let mut capability = capability(Mode::MultiNodeMultiWriter, &[]);
         let arguments = |capability: &VolumeCapability| {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn k2_the_only_mount_option_is_read_only() {
+    fn the_only_mount_option_is_read_only() {
         let attributes = parse(&[("path", "/data")]).unwrap();
         let options = |mode, flags: &[&str], read_only| {
             MountOptions::new(&attributes, &capability(mode, flags), read_only)

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k2_a_path_cannot_corrupt_the_mount_table() {
+    fn a_path_cannot_corrupt_the_mount_table() {
         assert_eq!(mount_source("/data/a,b"), "arustio:/data/a,b");
         for path in ["/a b", "/a\u{a0}b", "/a\rb", &"/a".repeat(2000)] {
             assert_eq!(mount_source(path), "arustio:/");

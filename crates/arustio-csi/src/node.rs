@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k1_a_secret_replaces_the_service_account_and_never_falls_back_to_it() {
+    fn a_secret_replaces_the_service_account_and_never_falls_back_to_it() {
         let mut request = NodePublishVolumeRequest::default();
         select_token(&request).unwrap_err();
         let tokens = r#"{"other": {"token": "o"}, "arustio": {"token": "account"}}"#;

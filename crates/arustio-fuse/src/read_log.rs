@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn m19_only_a_recent_or_stale_read_has_missed_a_version() {
+    fn only_a_recent_or_stale_read_has_missed_a_version() {
         let log = ReadLog::default();
         let entry = (1, "f".into());
         log.record_open(&entry, FileId::new(1), None, minute(0));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn m15_m19_the_log_drops_its_oldest_reads() {
+    fn the_log_drops_its_oldest_reads() {
         let log = ReadLog::default();
         let name: std::sync::Arc<str> = "f".into();
         let entry = |parent: usize| (parent as u64, std::sync::Arc::clone(&name));

@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn p5_adjusted_durations_cover_the_maximum_clock_skew() {
+    fn adjusted_durations_cover_the_maximum_clock_skew() {
         for millis in [0, 1, 2, 7, 50, 999, 20_000, 60_000, 960_000] {
             let span = Duration::from_millis(millis);
             // Check both directions: the fast clock timing for the slow one, and the reverse.

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn r11_the_cache_stays_within_its_capacity() {
+    fn the_cache_stays_within_its_capacity() {
         let cache = StatusCache {
             capacity_bytes: 10 * entry_bytes(&file("/000")),
             state: Mutex::default(),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn r11_an_invalidation_covers_its_tree_and_the_lookups_in_flight() {
+    fn an_invalidation_covers_its_tree_and_the_lookups_in_flight() {
         let cache = StatusCache::new();
         let start = cache.start_lookup();
         for path in ["/a", "/a/b.txt", "/a/b/c", "/a/b/d/e", "/a/b0"] {

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a7_every_rpc_has_exactly_one_row() {
+    fn every_rpc_has_exactly_one_row() {
         let mut declared = Vec::new();
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         collect_rpcs(&root.join("../../proto/proto"), &mut declared);

@@ -174,7 +174,7 @@ fn mkdir(path: &str) -> Command {
 }
 
 #[test]
-fn n9_restored_cluster_has_the_same_entries_and_never_reuses_ids() {
+fn restored_cluster_has_the_same_entries_and_never_reuses_ids() {
     let original = populated_world();
     let (bytes, summary) = write_backup(&*original.engine);
     assert_eq!(summary.header.cluster, ClusterId::new(7));
@@ -215,7 +215,7 @@ fn n9_restored_cluster_has_the_same_entries_and_never_reuses_ids() {
 }
 
 #[test]
-fn n9_derived_content_ids_change_after_a_restore() {
+fn derived_content_ids_change_after_a_restore() {
     let mut original = World::default();
     original.run("c1 mount /data mem://b");
     original.run("c1 merge /data a=A1");
@@ -229,7 +229,7 @@ fn n9_derived_content_ids_change_after_a_restore() {
 }
 
 #[test]
-fn q1_pins_and_quotas_survive_a_restore() {
+fn pins_and_quotas_survive_a_restore() {
     let mut original = World::default();
     original.run("c1 mount /data mem://b");
     original.run("c1 merge /data a=A1");
@@ -257,7 +257,7 @@ fn q1_pins_and_quotas_survive_a_restore() {
 }
 
 #[test]
-fn p5_restored_pending_ops_are_claimable_only_after_old_leases_expire() {
+fn restored_pending_ops_are_claimable_only_after_old_leases_expire() {
     let original = populated_world();
     let (bytes, _) = write_backup(&*original.engine);
     let target = Target::empty();
@@ -279,7 +279,7 @@ fn p5_restored_pending_ops_are_claimable_only_after_old_leases_expire() {
 }
 
 #[test]
-fn c1_backup_omits_credentials_and_lists_the_mounts_that_had_them() {
+fn backup_omits_credentials_and_lists_the_mounts_that_had_them() {
     let original = populated_world();
     let (bytes, summary) = write_backup(&*original.engine);
     assert!(!bytes.windows(8).any(|part| part == b"hushhush"));
@@ -295,7 +295,7 @@ fn c1_backup_omits_credentials_and_lists_the_mounts_that_had_them() {
 }
 
 #[tokio::test]
-async fn n9_restored_member_becomes_leader_and_continues_from_the_backup_index() {
+async fn restored_member_becomes_leader_and_continues_from_the_backup_index() {
     let original = populated_world();
     let (bytes, summary) = write_backup(&*original.engine);
     let target = Target::empty();
@@ -489,7 +489,7 @@ fn a_dump_shows_every_record_once_and_no_secret() {
 }
 
 #[test]
-fn a5_users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
+fn users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
     let mut original = populated_world();
     original.run("c1 access add-user ann group=ml id=5");
     original.run("c1 access grant ann /data write");
@@ -516,7 +516,7 @@ fn a5_users_and_grants_survive_a_restore_and_a_dump_omits_token_hashes() {
 }
 
 #[test]
-fn s6_a_backup_omits_s3_keys_and_a_dump_omits_their_secrets() {
+fn a_backup_omits_s3_keys_and_a_dump_omits_their_secrets() {
     let mut original = populated_world();
     original.run("c1 access add-user ann");
     assert_eq!(original.run("c1 access add-s3-key ann id=7"), "done");

@@ -147,7 +147,7 @@ def test_reads_use_the_size_of_the_version_that_they_return(server, client, root
 
 @pytest.mark.parametrize(("mode", "data"), [("wb", b"x"), ("ab", b"x"), ("w", "x")])
 @pytest.mark.parametrize("size", [1, 9 * MIB])
-def test_y1_only_close_publishes(server, client, root, mode, data, size):
+def test_only_close_publishes(server, client, root, mode, data, size):
     path = f"{root}/f"
     client.write(path, b"old")
     with pytest.raises(KeyError), client.open(path, mode) as file:
@@ -177,7 +177,7 @@ def test_y1_only_close_publishes(server, client, root, mode, data, size):
     assert root + "/" not in cli(server, "fs", "pending")
 
 
-def test_y1_garbage_collected_wrapper_does_not_publish(client, root):
+def test_garbage_collected_wrapper_does_not_publish(client, root):
     with pytest.warns(arustio.UnclosedFileWarning):
         io.TextIOWrapper(io.BufferedWriter(client.open(f"{root}/f", "wb"))).write("partial")
     assert not client.exists(f"{root}/f")
@@ -188,7 +188,7 @@ def test_y1_garbage_collected_wrapper_does_not_publish(client, root):
     assert client.read(f"{root}/f") == b"first second"
 
 
-def test_y1_close_fails_after_a_failed_write(client, root):
+def test_close_fails_after_a_failed_write(client, root):
     file = client.open(f"{root}/f", "w", encoding="ascii")
     file.write("first")
     with pytest.raises(UnicodeEncodeError):
@@ -201,7 +201,7 @@ def test_y1_close_fails_after_a_failed_write(client, root):
 @pytest.mark.parametrize(
     "ending", ["", "raise SystemExit", "client.cycle = [client, binary, text]"]
 )
-def test_y1_exit_discards_unfinished_writes(server, client, root, ending):
+def test_exit_discards_unfinished_writes(server, client, root, ending):
     code = f"""
         binary, text = client.open(root + "/binary", "wb"), client.open(root + "/text", "w")
         binary.write(bytes(20 << 20))
@@ -214,7 +214,7 @@ def test_y1_exit_discards_unfinished_writes(server, client, root, ending):
     assert root + "/" not in cli(server, "fs", "pending")
 
 
-def test_y3_exit_is_clean_while_daemon_threads_are_in_calls(server, client, root):
+def test_exit_is_clean_while_daemon_threads_are_in_calls(server, client, root):
     client.write(f"{root}/f", bytes(MIB))
     code = """
         def repeat(call, started):
@@ -266,7 +266,7 @@ def ctrl_c_when_stalled(proxy):
 
 
 @pytest.mark.parametrize("method", ["read", "read_into", "read_many", "open", "load"])
-def test_y3_ctrl_c_interrupts_a_read(server, client, root, fake_s3, method):
+def test_ctrl_c_interrupts_a_read(server, client, root, fake_s3, method):
     path, data = f"{root}/s3/f", random_bytes(20 * MIB)
     buffer = bytearray(len(data))
     call = {
@@ -288,7 +288,7 @@ def test_y3_ctrl_c_interrupts_a_read(server, client, root, fake_s3, method):
         assert buffer == bytes(len(data))
 
 
-def test_y1_ctrl_c_in_write_discards_the_file(client, root, fake_s3):
+def test_ctrl_c_in_write_discards_the_file(client, root, fake_s3):
     with proxied_mount(client, f"{root}/s3", fake_s3()) as proxy:
         file = client.open(f"{root}/s3/f", "wb")
         with ctrl_c_when_stalled(proxy):
@@ -301,7 +301,7 @@ def test_y1_ctrl_c_in_write_discards_the_file(client, root, fake_s3):
 
 
 @pytest.mark.parametrize("method", ["rename", "remove"])
-def test_f1_an_interrupted_change_spares_a_later_write(client, root, fake_s3, method):
+def test_an_interrupted_change_spares_a_later_write(client, root, fake_s3, method):
     source, target = f"{root}/s3/source", f"{root}/s3/target"
     call = {
         "rename": lambda: client.rename(source, target),
@@ -318,7 +318,7 @@ def test_f1_an_interrupted_change_spares_a_later_write(client, root, fake_s3, me
         assert (client.read(source), client.read(target)) == (b"source", b"new")
 
 
-def test_y3_exit_does_not_wait_for_a_stalled_store(server, client, root, fake_s3):
+def test_exit_does_not_wait_for_a_stalled_store(server, client, root, fake_s3):
     code = """
         import signal
         signal.signal(signal.SIGALRM, lambda *_: sys.exit())

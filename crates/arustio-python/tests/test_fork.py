@@ -30,13 +30,13 @@ def run_forking(server, root, code):
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_y2_client_works_in_multiprocessing(server, root, method):
+def test_client_works_in_multiprocessing(server, root, method):
     with server.connect() as client, multiprocessing.get_context(method).Pool(1) as pool:
         pool.apply(operator.methodcaller("write", f"{root}/f", b"child"), [client])
         assert client.read(f"{root}/f") == b"child"
 
 
-def test_y2_children_and_parent_have_their_own_ids_and_counters(server, root):
+def test_children_and_parent_have_their_own_ids_and_counters(server, root):
     code = """
         def write(name):
             client.write(f"{root}/{name}", name.encode())
@@ -58,7 +58,7 @@ def test_y2_children_and_parent_have_their_own_ids_and_counters(server, root):
 
 
 @pytest.mark.parametrize("exit", ["os._exit", "sys.exit"])
-def test_y2_child_neither_publishes_nor_aborts_its_parents_write(server, client, root, exit):
+def test_child_neither_publishes_nor_aborts_its_parents_write(server, client, root, exit):
     code = f"""
         files = [client.open(f"{{root}}/{{n}}", "wb") for n in range(5)]
         for file in files:
@@ -90,7 +90,7 @@ def test_y2_child_neither_publishes_nor_aborts_its_parents_write(server, client,
     assert client.read_many(f"{root}/{n}" for n in range(5)) == [bytes(9 * MIB) + b"az"] * 5
 
 
-def test_y2_inherited_reader_continues_at_its_version(server, client, root):
+def test_inherited_reader_continues_at_its_version(server, client, root):
     client.write(f"{root}/f", random_bytes(6 * MIB))
     code = """
         import errno
@@ -114,7 +114,7 @@ def test_y2_inherited_reader_continues_at_its_version(server, client, root):
     run_forking(server, root, code)
 
 
-def test_y2_inherited_listing_fails_clearly(server, client, root):
+def test_inherited_listing_fails_clearly(server, client, root):
     client.write(f"{root}/f", b"")
     code = """
         entries = client.find(root)
@@ -134,7 +134,7 @@ def test_y2_inherited_listing_fails_clearly(server, client, root):
     run_forking(server, root, code)
 
 
-def test_y2_fork_during_reads(server, client, root):
+def test_a_fork_during_reads_disturbs_neither_process(server, client, root):
     client.write(f"{root}/large", random_bytes(4 * MIB))
     client.write_many((f"{root}/{n}", bytes([n]) * 9999) for n in range(32))
     code = """
@@ -167,7 +167,7 @@ def test_y2_fork_during_reads(server, client, root):
     run_forking(server, root, code)
 
 
-def test_y1_multiprocessing_child_aborts_its_unfinished_write(server, client, root):
+def test_multiprocessing_child_aborts_its_unfinished_write(server, client, root):
     code = """
         import multiprocessing
 
@@ -184,7 +184,7 @@ def test_y1_multiprocessing_child_aborts_its_unfinished_write(server, client, ro
     assert root + "/" not in cli(server, "fs", "pending")
 
 
-def test_y2_child_keeps_the_views_of_a_stream_but_cannot_continue_it(server, root):
+def test_child_keeps_the_views_of_a_stream_but_cannot_continue_it(server, root):
     code = """
         data = os.urandom(20 << 20)
         client.write(f"{root}/f", data)

@@ -346,7 +346,7 @@ def other_cluster(other_server, bucket):
 @pytest.mark.parametrize("size", [1000, 3 << 20])
 @pytest.mark.parametrize("method", ["open", "cat_file"])
 @pytest.mark.parametrize("is_start_cached", [False, True])
-def test_r9_a_file_that_was_replaced_before_the_call_is_read_whole(
+def test_a_file_that_was_replaced_before_the_call_is_read_whole(
     fs, bucket, other_cluster, size, method, is_start_cached
 ):
     path, old, new = f"{bucket.path}/file", b"a" * size, b"b" * 2 * size
@@ -360,7 +360,7 @@ def test_r9_a_file_that_was_replaced_before_the_call_is_read_whole(
     assert data == new or (data == old and is_start_cached and size == 1000)
 
 
-def test_u12_get_revalidates_a_fully_cached_file(fs, bucket, other_cluster, tmp_path):
+def test_get_revalidates_a_fully_cached_file(fs, bucket, other_cluster, tmp_path):
     path = f"{bucket.path}/file"
     other_cluster.write(path, b"old")
     fs.client.load(path, progress=False)
@@ -369,7 +369,7 @@ def test_u12_get_revalidates_a_fully_cached_file(fs, bucket, other_cluster, tmp_
     assert (tmp_path / "file").read_bytes() == b"newer"
 
 
-def test_r9_reading_a_small_uncached_file_takes_one_request(fs, bucket, other_cluster):
+def test_reading_a_small_uncached_file_takes_one_request(fs, bucket, other_cluster):
     path = f"{bucket.path}/file"
     other_cluster.write(path, b"data")
     fs.ls(bucket.path)
@@ -380,7 +380,7 @@ def test_r9_reading_a_small_uncached_file_takes_one_request(fs, bucket, other_cl
 
 
 @pytest.mark.parametrize("renamed", ["dir", "dir/file"])
-def test_r8_a_reader_follows_a_rename(fs, client, bucket, other_cluster, renamed):
+def test_a_reader_follows_a_rename(fs, client, bucket, other_cluster, renamed):
     path, size = f"{bucket.path}/dir/file", 12 << 20
     other_cluster.write(path, b"a" * size)
     with fs.open(path) as file:
@@ -463,7 +463,7 @@ def test_an_exception_that_is_handled_does_not_discard_a_file(fs, url):
 @pytest.mark.parametrize("compression", [None, "gzip"])
 @pytest.mark.parametrize("is_in_cycle", [False, True])
 @pytest.mark.parametrize(("mode", "data"), [("wb", b"all"), ("ab", b"all"), ("w", "all")])
-def test_y4_a_dropped_file_is_published_only_under_a_new_name(
+def test_a_dropped_file_is_published_only_under_a_new_name(
     fs, root, capsys, mode, data, is_in_cycle, compression
 ):
     def drop(data):
@@ -482,7 +482,7 @@ def test_y4_a_dropped_file_is_published_only_under_a_new_name(
         assert file.read() == b"all"
 
 
-def test_y4_a_dropped_file_does_not_replace_an_object_from_another_program(
+def test_a_dropped_file_does_not_replace_an_object_from_another_program(
     fs, root, store_dir, capsys
 ):
     stored = Path(store_dir, Path(root).name, "file")
@@ -494,7 +494,7 @@ def test_y4_a_dropped_file_does_not_replace_an_object_from_another_program(
     assert stored.read_bytes() == b"other"
 
 
-def test_y4_a_dropped_file_is_discarded_after_a_failed_write_or_without_autocommit(fs, root):
+def test_a_dropped_file_is_discarded_after_a_failed_write_or_without_autocommit(fs, root):
     file = fs.open(f"{root}/failed", "wb")
     file.write(b"partial")
     released = memoryview(b"rest")
@@ -520,7 +520,7 @@ def test_rm_discards_a_file_that_is_being_written(fs, root):
 
 
 @pytest.mark.parametrize("ending", ["pass", "raise KeyError"])
-def test_y4_exit_publishes_new_files_unless_their_writing_was_interrupted(fs, url, ending):
+def test_exit_publishes_new_files_unless_their_writing_was_interrupted(fs, url, ending):
     fs.pipe(f"{url}/old", b"old")
     script = f"""
 import fsspec, threading

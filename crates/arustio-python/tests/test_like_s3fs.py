@@ -77,7 +77,7 @@ TABLE_WRITERS = {
 
 
 @pytest.mark.parametrize("library", TABLE_WRITERS)
-def test_y5_a_table_has_no_markers_and_is_readable_with_s3fs(fs, s3, library):
+def test_a_table_has_no_markers_and_is_readable_with_s3fs(fs, s3, library):
     path = f"{s3.bucket}/new/table"
     TABLE_WRITERS[library](fs, path)
     assert [key.rpartition("/")[0] for key in s3.list_keys()] == ["new/table/k=1", "new/table/k=2"]
@@ -122,7 +122,7 @@ CALLS = [
 
 @pytest.mark.filterwarnings("ignore:.*was not moved")
 @pytest.mark.parametrize("call", CALLS)
-def test_y5_a_call_has_the_result_and_the_effect_that_it_has_on_s3fs(fs, s3, tmp_path, call):
+def test_a_call_has_the_result_and_the_effect_that_it_has_on_s3fs(fs, s3, tmp_path, call):
     (tmp_path / "empty").mkdir()
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "file").write_bytes(b"local")
@@ -140,7 +140,7 @@ def test_y5_a_call_has_the_result_and_the_effect_that_it_has_on_s3fs(fs, s3, tmp
     assert outcomes[1] == outcomes[0]
 
 
-def test_y5_mv_merges_directories_and_leaves_no_markers(fs, s3):
+def test_mv_merges_directories_and_leaves_no_markers(fs, s3):
     b = s3.bucket
     fs.pipe({f"{b}/{key}": key.encode() for key in ["old/d/a", "old/d/s/b", "d/s/b", "d/s/c"]})
     fs.touch(f"{b}/old/d/")
@@ -198,7 +198,7 @@ def test_get_of_uncached_files_takes_one_request_each(fs, s3, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::arustio.UnclosedFileWarning")
-def test_y4_a_file_that_is_passed_straight_to_a_library_is_stored(fs, s3):
+def test_a_file_that_is_passed_straight_to_a_library_is_stored(fs, s3):
     b = s3.bucket
     pickle.dump([1], fs.open(f"{b}/pickle", "wb"))
     np.save(fs.open(f"{b}/numpy", "wb"), np.arange(3))
@@ -322,12 +322,12 @@ def run(request, fs, s3):
         "fs.copy(path, copy) or fs.cat(copy)",
     ],
 )
-def test_n15_every_read_follows_links(fs, s3, run, tmp_path, name, read):
+def test_every_read_follows_links(fs, s3, run, tmp_path, name, read):
     names = {"path": f"{run}/{name}", "local": tmp_path / "file", "copy": f"{s3.bucket}/copy"}
     assert eval(read, names | {"fs": fs}) == b"the weights of the model"
 
 
-def test_n15_metadata_describes_the_target_and_changes_affect_the_link(fs, s3, run, tmp_path):
+def test_metadata_describes_the_target_and_changes_affect_the_link(fs, s3, run, tmp_path):
     assert (fs.size(f"{run}/best"), fs.info(f"{run}/best")["islink"]) == (24, True)
     assert fs.isdir(f"{run}/latest") and not fs.exists(f"{run}/latest/missing")
     assert fs.glob(f"{run}/latest/*") == [f"{run}/latest/model"]
@@ -352,7 +352,7 @@ def test_n15_metadata_describes_the_target_and_changes_affect_the_link(fs, s3, r
     }
 
 
-def test_n15_mv_does_not_destroy_data_through_a_link(fs, s3, run):
+def test_mv_does_not_destroy_data_through_a_link(fs, s3, run):
     fs.pipe(f"{run}/file", b"data")
     keys = s3.list_keys()
     with pytest.raises(NotADirectoryError, match="link to a directory"):
@@ -362,7 +362,7 @@ def test_n15_mv_does_not_destroy_data_through_a_link(fs, s3, run):
     assert s3.list_keys() == keys
 
 
-def test_n15_get_ends_at_a_link_to_an_ancestor(fs, s3, run, tmp_path):
+def test_get_ends_at_a_link_to_an_ancestor(fs, s3, run, tmp_path):
     s3.s3fs().pipe_file(f"{run}/step-9/up", b"..", Metadata=LINK)
     fs.ls(f"{run}/step-9", refresh=True)
     with pytest.raises(IsADirectoryError, match="link to a directory"):
@@ -382,7 +382,7 @@ def test_an_unknown_file_costs_the_same_at_any_depth(fs, s3, method, requests):
     ("target", "number"),
     [("link", errno.ELOOP), ("../data/secret", errno.EACCES), ("missing", errno.ENOENT)],
 )
-def test_n15_a_link_that_cannot_be_followed_exists_but_cannot_be_read(fs, s3, target, number):
+def test_a_link_that_cannot_be_followed_exists_but_cannot_be_read(fs, s3, target, number):
     path = f"{s3.bucket}/link"
     s3.s3fs().pipe_file(path, target.encode(), Metadata=LINK)
     for read in fs.open, fs.cat, lambda path: fs.copy(path, f"{path}2"):

@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn s6_a_resolved_key_has_no_secret_after_its_expiry() {
+    async fn a_resolved_key_has_no_secret_after_its_expiry() {
         for (millis, is_valid) in [(1, false), (i64::MAX, true)] {
             let key = ResolvedS3Key {
                 user: "oidc:ann".to_owned(),

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn s15_an_object_waits_for_the_upload_buffer_only_while_others_are_stored() {
+    async fn an_object_waits_for_the_upload_buffer_only_while_others_are_stored() {
         let port = PortLimits::new(&Settings::default());
         let request = admit(&port, "ann", "PutObject").await.unwrap();
         let all = request.upload_budget().capacity() / 4 * 3;

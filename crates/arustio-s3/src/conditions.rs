@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s3_only_if_none_match_accepts_a_weak_etag() {
+    fn only_if_none_match_accepts_a_weak_etag() {
         let status = FileStatus::new(FsPath::root(), InodeId::new(1), FileKind::Directory);
         let weak = format!("W/\"{}\"", object::etag(&status).value());
         for (name, value, expected) in [

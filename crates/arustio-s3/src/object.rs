@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn s14_the_etag_of_a_part_has_the_form_of_an_md5_or_contains_a_hyphen() {
+    fn the_etag_of_a_part_has_the_form_of_an_md5_or_contains_a_hyphen() {
         for (stored, shown) in [
             (EMPTY_ETAG, EMPTY_ETAG),
             ("2f-6a.1c-5", "2f-6a.1c-5"),

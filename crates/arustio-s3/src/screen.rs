@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn s1_a_header_that_s3s_would_not_verify_is_rejected() {
+    fn a_header_that_s3s_would_not_verify_is_rejected() {
         let both = "host;x-amz-copy-source";
         assert_eq!(rejection(both, b"a/b"), None);
         assert_eq!(rejection(both, b"a/\xff").unwrap(), "InvalidArgument");

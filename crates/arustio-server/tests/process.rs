@@ -221,7 +221,7 @@ fn code_and_output(output: &Output) -> (Option<i32>, String) {
 }
 
 #[test]
-fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
+fn an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     let old = tempfile::tempdir().unwrap();
     let new = tempfile::tempdir().unwrap();
     Daemon::start(old.path()).stop(Signal::TERM);

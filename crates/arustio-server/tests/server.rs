@@ -303,7 +303,7 @@ async fn a_standalone_block_node_joins_and_leaves_the_cluster_view() {
 }
 
 #[tokio::test]
-async fn c1_a_secret_is_returned_by_open_mount_but_never_listed() {
+async fn a_secret_is_returned_by_open_mount_but_never_listed() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
@@ -324,7 +324,7 @@ async fn c1_a_secret_is_returned_by_open_mount_but_never_listed() {
 }
 
 #[tokio::test]
-async fn c2_a_mount_that_selects_an_identity_or_redirects_requests_is_rejected() {
+async fn a_mount_that_selects_an_identity_or_redirects_requests_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;

@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn t6_patterns_with_unsupported_syntax_are_rejected() {
+    fn patterns_with_unsupported_syntax_are_rejected() {
         for pattern in [
             "",
             "{a,{b,keep}}",

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn m19_a_content_id_shows_whether_it_was_derived() {
+    fn a_content_id_shows_whether_it_was_derived() {
         for n in 0..64 {
             assert!(derive("a", "etag", n).is_derived());
             let written = ContentId::for_write(n.into()).in_mount(MountId::new(1));

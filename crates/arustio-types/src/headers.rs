@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn s8_only_reserved_metadata_is_omitted() {
+    fn only_reserved_metadata_is_omitted() {
         for mode in ["33188", "100644", "106755", "0644", "rw"] {
             let headers = metadata(&[("mode", mode), ("mtime", "1.5"), ("city", "Köln")]);
             assert_eq!(headers.clone().sanitized(), headers);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn s8_invalid_headers_are_rejected() {
+    fn invalid_headers_are_rejected() {
         let error = |key, value: &str| metadata(&[(key, value)]).validate().err();
         assert_eq!(error("A", ""), Some(InvalidHeaders::Key("A".into())));
         assert_eq!(error("a", "\r\n"), Some(InvalidHeaders::Value("a".into())));
@@ -286,7 +286,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(test_size(48, 256)))]
 
         #[test]
-        fn s8_sanitized_headers_are_valid(
+        fn sanitized_headers_are_valid(
             content_type in proptest::option::of("[a \n]{0,3}x{0,9000}"),
             metadata in proptest::collection::btree_map("[a-zA:]{0,3}", "[xé\0]?x{0,40}", 0..400),
         ) {

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn n6_invalid_paths_are_rejected_with_the_reason() {
+    fn invalid_paths_are_rejected_with_the_reason() {
         assert_eq!(fault("a/b"), PathFault::Relative);
         assert_eq!(fault(""), PathFault::Relative);
         assert_eq!(fault("/a//b"), PathFault::Empty);

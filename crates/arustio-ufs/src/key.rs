@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn u3_keys_that_are_not_valid_paths_report_the_reason() {
+    fn keys_that_are_not_valid_paths_report_the_reason() {
         assert!(fault("a//b", 1).contains("empty component"));
         assert!(fault("/a", 1).contains("empty component"));
         assert!(fault("a/", 5).contains("is not empty"));

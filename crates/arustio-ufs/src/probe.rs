@@ -337,7 +337,7 @@ mod tests {
     use crate::testing::UfsExt as _;
 
     #[tokio::test]
-    async fn u7_probe_detects_enforced_preconditions_and_cleans_up() {
+    async fn probe_detects_enforced_preconditions_and_cleans_up() {
         let registry = UfsRegistry::with_all(1);
         let request = OpenRequest::parse("mem://t", [], Environment::default()).unwrap();
         let mut probe = StoreProbe::new(&registry, &request, 7, Duration::from_secs(60)).unwrap();

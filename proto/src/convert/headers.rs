@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s8_headers_from_a_peer_are_validated() {
+    fn headers_from_a_peer_are_validated() {
         let decode = |key: &str, value: &str| {
             ObjectHeaders::try_from(wire::ObjectHeaders {
                 metadata: [(key.to_owned(), value.to_owned())].into(),

@@ -1,7 +1,7 @@
 //! Checks that the contract and the protocol rules are tested, short and cited correctly.
 //!
 //! A protocol rule is a line of `docs/rules.md` that starts like `- N1.`, with its sub-items. Its
-//! test has `n1` as a word in its name, as in `n1_a_stat_after_a_create_sees_it`. A guarantee is
+//! last sub-item starts with `Tests:`, and has the names of its tests in backticks. A guarantee is
 //! such an item of the contract, `docs/semantics.md`, and is tested through the rules that it
 //! cites. A citation is a pair of parentheses that contains only such numbers, such as (N1).
 
@@ -12,6 +12,8 @@ use crate::source::{Line, Source};
 
 const CONTRACT_DOC: &str = "docs/semantics.md";
 const RULES_DOC: &str = "docs/rules.md";
+/// The start of the sub-item in which a rule names its tests.
+const TESTS_PREFIX: &str = "  - Tests: ";
 
 /// The length of a page that a user reads in about a quarter of an hour. Words are counted as by
 /// `wc -w`.
@@ -25,8 +27,9 @@ struct Item {
     /// The number in lowercase, such as `n1`.
     number: String,
     line: usize,
-    /// The whole text, including sub-items.
+    /// The whole text, including all sub-items except the list of tests.
     text: String,
+    tests: Vec<String>,
 }
 
 impl Item {
@@ -63,8 +66,8 @@ pub(super) fn word_limits(sources: &[Source]) -> Vec<Finding> {
     findings
 }
 
-/// Returns a finding for each rule without a test, guarantee without a rule, number that is used
-/// twice, and citation of an unknown number in a comment or in the contract.
+/// Returns a finding for each rule that names no test or a missing one, guarantee without a rule,
+/// number that is used twice, and citation of an unknown number in a comment or in the contract.
 pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut numbers = BTreeSet::new();
@@ -82,9 +85,16 @@ pub(super) fn tested_and_cited(sources: &[Source]) -> Vec<Finding> {
     let mut rules = Vec::new();
     if let Some(page) = find_page(sources, RULES_DOC) {
         rules = items(page);
-        let tested = words_of_test_names(sources);
-        for rule in rules.iter().filter(|rule| !tested.contains(&*rule.number)) {
-            findings.push(rule.finding(page, "has no test with its number in the name"));
+        let tests = all_test_names(sources);
+        for rule in &rules {
+            if rule.tests.is_empty() {
+                let problem = format!("names no test; add the line \"{TESTS_PREFIX}`NAME`.\"");
+                findings.push(rule.finding(page, &problem));
+            }
+            for name in rule.tests.iter().filter(|it| !tests.contains(it.as_str())) {
+                let problem = format!("names the test `{name}`, which does not exist");
+                findings.push(rule.finding(page, &problem));
+            }
         }
     }
     if let Some(page) = find_page(sources, CONTRACT_DOC) {
@@ -134,26 +144,31 @@ fn items(page: &Source) -> Vec<Item> {
                 number,
                 line: line.number,
                 text: String::new(),
+                tests: Vec::new(),
             });
             in_item = true;
         } else {
             in_item &= line.text.starts_with(' ');
         }
         if let Some(item) = items.last_mut().filter(|_| in_item) {
-            item.text.push_str(line.text);
+            if let Some(list) = line.text.strip_prefix(TESTS_PREFIX) {
+                let names = list.split('`').skip(1).step_by(2);
+                item.tests.extend(names.map(str::to_owned));
+            } else {
+                item.text.push_str(line.text);
+            }
         }
     }
     items
 }
 
-/// Returns the words in the names of all Rust and Python tests.
-fn words_of_test_names(sources: &[Source]) -> BTreeSet<&str> {
+/// Returns the names of all Rust and Python tests.
+fn all_test_names(sources: &[Source]) -> BTreeSet<&str> {
     sources
         .iter()
         .filter(|source| source.is_rust())
         .flat_map(test_names)
         .chain(sources.iter().flat_map(python_test_names))
-        .flat_map(|name| name.split('_'))
         .collect()
 }
 
@@ -212,10 +227,12 @@ fn test_names(source: &Source) -> Vec<&str> {
     tests
 }
 
-/// Returns the names of the pytest functions in `source`, without their prefix.
+/// Returns the names of the pytest functions in `source`.
 fn python_test_names(source: &Source) -> impl Iterator<Item = &str> {
     let lines = source.text.lines().filter(|_| source.path.ends_with(".py"));
-    lines.filter_map(|line| line.trim().strip_prefix("def test_")?.split('(').next())
+    lines
+        .filter_map(|line| line.trim().strip_prefix("def ")?.split('(').next())
+        .filter(|name| name.starts_with("test_"))
 }
 
 fn is_test_attribute(text: &str) -> bool {

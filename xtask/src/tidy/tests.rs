@@ -162,15 +162,26 @@ fn a_manifest_must_inherit_the_workspace_settings() {
 
 #[test]
 fn untested_guarantees_and_unknown_citations_are_reported() {
-    let rules = "# Promises\n\n- N1. Kept.\n- R12. Kept.\n- W3. Forgotten.\n- No number.\n";
-    let tests = "#[test]\nfn n1_is_kept() {}\n\n#[tokio::test(flavor = \"current_thread\")]\n#[cfg(unix)]\nasync fn reads_r12_hold() {}\n\nfn w3_is_no_test() {}\n";
+    let rules = [
+        "- N1. Tested.",
+        "  - Tests: `writes_last`, `reads_hold`.",
+        "- R12. Names a helper.",
+        "  - Tests: `writes_last`, `is_no_test`.",
+        "- W3. Only mentions `reads_hold`.",
+        "- No number.",
+    ];
+    let tests = "#[test]\nfn writes_last() {}\n\n#[tokio::test(flavor = \"current_thread\")]\n#[cfg(unix)]\nasync fn reads_hold() {}\n\nfn is_no_test() {}\n";
     let comments = "//! Keeps both (N1 and R12).\n/// Was promised once (F1).\nfn a() {}\n// Stores (S3, GCS) differ (S3 most).\n";
     let files = [
-        ("docs/rules.md", rules),
+        ("docs/rules.md", &*rules.join("\n")),
         ("crates/arustio-meta/src/a.rs", tests),
         ("crates/arustio-meta/src/b.rs", comments),
     ];
-    let expected = [("docs/rules.md", 5), ("crates/arustio-meta/src/b.rs", 2)];
+    let expected = [
+        ("docs/rules.md", 3),
+        ("docs/rules.md", 5),
+        ("crates/arustio-meta/src/b.rs", 2),
+    ];
     check(guarantees::tested_and_cited, &files, &expected);
 }
 
@@ -186,8 +197,11 @@ fn a_guarantee_needs_an_existing_rule_and_a_number_of_its_own() {
     let page = "docs/semantics.md";
     let files = [
         (page, &*contract.join("\n")),
-        ("docs/rules.md", "- N1. Kept.\n"),
-        ("a.rs", "#[test]\nfn n1_is_kept() {}\n"),
+        (
+            "docs/rules.md",
+            "- N1. Tested.\n  - Tests: `writes_last`.\n",
+        ),
+        ("a.rs", "#[test]\nfn writes_last() {}\n"),
     ];
     let expected = [(page, 4), (page, 2), (page, 3), (page, 5)];
     check(guarantees::tested_and_cited, &files, &expected);
@@ -198,6 +212,7 @@ fn a_guarantee_or_rule_has_at_most_150_words_with_its_sub_items() {
     let words = |count| "word ".repeat(count);
     let text = [
         format!("- N1. {}", words(148)),
+        "  - Tests: `names_do_not_count`.".to_owned(),
         format!("- N2. {}", words(100)),
         format!("  - {}", words(24)),
         format!("\n  - {}", words(23)),
@@ -206,7 +221,7 @@ fn a_guarantee_or_rule_has_at_most_150_words_with_its_sub_items() {
     ]
     .join("\n");
     for page in ["docs/semantics.md", "docs/rules.md"] {
-        check(guarantees::word_limits, &[(page, &text)], &[(page, 2)]);
+        check(guarantees::word_limits, &[(page, &text)], &[(page, 3)]);
     }
 }
 
@@ -221,13 +236,14 @@ fn only_the_contract_is_limited_to_3000_words() {
 }
 
 #[test]
-fn a_python_test_covers_a_guarantee() {
-    let tests = "def test_y1_is_kept(client):\n\ndef y2_is_no_test():\n";
+fn a_rule_can_name_a_python_test() {
+    let rules = "- Y1. Tested.\n  - Tests: `test_reads`.\n- Y2. Untested.\n  - Tests: `helper`.\n";
+    let tests = "def test_reads(client):\n\ndef helper():\n";
     let files = [
-        ("docs/rules.md", "- Y1. Tested.\n- Y2. Untested.\n"),
+        ("docs/rules.md", rules),
         ("crates/arustio-python/tests/test_a.py", tests),
     ];
-    let expected = [("docs/rules.md", 2)];
+    let expected = [("docs/rules.md", 3)];
     check(guarantees::tested_and_cited, &files, &expected);
 }
 

@@ -83,7 +83,7 @@ fn fail_requests(state: &mut State, errors: u64, requests: u64) {
 }
 
 #[test]
-fn o3_each_problem_has_its_status_and_code() {
+fn each_problem_has_its_status_and_code() {
     type Change = fn(&mut State);
     let problems: [(&str, Change); 11] = [
         ("member_down", |state| {
@@ -170,7 +170,7 @@ fn rare_errors_and_retired_nodes_are_healthy() {
 }
 
 #[test]
-fn o3_overloaded_nodes_are_reported() {
+fn overloaded_nodes_are_reported() {
     let saturated = assess(|state| state.1.nodes[0].is_saturated = true);
     assert_eq!(saturated, (HealthStatus::Degraded, vec!["node_saturated"]));
     let full = assess(|state| state.1.nodes[0].is_at_connection_limit = true);

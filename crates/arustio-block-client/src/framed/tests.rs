@@ -178,7 +178,7 @@ async fn responses_are_matched_by_request_id_in_any_order() {
 }
 
 #[tokio::test]
-async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
+async fn bytes_that_do_not_match_their_checksum_are_never_returned() {
     let (listener, node) = listen().await;
     let client = client();
     let server_side = async {
@@ -209,7 +209,7 @@ async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
 }
 
 #[tokio::test]
-async fn r4_read_many_returns_nothing_from_a_corrupt_or_malformed_response() {
+async fn read_many_returns_nothing_from_a_corrupt_or_malformed_response() {
     let (listener, node) = listen().await;
     let client = client();
     let server_side = async {
@@ -235,7 +235,7 @@ async fn r4_read_many_returns_nothing_from_a_corrupt_or_malformed_response() {
 }
 
 #[tokio::test]
-async fn r4_unrequested_parts_close_the_connection() {
+async fn unrequested_parts_close_the_connection() {
     // Parts that are before the range, beyond it, overlapping, and empty.
     for parts in [
         [(9, 1), (12, 1)],
@@ -544,7 +544,7 @@ async fn response_carries_parts_and_leases_and_invalid_leases_are_rejected() {
 }
 
 #[tokio::test]
-async fn r4_corrupt_parts_of_a_lease_response_are_never_returned() {
+async fn corrupt_parts_of_a_lease_response_are_never_returned() {
     let (listener, node) = listen().await;
     let client = client();
     let server_side = async {
@@ -709,7 +709,7 @@ async fn connection_to_a_node_that_has_left_is_dropped_without_another_request()
 }
 
 #[tokio::test]
-async fn r5_node_that_responds_to_pings_is_awaited_and_a_late_lease_is_confirmed() {
+async fn node_that_responds_to_pings_is_awaited_and_a_late_lease_is_confirmed() {
     let (listener, node) = listen().await;
     let client = client();
     let server_side = async {

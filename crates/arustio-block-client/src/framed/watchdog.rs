@@ -175,13 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn r4_silent_node_is_left_after_the_timeout_even_if_its_socket_accepts_data() {
+    fn silent_node_is_left_after_the_timeout_even_if_its_socket_accepts_data() {
         assert_eq!(outcome(0, 0, 0), Some((Stall::Silent, 2)));
         assert_eq!(outcome(0, 1 << 20, 0), Some((Stall::Silent, 2)));
     }
 
     #[test]
-    fn r4_node_is_left_only_below_64_kib_in_10_seconds() {
+    fn node_is_left_only_below_64_kib_in_10_seconds() {
         assert_eq!(outcome(1, 1, 0), Some((Stall::Trickling, 10)));
         assert_eq!(outcome(1638, 1638, 0), Some((Stall::Trickling, 10)));
         assert_eq!(outcome(1639, 1639, 0), None);
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn r13_only_a_writer_waits_for_a_node_that_is_busy_receiving() {
+    fn only_a_writer_waits_for_a_node_that_is_busy_receiving() {
         let outcome = |is_uploading, uploaded: u64| {
             outcome_of(|check| Progress {
                 node_bytes: check * PING_BYTES,

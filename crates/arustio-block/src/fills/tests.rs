@@ -111,7 +111,7 @@ fn distant_deadline() -> Instant {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
+async fn one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
     let fills = fills();
     let key = small_key(1, 0);
     let id = lease(&fills, &query(key, 0..LEN, 1)).await;
@@ -146,7 +146,7 @@ async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
+async fn an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
     let fills = fills();
     let key = small_key(1, 0);
     lease(&fills, &query(key, 0..HALF, 1)).await;
@@ -164,7 +164,7 @@ async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r4_a_slow_holder_loses_its_lease_to_the_next_waiter() {
+async fn a_slow_holder_loses_its_lease_to_the_next_waiter() {
     let fills = fills();
     let key = small_key(1, 0);
     let first = lease(&fills, &query(key, 0..LEN, 1)).await;
@@ -422,7 +422,7 @@ async fn client(
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_concurrent_readers_fill_every_byte_once_despite_faults() {
+async fn concurrent_readers_fill_every_byte_once_despite_faults() {
     for seed in 0..8 {
         for fault_percent in [0, 30] {
             let high_limits = FillConfig {

@@ -100,7 +100,7 @@ async fn conforms() {
 }
 
 #[tokio::test]
-async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
+async fn protected_blocks_survive_a_scan_until_they_are_released() {
     let before = content(OTHER, 1);
     let after = content(OTHER, 2);
     for store in both_kinds().await {
@@ -125,7 +125,7 @@ async fn q1_protected_blocks_survive_a_scan_until_they_are_released() {
 }
 
 #[tokio::test]
-async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
+async fn the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
     let disk = MemDisk::new();
     let pinned = pins(&[content(OTHER, 1)]);
     let store = tiered(disk.clone(), CAPACITY_BLOCKS, pinned.clone()).await;
@@ -137,7 +137,7 @@ async fn q1_the_startup_scan_of_a_smaller_disk_keeps_protected_blocks() {
 }
 
 #[tokio::test]
-async fn q2_protected_blocks_never_fill_a_node() {
+async fn protected_blocks_never_fill_a_node() {
     let pinned = content(OTHER, 1);
     let other = content(OTHER, 2);
     let store = memory_only();
@@ -151,7 +151,7 @@ async fn q2_protected_blocks_never_fill_a_node() {
 }
 
 #[tokio::test]
-async fn q2_protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
+async fn protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
     let earlier = content(OTHER, 1);
     let replicas = content(LIMITED, 1);
     let store = memory_only();
@@ -162,7 +162,7 @@ async fn q2_protected_blocks_beyond_the_limit_do_not_displace_earlier_ones() {
 }
 
 #[tokio::test]
-async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
+async fn a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
     let pinned = content(LIMITED, 1);
     let scanned = content(LIMITED, 2);
     let other = content(OTHER, 1);
@@ -189,7 +189,7 @@ async fn q5_a_mount_at_its_quota_evicts_only_its_own_unprotected_blocks() {
 }
 
 #[tokio::test]
-async fn q5_a_quota_evicts_replicas_of_pinned_blocks_but_not_their_primary_copies() {
+async fn a_quota_evicts_replicas_of_pinned_blocks_but_not_their_primary_copies() {
     let pinned = content(LIMITED, 1);
     let node = NodeId::new(1);
     let weights = BTreeMap::from([(node, 100), (NodeId::new(2), 200)]);
@@ -237,7 +237,7 @@ async fn q5_a_quota_evicts_replicas_of_pinned_blocks_but_not_their_primary_copie
 }
 
 #[tokio::test]
-async fn q5_a_pin_does_not_protect_copies_with_another_block_size() {
+async fn a_pin_does_not_protect_copies_with_another_block_size() {
     let pinned = content(LIMITED, 1);
     for store in both_kinds().await {
         store.protect(&pins(&[pinned]));
@@ -306,7 +306,7 @@ async fn assert_full(store: &QuotaStore, evictions: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn q5_enforcing_does_not_count_a_block_that_is_being_evicted() {
+async fn enforcing_does_not_count_a_block_that_is_being_evicted() {
     let file = content(LIMITED, 1);
     let store = slow_store(SECOND, Duration::ZERO).await;
     write(&store, file, 0).await;
@@ -315,7 +315,7 @@ async fn q5_enforcing_does_not_count_a_block_that_is_being_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn q5_a_write_does_not_count_its_block_after_another_has_evicted_it() {
+async fn a_write_does_not_count_its_block_after_another_has_evicted_it() {
     let file = content(LIMITED, 1);
     // The removal ends after the first write's lookup, and then during it.
     for (removal_delay, lookup_delay) in [(2 * SECOND, SECOND), (SECOND, 2 * SECOND)] {
@@ -326,7 +326,7 @@ async fn q5_a_write_does_not_count_its_block_after_another_has_evicted_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn q5_an_abandoned_write_does_not_block_writes_of_the_block_that_it_evicts() {
+async fn an_abandoned_write_does_not_block_writes_of_the_block_that_it_evicts() {
     let file = content(LIMITED, 1);
     for is_dropped in [false, true] {
         let store = slow_store(2 * SECOND, Duration::ZERO).await;
@@ -342,7 +342,7 @@ async fn q5_an_abandoned_write_does_not_block_writes_of_the_block_that_it_evicts
 }
 
 #[tokio::test(start_paused = true)]
-async fn q5_a_write_does_not_wait_for_the_other_blocks_of_an_eviction() {
+async fn a_write_does_not_wait_for_the_other_blocks_of_an_eviction() {
     let file = content(LIMITED, 1);
     let store = slow_store(2 * SECOND, Duration::ZERO).await;
     set_quota(&store, 20).await;

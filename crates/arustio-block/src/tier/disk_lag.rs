@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r13_a_disk_is_slow_only_while_it_stays_below_the_minimum_rate() {
+    fn a_disk_is_slow_only_while_it_stays_below_the_minimum_rate() {
         let mut lag = DiskLag::default();
         let mut now = Instant::now();
         for (case, writes, bytes, micros, is_slow) in [

@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r12_consumers_get_small_copies_while_they_hold_too_many_blocks() {
+    fn consumers_get_small_copies_while_they_hold_too_many_blocks() {
         let memory = ReadMemory::new(4 << 20);
         let block = Bytes::from(vec![0; 4 << 20]);
         let held = memory.deliver(block.clone()).slice(..1);

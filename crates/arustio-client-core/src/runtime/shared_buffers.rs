@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r12_buffers_shrink_with_the_cgroup_limit() {
+    fn buffers_shrink_with_the_cgroup_limit() {
         for (limit, fits) in [(128 << 20, false), (1 << 30, true)] {
             let buffers = SharedBuffers::within(&ReadConfig::default(), limit);
             assert_eq!(buffers.read_ahead.try_reserve(17 << 20, 0).is_some(), fits);

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn u6_an_outage_costs_little_more_than_its_length() {
+    async fn an_outage_costs_little_more_than_its_length() {
         let started = Instant::now();
         let outage = Duration::from_secs(50);
         let step = async || {

@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f2_an_inline_call_advances_without_its_caller_and_stops_with_it() {
+    async fn an_inline_call_advances_without_its_caller_and_stops_with_it() {
         let tasks = ClientTasks::on_current_runtime();
         let (sender, mut steps) = mpsc::channel(1);
         let inner = async move {
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn r13_close_waits_longer_for_a_transfer_than_for_other_tasks() {
+    async fn close_waits_longer_for_a_transfer_than_for_other_tasks() {
         for (is_transfer, seconds, expected) in [(false, 40, 5), (true, 40, 40), (true, 900, 60)] {
             let tasks = ClientTasks::on_current_runtime();
             let started = tokio::time::Instant::now();

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn w5_an_upload_over_slow_connections_grows_to_its_memory_budget() {
+    async fn an_upload_over_slow_connections_grows_to_its_memory_budget() {
         for (memory_limit, parts, min_rate) in [(None, 32, 180.0), (Some(512 << 20), 16, 120.0)] {
             let limits = UploadLimits::new(&WriteConfig::default(), memory_limit);
             let link = SimulatedLink::new(10, 1000);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn w5_an_upload_does_not_grow_until_its_link_has_spare_capacity() {
+    async fn an_upload_does_not_grow_until_its_link_has_spare_capacity() {
         let limits = UploadLimits::new(&WriteConfig::default(), None);
         let full = SimulatedLink::new(10, 100);
         assert!(upload(&limits, &full).await > 85.0);

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn o1_a_failed_report_is_resent_unchanged_before_new_usage() {
+    fn a_failed_report_is_resent_unchanged_before_new_usage() {
         let now = Instant::now();
         let mut outbox = Outbox::new(ClientKind::Cli, now);
         let first = outbox.next(&usage(1, 7), &[], false, now).unwrap();

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn q6_numbered_files_are_spread_evenly_over_disjoint_shards() {
+    fn numbered_files_are_spread_evenly_over_disjoint_shards() {
         for count in [1, 2, 7, 16] {
             let mut sizes = vec![0; count as usize];
             for number in 0..1000 * count {

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn m18_a_large_directory_is_moving_until_its_last_batch_has_finished() {
+    fn a_large_directory_is_moving_until_its_last_batch_has_finished() {
         let moves = Moves::default();
         moves.add(&path("b"), &[tree(1, "a/", "b/", 0)]);
         let unrelated = copy(3, "b/x", "b/y");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn m18_a_listing_does_not_finish_a_move_that_started_after_it() {
+    fn a_listing_does_not_finish_a_move_that_started_after_it() {
         let moves = Moves::default();
         let known = moves.all_effects();
         moves.add(&path("b"), &[copy(1, "a", "b")]);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn m18_an_undo_fails_its_directory_but_no_later_move() {
+    fn an_undo_fails_its_directory_but_no_later_move() {
         let moves = Moves::default();
         let directory = tree(1, "a/", "b/", 0);
         let mount = directory.mount;
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn m18_a_lost_file_is_reported_once() {
+    fn a_lost_file_is_reported_once() {
         let moves = Moves::default();
         moves.add(&path("b"), &[copy(1, "a", "b")]);
         let lost = EffectKind::LostFile {

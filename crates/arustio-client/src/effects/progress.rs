@@ -174,7 +174,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn m18_a_move_that_advances_and_the_moves_behind_it_never_stall() {
+    fn a_move_that_advances_and_the_moves_behind_it_never_stall() {
         let batches = |minute| vec![tree(1, "a/", "b/", minute), copy(2, "c", "d")];
         assert_eq!(stalled_after_an_hour(batches), [0; 0]);
         let one_batch = |minute| {
@@ -187,7 +187,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn m18_neither_retries_nor_newer_moves_hide_a_stalled_copy() {
+    fn neither_retries_nor_newer_moves_hide_a_stalled_copy() {
         let listing = |minute| {
             let retried = Effect {
                 executor: SessionId::new(minute),

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p4_work_is_tried_on_the_second_scan_and_backs_off_after_failures() {
+    async fn work_is_tried_on_the_second_scan_and_backs_off_after_failures() {
         let mut scan_state = RecoveryScanState::default();
         let start = Instant::now();
         assert_eq!(due(&mut scan_state, &[1], start), Vec::<u64>::new());

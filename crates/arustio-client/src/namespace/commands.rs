@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn l3_repeated_requests_for_the_same_proof_end_in_a_conflict() {
+    fn repeated_requests_for_the_same_proof_end_in_a_conflict() {
         let dir = FsPath::new("/data").unwrap();
         let mut proofs = Proofs::default();
         for _ in 0..3 {
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn l3_a_newer_proof_for_a_path_replaces_the_older_one() {
+    fn a_newer_proof_for_a_path_replaces_the_older_one() {
         let path = FsPath::new("/data/a").unwrap();
         let mut proofs = Proofs::default();
         for seen in [3, 7] {

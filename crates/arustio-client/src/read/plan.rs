@@ -61,7 +61,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn r6_small_read_is_widened_only_to_the_alignment() {
+    fn small_read_is_widened_only_to_the_alignment() {
         const KIB: u64 = 1 << 10;
         let alignment = 256 * KIB;
         let one = |length| {
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn r6_small_objects_are_one_request_and_large_ones_are_split_into_parts() {
+    fn small_objects_are_one_request_and_large_ones_are_split_into_parts() {
         assert_eq!(segments(0..16, 8, 16).len(), 1);
         assert_eq!(segments(3..20, 8, 16), [3..8, 8..16, 16..20]);
         assert!(segments(5..5, 8, 16).is_empty());

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn r3_a_new_directory_needs_no_sync_while_being_filled_within_the_interval() {
+    async fn a_new_directory_needs_no_sync_while_being_filled_within_the_interval() {
         let paths = NewPaths::default();
         let max_age = MAX_FILL_PAUSE * 5;
         for dir in ["/busy", "/idle"] {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn l3_a_path_is_free_at_and_under_an_empty_one() {
+    fn a_path_is_free_at_and_under_an_empty_one() {
         let paths = NewPaths::default();
         let max_age = Duration::from_secs(60);
         let free = |text| paths.free_since(MOUNT, &path(text), max_age).is_some();

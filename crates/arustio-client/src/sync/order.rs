@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_a_page_covers_a_key_range_and_tolerates_invalid_keys() {
+    fn a_page_covers_a_key_range_and_tolerates_invalid_keys() {
         let page = ListPage {
             store_time: None,
             entries: vec![
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_a_recursive_page_splits_into_one_page_per_directory() {
+    fn a_recursive_page_splits_into_one_page_per_directory() {
         let expected = |prefix: &str, names: &[&str], ends| {
             let names = names.iter().map(|name| (*name).to_owned()).collect();
             (prefix.to_owned(), names, ends)
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_large_pages_are_split_into_contiguous_ranges() {
+    fn large_pages_are_split_into_contiguous_ranges() {
         let entry = |n| MergeEntry {
             name: format!("{n:05}"),
             kind: MergeKind::Directory { marker: None },
@@ -632,7 +632,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn n5_names_below_the_settled_bound_have_both_keys_below_the_page(
+        fn names_below_the_settled_bound_have_both_keys_below_the_page(
             bound in "[!-0a]{1,6}", name in "[!-.0a]{1,6}"
         ) {
             let name_bound = final_name_bound(&bound);

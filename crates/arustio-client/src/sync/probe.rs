@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn l2_a_probe_merges_only_differences_and_only_its_own_key() {
+    fn a_probe_merges_only_differences_and_only_its_own_key() {
         let file = known(FileKind::File, "v");
         let dir = known(FileKind::Directory, "v");
         let directory = ProbeResult::Directory(None);

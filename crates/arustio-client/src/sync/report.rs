@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn u3_a_file_hidden_by_a_directory_is_found_despite_keys_in_between() {
+    fn a_file_hidden_by_a_directory_is_found_despite_keys_in_between() {
         let mut shadows = ShadowTracker::default();
         let mut hidden = Vec::new();
         for key in ["a", "a-1", "a-1/x", "a.txt", "a/b", "a/b/c", "b"] {

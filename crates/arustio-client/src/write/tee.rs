@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn w5_large_blocks_are_sent_in_segments_with_bounded_buffering() {
+    fn large_blocks_are_sent_in_segments_with_bounded_buffering() {
         for write_size in [MIB, 100 * MIB] {
             for known_length in [Some(70 * MIB), None] {
                 let (offers, max_buffered, wrong_length) =

@@ -355,7 +355,7 @@ mod tests {
     const LARGEST_OBJECT: u64 = 5 << 40;
 
     #[test]
-    fn w5_parts_start_small_and_grow_enough_for_the_largest_object() {
+    fn parts_start_small_and_grow_enough_for_the_largest_object() {
         let sizes: Vec<_> = (0..SIZES.max_parts)
             .map(|sent| SIZES.part_size(sent))
             .collect();
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn w5_equal_parts_hold_a_stream_of_200_gb() {
+    fn equal_parts_hold_a_stream_of_200_gb() {
         let sizes = PartSizes {
             equal_parts: true,
             ..SIZES

@@ -710,7 +710,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn w5_the_buffer_splits_exactly_and_coalesces_small_writes() {
+    fn the_buffer_splits_exactly_and_coalesces_small_writes() {
         let mut buffer = WriteBuffer::default();
         for byte in 0..100_000u32 {
             buffer.push(Bytes::from(vec![byte as u8]));

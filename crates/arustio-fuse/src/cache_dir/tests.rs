@@ -18,7 +18,7 @@ fn retain(dir: &CacheDir, target: &str, data: &[u8]) -> PathBuf {
 }
 
 #[test]
-fn m5_unpublished_files_of_an_exited_mount_are_reported_for_a_week() {
+fn unpublished_files_of_an_exited_mount_are_reported_for_a_week() {
     let base = tempfile::tempdir().unwrap();
     let now = SystemClock.now();
     let (first, _) = open(base.path(), "first", now);
@@ -81,7 +81,7 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
 }
 
 #[test]
-fn p4_only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
+fn only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
     let base = tempfile::tempdir().unwrap();
     let now = SystemClock.now();
     let dead_clients = || open(base.path(), "next", now).0.dead_clients.clone();

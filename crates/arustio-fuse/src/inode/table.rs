@@ -868,7 +868,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn t5_dropping_a_deep_chain_of_inodes_does_not_recurse() {
+    fn dropping_a_deep_chain_of_inodes_does_not_recurse() {
         let attributes = Attributes {
             kind: Kind::Directory,
             size: 0,

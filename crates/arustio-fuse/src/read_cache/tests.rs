@@ -81,7 +81,7 @@ fn a_file_is_not_taken_while_another_reader_has_it() {
 /// A cached file that the kernel may have mapped must never become a staging file for writes.
 /// Staging files are reused, so the mapping would show another user's data.
 #[test]
-fn m16_a_backing_file_can_grow_but_is_never_taken() {
+fn a_backing_file_can_grow_but_is_never_taken() {
     let (_base, cache) = cache(100);
     let id = key(2);
     add(&cache, 2, "ab").unwrap();

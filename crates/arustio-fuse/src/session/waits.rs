@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn m14_only_time_without_progress_counts() {
+    fn only_time_without_progress_counts() {
         let waits = Waits::new(TIMEOUT);
         let mut stalled = waits.add(call(0, CallKind::Ordinary));
         let mut advancing = waits.add(call(1, CallKind::Ordinary));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn m14_a_request_that_the_kernel_repeats_gets_no_second_timeout() {
+    fn a_request_that_the_kernel_repeats_gets_no_second_timeout() {
         let waits = Waits::new(TIMEOUT);
         for seconds in [65, 5, 65] {
             let mut ended = waits.add(call(1, CallKind::Repeatable));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn m22_a_lock_wait_has_no_timeout_and_is_the_only_one_that_a_signal_ends() {
+    fn a_lock_wait_has_no_timeout_and_is_the_only_one_that_a_signal_ends() {
         let waits = Waits::new(TIMEOUT);
         let mut lock = waits.add(call(1, CallKind::Interruptible));
         assert_eq!(seconds_until_timeout(&waits, &mut lock), None);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn m22_a_dying_thread_waits_for_two_checks_in_total() {
+    fn a_dying_thread_waits_for_two_checks_in_total() {
         let waits = Waits::new(TIMEOUT);
         let dying = call(1, CallKind::Untimed);
         let mut first = waits.add(dying);

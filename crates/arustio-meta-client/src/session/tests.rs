@@ -165,7 +165,7 @@ fn fixture(late_request: Duration) -> Fixture {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_no_request_outlives_the_lease_on_the_service_clock() {
+async fn no_request_outlives_the_lease_on_the_service_clock() {
     for late_request in [Duration::ZERO, Duration::from_secs(40)] {
         let fixture = fixture(late_request);
         let session = fixture.sessions.open().await.unwrap();
@@ -183,7 +183,7 @@ async fn p4_no_request_outlives_the_lease_on_the_service_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_a_request_in_doubt_ends_before_the_service_considers_it_expired() {
+async fn a_request_in_doubt_ends_before_the_service_considers_it_expired() {
     for late_request in [Duration::ZERO, Duration::from_secs(40)] {
         let fixture = fixture(late_request);
         let sent = SentRequest::now(REQUEST_DEADLINE);
@@ -203,7 +203,7 @@ async fn p5_a_request_in_doubt_ends_before_the_service_considers_it_expired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_request_expiry_allows_for_a_slow_store_clock() {
+async fn request_expiry_allows_for_a_slow_store_clock() {
     let late_request = Duration::from_secs(150);
     let fixture = fixture(late_request);
     let sent = SentRequest::now(REQUEST_DEADLINE);
@@ -215,7 +215,7 @@ async fn p5_request_expiry_allows_for_a_slow_store_clock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn w3_work_outlasts_lease_renewals_and_stops_when_the_lease_expires() {
+async fn work_outlasts_lease_renewals_and_stops_when_the_lease_expires() {
     let fixture = fixture(Duration::ZERO);
     let session = fixture.sessions.open().await.unwrap();
     let long = tokio::time::sleep(Duration::from_secs(600));
@@ -236,7 +236,7 @@ async fn w3_work_outlasts_lease_renewals_and_stops_when_the_lease_expires() {
 }
 
 #[test]
-fn n2_first_unacked_advances_only_past_finished_requests() {
+fn first_unacked_advances_only_past_finished_requests() {
     let session = SessionId::new(7);
     let mut requests = RequestTracker::default();
     let one = requests.begin(session);
@@ -259,7 +259,7 @@ fn any_command() -> Command {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n2_commands_wait_while_a_slow_one_holds_back_the_window() {
+async fn commands_wait_while_a_slow_one_holds_back_the_window() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     let session = sessions.open().await.unwrap();
     service.lease.lock().next_delay = Some(Duration::from_secs(25));
@@ -270,7 +270,7 @@ async fn n2_commands_wait_while_a_slow_one_holds_back_the_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n2_a_burst_can_take_longer_than_the_request_timeout() {
+async fn a_burst_can_take_longer_than_the_request_timeout() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     let session = sessions.open().await.unwrap();
     service.lease.lock().delay = Some(Duration::from_secs(12));
@@ -293,7 +293,7 @@ async fn fill_window<'a>(service: &FakeService, sessions: &'a Sessions) -> impl 
 }
 
 #[tokio::test(start_paused = true)]
-async fn f1_a_change_that_is_canceled_while_the_window_is_full_is_never_sent() {
+async fn a_change_that_is_canceled_while_the_window_is_full_is_never_sent() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     sessions.open().await.unwrap();
     let unpolled = fill_window(&service, &sessions).await;
@@ -309,7 +309,7 @@ async fn f1_a_change_that_is_canceled_while_the_window_is_full_is_never_sent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n2_a_waiting_command_is_sent_under_a_new_session_if_the_old_one_ends() {
+async fn a_waiting_command_is_sent_under_a_new_session_if_the_old_one_ends() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     let old = sessions.open().await.unwrap();
     let _unpolled = fill_window(&service, &sessions).await;
@@ -325,7 +325,7 @@ async fn n2_a_waiting_command_is_sent_under_a_new_session_if_the_old_one_ends() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn n2_a_full_window_fails_commands_unsent_and_keeps_the_lease() {
+async fn a_full_window_fails_commands_unsent_and_keeps_the_lease() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     let session = sessions.open().await.unwrap();
     let unpolled = fill_window(&service, &sessions).await;
@@ -347,7 +347,7 @@ const FILE: LockKey = LockKey {
 };
 
 #[tokio::test(start_paused = true)]
-async fn n14_a_waiter_notices_an_expired_holder_without_a_log_entry_per_poll() {
+async fn a_waiter_notices_an_expired_holder_without_a_log_entry_per_poll() {
     let Fixture { service, sessions } =
         Fixture::new(FakeService::with_clock_rate(1.0), Duration::from_secs(20));
     // The waiter's regular renewals are at 80 s and 100 s.
@@ -366,7 +366,7 @@ async fn n14_a_waiter_notices_an_expired_holder_without_a_log_entry_per_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n14_a_partitioned_holder_doubts_its_lease_before_the_service_expires_it() {
+async fn a_partitioned_holder_doubts_its_lease_before_the_service_expires_it() {
     let Fixture { service, sessions } = fixture(Duration::from_secs(20));
     let grant = sessions.lock(FILE, FsPath::root(), LockMode::Shared).await;
     let lease = grant.unwrap().unwrap().lease;
@@ -380,7 +380,7 @@ async fn n14_a_partitioned_holder_doubts_its_lease_before_the_service_expires_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn n14_a_lease_in_doubt_is_lost_only_if_the_service_has_expired_it() {
+async fn a_lease_in_doubt_is_lost_only_if_the_service_has_expired_it() {
     for is_expired in [false, true] {
         let Fixture { service, sessions } = fixture(Duration::from_secs(20));
         let grant = sessions.lock(FILE, FsPath::root(), LockMode::Shared).await;
@@ -404,7 +404,7 @@ async fn n14_a_lease_in_doubt_is_lost_only_if_the_service_has_expired_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn n14_an_unlock_that_is_in_doubt_is_fenced_before_the_next_lock() {
+async fn an_unlock_that_is_in_doubt_is_fenced_before_the_next_lock() {
     let Fixture { service, sessions } = fixture(Duration::ZERO);
     sessions.open().await.unwrap();
     service.lose_contact();

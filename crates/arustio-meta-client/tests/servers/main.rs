@@ -150,7 +150,7 @@ async fn unreachable_leader_hint_falls_back_to_configured_addresses() {
 }
 
 #[tokio::test]
-async fn n2_lost_response_is_retried_with_the_same_id_and_applied_once() {
+async fn lost_response_is_retried_with_the_same_id_and_applied_once() {
     let cluster = FakeCluster::start(3).await;
     let remote = client(cluster.addresses());
     propose(&remote, 1).await.unwrap();
@@ -173,7 +173,7 @@ async fn n2_lost_response_is_retried_with_the_same_id_and_applied_once() {
 }
 
 #[tokio::test]
-async fn n2_batched_commands_are_each_applied_once() {
+async fn batched_commands_are_each_applied_once() {
     const COUNT: u64 = 40;
     for batch_limit in [0, 3, 100] {
         let cluster = FakeCluster::start(1).await;
@@ -226,7 +226,7 @@ async fn rejected_command_in_a_batch_gets_its_own_error() {
 }
 
 #[tokio::test]
-async fn n2_batched_commands_without_a_response_fail_with_unknown() {
+async fn batched_commands_without_a_response_fail_with_unknown() {
     let cluster = FakeCluster::start(1).await;
     cluster.elect(0);
     cluster.log.lock().batch_limit = 100;
@@ -288,7 +288,7 @@ async fn client_reconnects_to_a_restarted_server() {
 }
 
 #[tokio::test]
-async fn n2_flapping_leadership_neither_loses_nor_duplicates_a_command() {
+async fn flapping_leadership_neither_loses_nor_duplicates_a_command() {
     let cluster = FakeCluster::start(3).await;
     let log = Arc::clone(&cluster.log);
     let addresses = cluster.addresses();

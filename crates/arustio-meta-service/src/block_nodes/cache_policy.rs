@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn q2_the_node_that_fills_first_limits_the_pins() {
+    fn the_node_that_fills_first_limits_the_pins() {
         let tiers = [10, 1200].map(|capacity| TierUsage {
             capacity,
             ..TierUsage::default()
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn q5_a_quota_is_current_only_after_the_node_has_acknowledged_it_in_this_term() {
+    fn a_quota_is_current_only_after_the_node_has_acknowledged_it_in_this_term() {
         let publisher = PolicyPublisher::default();
         let node = NodeId::new(1);
         let set_quota = |bytes| {

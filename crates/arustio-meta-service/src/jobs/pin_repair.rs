@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn q4_a_flapping_node_keeps_its_blocks_and_does_not_delay_the_repair_of_a_lost_one() {
+    fn a_flapping_node_keeps_its_blocks_and_does_not_delay_the_repair_of_a_lost_one() {
         let mut recent = RecentNodes::default();
         let start = Instant::now();
         let all = view(&[1, 2, 3]);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn q4_a_pin_that_keeps_losing_data_is_reloaded_about_once_an_hour() {
+    fn a_pin_that_keeps_losing_data_is_reloaded_about_once_an_hour() {
         let start = Instant::now();
         let mut schedule = Schedule {
             due: start,

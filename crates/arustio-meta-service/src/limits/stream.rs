@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a13_retained_headers_count_against_their_user() {
+    async fn retained_headers_count_against_their_user() {
         let port = PortLimits::default();
         let user = |name| port.of(&UserKey::new(Authority::User, name), UserClass::Ordinary);
         let eve = user("eve");

@@ -219,7 +219,7 @@ mod tests {
     use arustio_service::metrics::Metrics;
 
     #[test]
-    fn o5_mount_labels_are_bounded() {
+    fn mount_labels_are_bounded() {
         let mut usage = ClientUsage {
             hit_requests: 1,
             ..ClientUsage::default()

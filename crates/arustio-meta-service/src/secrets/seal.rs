@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn c1_a_credential_lost_in_a_restore_must_be_set_again() {
+    fn a_credential_lost_in_a_restore_must_be_set_again() {
         let sealer = sealer_with(7);
         let error = sealer.unseal(&path("/data"), &[]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);

@@ -383,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a12_a_mount_cannot_share_more_of_a_container_than_the_operator_allows() {
+    fn a_mount_cannot_share_more_of_a_container_than_the_operator_allows() {
         let is_allowed = |store, shares| {
             let options = [("share_container", shares)];
             let request = OpenRequest::parse("az://c@acme/team", options, Environment::default());

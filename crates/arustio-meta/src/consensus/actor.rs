@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn n14_a_long_pause_does_not_count_against_leases() {
+    fn a_long_pause_does_not_count_against_leases() {
         let mut uptime = Uptime::default();
         let tick = Duration::from_secs(1);
         let advance = |now| uptime.advance(Duration::from_secs(now), tick).as_secs();

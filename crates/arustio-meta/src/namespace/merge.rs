@@ -900,7 +900,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_only_adjacent_ranges_extend_the_loaded_range() {
+    fn only_adjacent_ranges_extend_the_loaded_range() {
         let none = Loaded::None;
         assert_eq!(extend(&none, &KeyRange::all()), Loaded::Complete);
         let first = extend(&none, &range("", Some("m")));

@@ -88,7 +88,7 @@ fn ticket(lock: &SyncLockResult) -> u64 {
 }
 
 #[test]
-fn l4_a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
+fn a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let acquire = |keep, paused| {
         let request = SyncRequest {
@@ -114,7 +114,7 @@ fn l4_a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
 }
 
 #[test]
-fn l2_a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
+fn a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let acquire = |dir, keep, now| {
         let request = SyncRequest {
@@ -133,7 +133,7 @@ fn l2_a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
 }
 
 #[test]
-fn l4_one_client_syncs_and_the_others_wait_for_its_result() {
+fn one_client_syncs_and_the_others_wait_for_its_result() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let acquire = |now| {
         table.acquire(
@@ -152,7 +152,7 @@ fn l4_one_client_syncs_and_the_others_wait_for_its_result() {
 }
 
 #[test]
-fn l4_a_failed_or_timed_out_sync_releases_the_lock() {
+fn a_failed_or_timed_out_sync_releases_the_lock() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let acquire = |now| {
         table.acquire(
@@ -174,7 +174,7 @@ fn l4_a_failed_or_timed_out_sync_releases_the_lock() {
 }
 
 #[test]
-fn l4_a_lock_is_held_as_long_as_its_holder_renews_it() {
+fn a_lock_is_held_as_long_as_its_holder_renews_it() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let acquire = |now| table.acquire(MOUNT, &request(5, None, Some(1)), LogIndex::new(1), at(now));
     let renew = |held_ticket, now| {
@@ -199,7 +199,7 @@ fn l4_a_lock_is_held_as_long_as_its_holder_renews_it() {
 }
 
 #[test]
-fn l4_a_ticket_from_the_previous_leader_releases_no_other_lock() {
+fn a_ticket_from_the_previous_leader_releases_no_other_lock() {
     let [before, now] = [1, 2].map(|seed| SyncTable::new(SyncLimits::default(), seed));
     let acquire = |table: &SyncTable, moment| {
         table.acquire(
@@ -219,7 +219,7 @@ fn l4_a_ticket_from_the_previous_leader_releases_no_other_lock() {
 }
 
 #[test]
-fn r3_a_listing_syncs_every_entry_and_max_age_zero_forces_a_sync() {
+fn a_listing_syncs_every_entry_and_max_age_zero_forces_a_sync() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     let listing = table.acquire(MOUNT, &request(5, None, None), LogIndex::new(1), at(0));
     finish(&table, ticket(&listing), true);
@@ -244,7 +244,7 @@ fn r3_a_listing_syncs_every_entry_and_max_age_zero_forces_a_sync() {
 }
 
 #[test]
-fn l4_a_recursive_sync_counts_as_a_sync_of_each_subdirectory() {
+fn a_recursive_sync_counts_as_a_sync_of_each_subdirectory() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     report(&table, under("/t/newer"), 20);
     report(&table, under("/t"), 10);
@@ -283,7 +283,7 @@ fn least_recently_used_entries_are_evicted() {
 }
 
 #[test]
-fn r3_a_name_is_missing_only_if_both_of_its_keys_were_merged_into_its_directory() {
+fn a_name_is_missing_only_if_both_of_its_keys_were_merged_into_its_directory() {
     let table = SyncTable::new(SyncLimits::default(), 1);
     report(
         &table,
@@ -453,7 +453,7 @@ fn an_evicted_discovery_still_expires_its_listings() {
 
 proptest! {
     #[test]
-    fn r3_each_key_has_the_time_of_the_newest_range_that_covered_it(
+    fn each_key_has_the_time_of_the_newest_range_that_covered_it(
         listings in prop::collection::vec((0..20_usize, 0..20_usize, 0..10_u64), 0..12)
     ) {
         let table = SyncTable::new(SyncLimits::default(), 1);

@@ -192,7 +192,7 @@ impl Job {
 }
 
 #[test]
-fn r3_sustained_reads_do_not_wait_and_cost_a_tenth_of_having_no_cache_in_any_layout() {
+fn sustained_reads_do_not_wait_and_cost_a_tenth_of_having_no_cache_in_any_layout() {
     const FILES: usize = 100_000;
     for files_per_dir in [1, 5, 1_280, FILES] {
         let mut job = Job::new(FILES, files_per_dir);
@@ -205,7 +205,7 @@ fn r3_sustained_reads_do_not_wait_and_cost_a_tenth_of_having_no_cache_in_any_lay
 }
 
 #[test]
-fn r3_only_a_large_working_set_in_use_extends_the_default_interval() {
+fn only_a_large_working_set_in_use_extends_the_default_interval() {
     const FILES: usize = 1_280_000;
     let mut job = Job::new(FILES, 1_280);
     let first = job.run(60, 400, FILES);
@@ -229,7 +229,7 @@ fn r3_only_a_large_working_set_in_use_extends_the_default_interval() {
 }
 
 #[test]
-fn r3_ten_files_in_a_huge_bucket_are_renewed_ahead_and_never_cause_a_listing() {
+fn ten_files_in_a_huge_bucket_are_renewed_ahead_and_never_cause_a_listing() {
     for files_per_dir in [1, 1_000, 100_000_000] {
         let bill = Job::new(100_000_000, files_per_dir).run(300, 20, 10);
         assert_eq!((bill.lists, bill.waits), (0, 10));
@@ -238,7 +238,7 @@ fn r3_ten_files_in_a_huge_bucket_are_renewed_ahead_and_never_cause_a_listing() {
 }
 
 #[test]
-fn r3_a_directory_does_not_renew_a_range_that_is_not_in_demand() {
+fn a_directory_does_not_renew_a_range_that_is_not_in_demand() {
     const FILES: usize = 1_280_000;
     let mut job = Job::new(FILES, 2);
     job.run(10, 10, FILES);
@@ -263,7 +263,7 @@ fn scattered_reads_in_a_huge_bucket_stop_scanning_for_each_file() {
 }
 
 #[test]
-fn l4_a_range_is_renewed_in_time_although_its_first_client_dies() {
+fn a_range_is_renewed_in_time_although_its_first_client_dies() {
     let mut job = Job::new(500, 10);
     job.run(50, 100, 500);
     job.millis += 500;
@@ -283,7 +283,7 @@ fn l4_a_range_is_renewed_in_time_although_its_first_client_dies() {
 }
 
 #[test]
-fn r3_a_sync_that_ends_during_a_query_does_not_make_its_response_fresh() {
+fn a_sync_that_ends_during_a_query_does_not_make_its_response_fresh() {
     let mut job = Job::new(1, 1);
     job.millis = 10;
     job.read(0);

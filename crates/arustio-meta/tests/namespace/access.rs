@@ -1,5 +1,5 @@
 //! Tests every command and query against every kind of caller (A5, A6), and the limits and costs of
-//! access control. The transcripts `a5_*` and `a6_*` cover nested mounts, sessions and users.
+//! access control. The transcripts with users cover nested mounts, sessions and users.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,7 +134,7 @@ fn letter_of_denial(rejection: Option<&Rejection>, is_same_without_a: bool) -> c
 }
 
 #[test]
-fn a6_every_command_is_authorized_for_every_kind_of_caller() {
+fn every_command_is_authorized_for_every_kind_of_caller() {
     let rows = matrix!(Command {
         Command::OpenSession { .. } => ["AAAADUA" "open-nonce 5"],
         Command::KeepSession => ["AAAADUA" "keep"],
@@ -266,7 +266,7 @@ fn a6_every_command_is_authorized_for_every_kind_of_caller() {
 }
 
 #[test]
-fn a5_every_query_hides_a_mount_without_a_grant() {
+fn every_query_hides_a_mount_without_a_grant() {
     let rows = matrix!(Query {
         Query::Stat { .. } => [
             "HAAHDUA" "stat /a",
@@ -331,7 +331,7 @@ fn a5_every_query_hides_a_mount_without_a_grant() {
 }
 
 #[test]
-fn a9_only_an_administrator_syncs_or_configures_a_read_only_mount() {
+fn only_an_administrator_syncs_or_configures_a_read_only_mount() {
     for (caller, is_allowed) in [("user writer", false), ("user admin", true)] {
         let mut world = world_with(caller, true);
         world.run_unchecked("c1 update-mount /a mem://a ro");
@@ -352,7 +352,7 @@ fn a9_only_an_administrator_syncs_or_configures_a_read_only_mount() {
 }
 
 #[test]
-fn a9_a_writer_cannot_configure_a_read_only_mount_through_its_parent() {
+fn a_writer_cannot_configure_a_read_only_mount_through_its_parent() {
     for (flag, is_allowed) in [("ro", false), ("", true)] {
         let mut world = world_with("user other", true);
         world.run_unchecked(&format!("c1 mount /b/inner mem://inner {flag}"));
@@ -364,7 +364,7 @@ fn a9_a_writer_cannot_configure_a_read_only_mount_through_its_parent() {
 }
 
 #[test]
-fn a6_only_a_writer_of_the_mount_gets_its_sync_locks() {
+fn only_a_writer_of_the_mount_gets_its_sync_locks() {
     // The mount point, a directory in it, a deleted directory, a file, and the root.
     let dirs = [2, 5, 9, 6, 1].map(InodeId::new);
     let letters = CALLERS.map(|caller| {
@@ -419,7 +419,7 @@ fn with_padded_counter(
 }
 
 #[test]
-fn s7_the_upload_limit_applies_to_one_user_and_ends_when_an_upload_is_removed() {
+fn the_upload_limit_applies_to_one_user_and_ends_when_an_upload_is_removed() {
     let mut world = world_with("user writer", true);
     let padding = test_size(9_900, 0);
     for id in 0..9_999 - padding {
@@ -443,7 +443,7 @@ fn s7_the_upload_limit_applies_to_one_user_and_ends_when_an_upload_is_removed() 
 }
 
 #[test]
-fn a6_the_session_limit_applies_to_one_user_and_ends_when_sessions_expire() {
+fn the_session_limit_applies_to_one_user_and_ends_when_sessions_expire() {
     let mut world = world_with("user writer", true);
     let padding = test_size(19_900, 0);
     let prefix = key::session_count("");
@@ -507,7 +507,7 @@ fn a_cluster_has_at_most_10000_users_and_50000_grants() {
 }
 
 #[test]
-fn a5_a_page_of_pending_operations_skips_those_of_other_mounts_in_bounded_steps() {
+fn a_page_of_pending_operations_skips_those_of_other_mounts_in_bounded_steps() {
     let mut world = world_with("user writer", true);
     world.run_unchecked("c1 merge /b");
     for index in 0..10_000 {

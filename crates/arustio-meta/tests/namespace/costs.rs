@@ -45,7 +45,7 @@ fn assert_linear_cost(cost: impl Fn(usize) -> u64) {
 }
 
 #[test]
-fn n8_unmount_cost_is_linear_in_the_number_of_files() {
+fn unmount_cost_is_linear_in_the_number_of_files() {
     assert_linear_cost(|files| {
         let (mut world, reads) = mounted(files);
         world.run_unchecked("c1 unmount /data");
@@ -69,7 +69,7 @@ fn n8_unmount_cost_is_linear_in_the_number_of_files() {
 }
 
 #[test]
-fn p4_tree_removal_cost_is_linear_in_the_number_of_objects() {
+fn tree_removal_cost_is_linear_in_the_number_of_objects() {
     assert_linear_cost(|files| {
         let (mut world, reads) = mounted(files);
         let response = world.run_unchecked("c1 rm /data/d r proof=/data/d");

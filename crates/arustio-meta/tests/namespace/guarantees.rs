@@ -28,7 +28,7 @@ fn path(text: &str) -> FsPath {
 }
 
 #[test]
-fn n3_a_crash_recovers_the_state_of_an_earlier_log_position() {
+fn a_crash_recovers_the_state_of_an_earlier_log_position() {
     let script = [
         "c1 mount /data mem://b",
         "c1 merge /data a=A1 d/",
@@ -209,7 +209,7 @@ fn a_merge_without_changes_rewrites_no_namespace_records() {
 }
 
 #[test]
-fn c1_a_plaintext_credential_never_reaches_the_log() {
+fn a_plaintext_credential_never_reaches_the_log() {
     let secrets = [("secret_access_key".to_owned(), "hunter2".to_owned())];
     let command = Command::Mount(MountSpec {
         path: path("/data"),
@@ -229,7 +229,7 @@ fn c1_a_plaintext_credential_never_reaches_the_log() {
 }
 
 #[test]
-fn c1_a_sealed_credential_is_stored_separately_and_deleted_on_unmount() {
+fn a_sealed_credential_is_stored_separately_and_deleted_on_unmount() {
     let mut world = World::default();
     world.run("c1 mount /data s3://b credential=sealed");
     let sealed = |world: &World| world.namespace.sealed_credential(MountId::new(1)).unwrap();
@@ -244,7 +244,7 @@ fn c1_a_sealed_credential_is_stored_separately_and_deleted_on_unmount() {
 }
 
 #[test]
-fn a4_resealing_never_overwrites_a_concurrent_change_of_the_credential() {
+fn resealing_never_overwrites_a_concurrent_change_of_the_credential() {
     let mut world = World::default();
     world.run("c1 mount /data s3://b credential=sealed");
     let mount = MountId::new(1);
@@ -266,7 +266,7 @@ fn a4_resealing_never_overwrites_a_concurrent_change_of_the_credential() {
 }
 
 #[test]
-fn n4_a_large_tree_is_deleted_atomically_and_freed_incrementally() {
+fn a_large_tree_is_deleted_atomically_and_freed_incrementally() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     world.run("c1 merge /data d/=M1");
@@ -290,7 +290,7 @@ fn n4_a_large_tree_is_deleted_atomically_and_freed_incrementally() {
 }
 
 #[test]
-fn n5_every_name_is_listed_exactly_once_across_pages() {
+fn every_name_is_listed_exactly_once_across_pages() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     let names: String = (0..250).map(|n| format!(" f{n:03}=V")).collect();
@@ -422,7 +422,7 @@ fn large_directory(files: usize) -> World {
 }
 
 #[test]
-fn n4_a_large_directory_renames_atomically_and_its_objects_move_in_steps() {
+fn a_large_directory_renames_atomically_and_its_objects_move_in_steps() {
     const FILES: usize = 1000;
     let mut world = large_directory(FILES);
     let sample = |world: &World, dir: &str| {
@@ -487,7 +487,7 @@ fn n4_a_large_directory_renames_atomically_and_its_objects_move_in_steps() {
 
 /// After each line, [`World::run`] compares every listed entry with a stat of its path.
 #[test]
-fn n5_listed_entries_match_their_stat_results() {
+fn listed_entries_match_their_stat_results() {
     let mut world = World::default();
     let script = [
         "c1 mount /data mem://b",
@@ -561,7 +561,7 @@ fn total_usage(namespace: &Namespace, dir: &str) -> (u64, u64, u64, usize) {
 }
 
 #[test]
-fn n4_usage_of_a_large_tree_is_paginated_and_counts_each_entry_once() {
+fn usage_of_a_large_tree_is_paginated_and_counts_each_entry_once() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     let names = |kind: &str, range: std::ops::Range<usize>| {

@@ -119,7 +119,7 @@ fn mounting_fails_when_the_mount_id_would_not_fit_in_a_content_id() {
 }
 
 #[test]
-fn n10_every_rewrite_gets_a_fresh_id_and_keeps_the_inode() {
+fn every_rewrite_gets_a_fresh_id_and_keeps_the_inode() {
     let mut world = populated(Limits::SERVER);
     let found = stat(&world, "/data/a");
     let created = write(&mut world, "/data/n", "", "");
@@ -142,7 +142,7 @@ fn n10_every_rewrite_gets_a_fresh_id_and_keeps_the_inode() {
 }
 
 #[test]
-fn n10_an_id_is_kept_only_by_an_append_to_the_version_that_was_read() {
+fn an_id_is_kept_only_by_an_append_to_the_version_that_was_read() {
     let minted = format!("id={MINTED}");
     for (first, second, commit, is_kept) in [
         ("", "replaces", "len=6", true),
@@ -167,7 +167,7 @@ fn n10_an_id_is_kept_only_by_an_append_to_the_version_that_was_read() {
 }
 
 #[test]
-fn n10_a_writer_cannot_take_the_id_of_another_file_or_directory() {
+fn a_writer_cannot_take_the_id_of_another_file_or_directory() {
     let mut world = populated(Limits::SERVER);
     let taken = ["/data/d", "/data/d/x"].map(|at| stat(&world, at).id.get());
     for (n, id) in taken.into_iter().chain([1_000, 1 << 63]).enumerate() {
@@ -181,7 +181,7 @@ fn n10_a_writer_cannot_take_the_id_of_another_file_or_directory() {
 }
 
 #[test]
-fn n10_ids_and_times_do_not_change_while_objects_follow_a_move() {
+fn ids_and_times_do_not_change_while_objects_follow_a_move() {
     for limits in [Limits::SERVER, Limits::TINY] {
         let mut world = populated(limits);
         write(&mut world, "/data/d/x", &format!("id={MINTED}"), "");
@@ -213,7 +213,7 @@ fn n10_ids_and_times_do_not_change_while_objects_follow_a_move() {
 }
 
 #[test]
-fn n10_an_undone_move_restores_the_id_under_the_old_name() {
+fn an_undone_move_restores_the_id_under_the_old_name() {
     let mut world = populated(Limits::SERVER);
     write(&mut world, "/data/a", &format!("id={MINTED}"), "");
     world.run("c1 mv /data/a /data/d/b proof=/data/d/b");
@@ -227,7 +227,7 @@ fn n10_an_undone_move_restores_the_id_under_the_old_name() {
 }
 
 #[test]
-fn w3_recovery_publishes_with_the_id_and_attributes_of_the_intent() {
+fn recovery_publishes_with_the_id_and_attributes_of_the_intent() {
     let mut world = populated(Limits::SERVER);
     world.run("c2 open ttl=1000");
     let attributes = "mode=600 owner=ann";
@@ -261,7 +261,7 @@ fn w3_recovery_publishes_with_the_id_and_attributes_of_the_intent() {
 }
 
 #[test]
-fn n11_ctime_advances_with_every_change_even_if_the_clock_does_not() {
+fn ctime_advances_with_every_change_even_if_the_clock_does_not() {
     let mut world = populated(Limits::SERVER);
     world.run("c1 chmod /data/a 640");
     world.run("stop-clock 3");
@@ -290,7 +290,7 @@ fn n11_ctime_advances_with_every_change_even_if_the_clock_does_not() {
 }
 
 #[test]
-fn n11_directory_times_advance_with_their_entries_even_if_the_clock_does_not() {
+fn directory_times_advance_with_their_entries_even_if_the_clock_does_not() {
     for lines in [
         &["c1 mkdir /data/d/n/m parents proof=/data/d/n"][..],
         &["c1 begin /data/d/n proof=/data/d/n", "c1 commit i1 v=N"],
@@ -323,7 +323,7 @@ fn n11_directory_times_advance_with_their_entries_even_if_the_clock_does_not() {
 }
 
 #[test]
-fn n11_an_explicit_directory_mtime_survives_everything_but_a_change_of_entries() {
+fn an_explicit_directory_mtime_survives_everything_but_a_change_of_entries() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     world.run("c1 merge /data d/");
@@ -349,7 +349,7 @@ fn n11_an_explicit_directory_mtime_survives_everything_but_a_change_of_entries()
 }
 
 #[test]
-fn n12_a_failed_guard_takes_precedence_over_every_other_result_and_changes_nothing() {
+fn a_failed_guard_takes_precedence_over_every_other_result_and_changes_nothing() {
     for line in [
         "c1 mkdir /data/d/n proof=/data/d/n",
         "c1 mkdir /data/d/n",
@@ -384,7 +384,7 @@ fn n12_a_failed_guard_takes_precedence_over_every_other_result_and_changes_nothi
 }
 
 #[test]
-fn n12_queries_check_guards_including_one_on_their_own_path() {
+fn queries_check_guards_including_one_on_their_own_path() {
     let mut world = populated(Limits::SERVER);
     for at in ["/", "/data", "/data/d", "/data/a"] {
         let id = stat(&world, at).id;
@@ -415,7 +415,7 @@ fn n12_queries_check_guards_including_one_on_their_own_path() {
 }
 
 #[test]
-fn n12_locate_follows_a_directory_into_its_own_former_path() {
+fn locate_follows_a_directory_into_its_own_former_path() {
     let mut world = World::default();
     world.run("c1 mkdir /a/b/c parents mode=700");
     let [a, c] = ["/a", "/a/b/c"].map(|at| stat(&world, at).inode);
@@ -429,7 +429,7 @@ fn n12_locate_follows_a_directory_into_its_own_former_path() {
 }
 
 #[test]
-fn n12_locate_does_not_find_deleted_directories() {
+fn locate_does_not_find_deleted_directories() {
     for line in [
         "c1 rm /data/d r proof=/data/d",
         "c1 rm /data/d r only",
@@ -476,7 +476,7 @@ fn edit_directory(world: &World, inode: InodeId, edit: impl FnOnce(&mut DirRecor
 }
 
 #[test]
-fn n12_a_cycle_of_parent_pointers_ends_the_walk_and_is_reported_by_verify() {
+fn a_cycle_of_parent_pointers_ends_the_walk_and_is_reported_by_verify() {
     let world = populated(Limits::SERVER);
     let [outer, inner] = ["/data/d", "/data/d/s"].map(|at| stat(&world, at).inode);
     let name = "loop".to_owned();
@@ -502,7 +502,7 @@ fn n12_a_cycle_of_parent_pointers_ends_the_walk_and_is_reported_by_verify() {
 }
 
 #[test]
-fn u2_keep_parent_records_a_marker_only_for_an_empty_parent_without_one() {
+fn keep_parent_records_a_marker_only_for_an_empty_parent_without_one() {
     for (setup, line, has_marker) in [
         ("c1 keep", "c1 rm /data/d/s/y keep_parent", true),
         (
@@ -546,7 +546,7 @@ fn u2_keep_parent_records_a_marker_only_for_an_empty_parent_without_one() {
 }
 
 #[test]
-fn u2_keep_parent_protects_the_directory_until_its_marker_is_written() {
+fn keep_parent_protects_the_directory_until_its_marker_is_written() {
     let mut world = populated(Limits::SERVER);
     world.run("c1 rm /data/d/s/y keep_parent");
     world.run("c1 finish e1");
@@ -562,7 +562,7 @@ fn u2_keep_parent_protects_the_directory_until_its_marker_is_written() {
 }
 
 #[test]
-fn u2_a_tree_that_is_emptied_while_it_moves_gets_one_marker_at_its_new_path() {
+fn a_tree_that_is_emptied_while_it_moves_gets_one_marker_at_its_new_path() {
     let mut world = World::with(Limits::TINY);
     world.run("c1 mount /data mem://b");
     world.run("c1 merge /data d/");
@@ -582,7 +582,7 @@ fn u2_a_tree_that_is_emptied_while_it_moves_gets_one_marker_at_its_new_path() {
 }
 
 #[test]
-fn u2_a_small_listed_file_may_be_a_link_until_a_head_resolves_it() {
+fn a_small_listed_file_may_be_a_link_until_a_head_resolves_it() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     for (length, expected) in [(0, false), (1, true), (4095, true), (4096, false)] {
@@ -619,7 +619,7 @@ fn freshness_reports_the_inherited_append_delay_and_a_read_only_mount() {
 }
 
 #[test]
-fn s14_a_file_keeps_its_etag_and_last_modified_never_decreases_for_a_path() {
+fn a_file_keeps_its_etag_and_last_modified_never_decreases_for_a_path() {
     let in_batches = Limits {
         max_inline_move_entries: 1,
         max_entries_per_move_step: 1,

@@ -4,7 +4,7 @@ use crate::s3_keys::run;
 use crate::world::World;
 
 #[test]
-fn a3_a_revocation_wins_against_requests_that_were_checked_before_it() {
+fn a_revocation_wins_against_requests_that_were_checked_before_it() {
     let script = "
         c1 access add-user ann admin => done
         c1 access add-join-token ann id=1 => done

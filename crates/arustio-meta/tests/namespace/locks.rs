@@ -32,7 +32,7 @@ fn run(world: &mut World, script: &str) {
 }
 
 #[test]
-fn n14_only_shared_locks_coexist() {
+fn only_shared_locks_coexist() {
     let script = "
         c1 lock 3 /a/f shared -> locked
         u2 lock 3 /a/f shared -> locked
@@ -50,7 +50,7 @@ fn n14_only_shared_locks_coexist() {
 }
 
 #[test]
-fn n14_a_lock_stays_with_its_file_and_not_with_the_name() {
+fn a_lock_stays_with_its_file_and_not_with_the_name() {
     let mut world = world();
     let script = "
         c1 lock 3 /a/f -> locked
@@ -75,7 +75,7 @@ fn n14_a_lock_stays_with_its_file_and_not_with_the_name() {
 }
 
 #[test]
-fn n14_a_lock_ends_with_its_session() {
+fn a_lock_ends_with_its_session() {
     let mut world = world();
     let script = "
         c1 open ttl=900000
@@ -98,7 +98,7 @@ fn n14_a_lock_ends_with_its_session() {
 }
 
 #[test]
-fn n14_a_snapshot_includes_the_locks() {
+fn a_snapshot_includes_the_locks() {
     let mut leader = world();
     run(&mut leader, "u2 lock 3 /a/f -> locked");
     let dir = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ fn n14_a_snapshot_includes_the_locks() {
 }
 
 #[test]
-fn a5_a_lock_reveals_nothing_about_another_mount() {
+fn a_lock_reveals_nothing_about_another_mount() {
     let mut world = world();
     run(&mut world, "c1 mount /b mem://b\nc1 merge /b x=X");
     let inode = world.status(&"/b/x".parse().unwrap()).unwrap().inode;
@@ -122,7 +122,7 @@ fn a5_a_lock_reveals_nothing_about_another_mount() {
 }
 
 #[test]
-fn n13_thousands_of_locks_are_acquired_and_deleted_within_the_small_budget() {
+fn thousands_of_locks_are_acquired_and_deleted_within_the_small_budget() {
     let mut world = world();
     let lock_files = |world: &mut World, count| {
         world.run("u2 open ttl=1000");
@@ -161,7 +161,7 @@ fn n13_thousands_of_locks_are_acquired_and_deleted_within_the_small_budget() {
 }
 
 #[test]
-fn n13_a_user_at_the_limit_gets_no_new_lock() {
+fn a_user_at_the_limit_gets_no_new_lock() {
     let mut world = world();
     world.run("u2 lock 3 /a/f shared");
     let records = world.engine.scan_to_vec(Family::Sessions, Scan::all());

@@ -389,7 +389,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: test_size(8, 64), ..ProptestConfig::default() })]
 
     #[test]
-    fn n4_every_file_stays_readable_in_any_order_of_rename_effects(
+    fn every_file_stays_readable_in_any_order_of_rename_effects(
         limits in limits(),
         files in 0..14_usize,
         order in prop::collection::vec(any::<Index>(), 64),
@@ -418,7 +418,7 @@ proptest! {
     }
 
     #[test]
-    fn p2_files_under_both_paths_can_change_during_a_tree_rename(
+    fn files_under_both_paths_can_change_during_a_tree_rename(
         limits in limits(),
         steps in prop::collection::vec(concurrent_op("de"), 0..40),
         last in any::<Index>(),
@@ -429,7 +429,7 @@ proptest! {
     }
 
     #[test]
-    fn p2_files_under_all_three_paths_can_change_while_a_move_is_queued(
+    fn files_under_all_three_paths_can_change_while_a_move_is_queued(
         limits in limits(),
         head_start in prop::collection::vec(any::<Index>(), 0..12),
         steps in prop::collection::vec(concurrent_op("den"), 0..40),
@@ -450,7 +450,7 @@ proptest! {
     }
 
     #[test]
-    fn l3_deleting_a_tree_leaves_none_of_its_objects_in_the_store(
+    fn deleting_a_tree_leaves_none_of_its_objects_in_the_store(
         limits in limits(),
         files in 0..14_usize,
         which in any::<Index>(),

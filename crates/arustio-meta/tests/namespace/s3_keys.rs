@@ -23,7 +23,7 @@ fn ids(keys: Vec<S3KeyRecord>) -> Vec<u64> {
 }
 
 #[test]
-fn s6_s3_keys_belong_to_a_stored_user_and_are_deleted_with_it() {
+fn s3_keys_belong_to_a_stored_user_and_are_deleted_with_it() {
     let mut world = World::default();
     let script = "
         c1 access add-user ann => done
@@ -122,7 +122,7 @@ fn resealing_neither_overwrites_nor_restores_an_s3_key() {
 }
 
 #[test]
-fn s6_an_s3_key_allows_the_file_operations_of_its_user_and_nothing_else() {
+fn an_s3_key_allows_the_file_operations_of_its_user_and_nothing_else() {
     const SETUP: &str = "
         c1 mount /a mem://a
         c1 mount /b mem://b
@@ -182,7 +182,7 @@ fn s6_an_s3_key_allows_the_file_operations_of_its_user_and_nothing_else() {
 }
 
 #[test]
-fn s8_only_an_endpoint_records_headers_for_a_reader_and_it_merges_nothing_else() {
+fn only_an_endpoint_records_headers_for_a_reader_and_it_merges_nothing_else() {
     const SETUP: &str = "
         c1 mount /a mem://a
         c1 merge /a f=F

@@ -75,35 +75,35 @@ macro_rules! transcripts {
 }
 
 transcripts! {
-    a5_nested_mounts
-    a5_users
-    a6_hostile_writer
-    a6_sessions
-    n2_sessions
-    n4_rename
-    n4_large_moves
-    n7_mounts
-    n8_unmount
-    w1_writes
-    w3_recovery
-    l1_listings
-    l1_large_listings
-    l2_leaf_directories
-    l2_merged_lookups
-    l2_stale_listings
-    l3_proofs
-    l3_whole_trees
+    grants_on_nested_mounts
+    users_and_grants
+    hostile_writer
+    session_access
+    sessions
+    rename
+    large_moves
+    mounts
+    unmount
+    writes
+    write_recovery
+    listings
+    large_listings
+    leaf_directories
+    merged_lookups
+    stale_listings
+    sync_proofs
+    whole_tree_proofs
     model_traces
-    p1_deletes
-    p2_queued_moves
-    p2_waiting
-    p4_takeover
-    q2_pins_and_quotas
-    s7_uploads
-    u10_markers
-    u2_links
-    u3_hostile_keys
-    u4_completion
+    deletes
+    queued_moves
+    waits_for_pending_operations
+    takeover
+    pins_and_quotas
+    multipart_uploads
+    markers
+    links
+    hostile_keys
+    move_completion
     usage
     settings_and_nodes
 }

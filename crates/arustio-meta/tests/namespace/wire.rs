@@ -145,7 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: test_size(32, 128), ..ProptestConfig::default() })]
 
     #[test]
-    fn n2_no_command_crashes_a_member_and_retries_get_the_same_outcome(
+    fn no_command_crashes_a_member_and_retries_get_the_same_outcome(
         tiny in any::<bool>(),
         commands in prop::collection::vec((command(), sample_path(), sample_path(), 1..6_u64, any::<bool>()), 1..12),
     ) {
@@ -163,7 +163,7 @@ proptest! {
     }
 
     #[test]
-    fn w1_an_uploaded_file_is_published_even_with_invalid_attributes(
+    fn an_uploaded_file_is_published_even_with_invalid_attributes(
         attributes in attribute_change(),
     ) {
         let mut world = populated(Limits::SERVER);
@@ -219,7 +219,7 @@ fn create_deep_path(world: &mut World, at: &str) -> FsPath {
 }
 
 #[test]
-fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
+fn merge_skips_an_entry_whose_path_would_be_too_long() {
     let mut world = populated(Limits::SERVER);
     let dir = create_deep_path(&mut world, "/data/e");
     for effect in 3..40 {
@@ -250,7 +250,7 @@ fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
 }
 
 #[test]
-fn n6_a_rename_that_would_make_paths_too_long_is_rejected() {
+fn a_rename_that_would_make_paths_too_long_is_rejected() {
     let mut world = populated(Limits::SERVER);
     create_deep_path(&mut world, "/plain");
     let response = world.run(&format!("c1 mv /plain /{}", "q".repeat(250)));

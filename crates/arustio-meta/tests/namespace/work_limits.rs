@@ -151,7 +151,7 @@ fn check_requests(name_len: usize) {
 }
 
 #[test]
-fn n13_requests_cost_linear_work_at_the_maximum_depth() {
+fn requests_cost_linear_work_at_the_maximum_depth() {
     check_requests(1);
 }
 
@@ -159,13 +159,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: test_size(1, 2), max_shrink_iters: 4, ..ProptestConfig::default() })]
 
     #[test]
-    fn n13_requests_cost_linear_work_at_the_maximum_length(name_len in 2..=MAX_NAME) {
+    fn requests_cost_linear_work_at_the_maximum_length(name_len in 2..=MAX_NAME) {
         check_requests(name_len);
     }
 }
 
 #[test]
-fn n13_deleting_a_missing_path_fits_the_small_budget_at_any_depth() {
+fn deleting_a_missing_path_fits_the_small_budget_at_any_depth() {
     let (mut world, _) = world_with_writer();
     let command = world.parse_command(&format!("u2 rm {} proof=/a/m", deepest_under("/a/m", 1)));
     let mut context = world.context("u2", 1);
@@ -175,7 +175,7 @@ fn n13_deleting_a_missing_path_fits_the_small_budget_at_any_depth() {
 }
 
 #[test]
-fn n13_a_command_over_the_small_budget_changes_nothing_and_can_be_proposed_again() {
+fn a_command_over_the_small_budget_changes_nothing_and_can_be_proposed_again() {
     let (mut world, _) = world_with_writer();
     let command = world.parse_command(&format!("u2 merge /a {}", full_page("=V")));
     let mut context = world.context("u2", 1);
@@ -190,7 +190,7 @@ fn n13_a_command_over_the_small_budget_changes_nothing_and_can_be_proposed_again
 }
 
 #[test]
-fn n12_stats_that_guard_their_parent_resolve_it_once() {
+fn stats_that_guard_their_parent_resolve_it_once() {
     let (mut world, operations) = world_with_writer();
     let (dir, inode) = create_deep_dir(&mut world, MAX_NAME);
     for name in ["f", "m"] {
@@ -205,7 +205,7 @@ fn n12_stats_that_guard_their_parent_resolve_it_once() {
 }
 
 #[test]
-fn n13_requests_over_the_full_budget_fail_and_smaller_batches_succeed() {
+fn requests_over_the_full_budget_fail_and_smaller_batches_succeed() {
     let (mut world, operations) = world_with_writer();
     let (dir, inode) = create_deep_dir(&mut world, 1);
     let stat = World::parse_query(&format!("stat {dir} guard={dir}@{inode}"));
@@ -233,7 +233,7 @@ fn n13_requests_over_the_full_budget_fail_and_smaller_batches_succeed() {
 }
 
 #[test]
-fn n13_a_merge_that_removes_many_trees_continues_in_steps() {
+fn a_merge_that_removes_many_trees_continues_in_steps() {
     let (mut world, _) = world_with_writer();
     world.run_unchecked("u2 merge /a 0/ 1/ 2/ 3/ 4/ 5/ 6/ 7/ 8/ 9/");
     for dir in 0..10 {
@@ -248,7 +248,7 @@ fn n13_a_merge_that_removes_many_trees_continues_in_steps() {
 }
 
 #[test]
-fn n13_the_leaves_of_a_merge_hold_one_page_of_files() {
+fn the_leaves_of_a_merge_hold_one_page_of_files() {
     let (mut world, _) = world_with_writer();
     let page = full_page("=V").replace(' ', ",");
     for extra in ["leaf=y:f=V", "leaf=y:f/"] {
@@ -260,7 +260,7 @@ fn n13_the_leaves_of_a_merge_hold_one_page_of_files() {
 }
 
 #[test]
-fn n13_one_command_frees_a_bounded_number_of_empty_trees() {
+fn one_command_frees_a_bounded_number_of_empty_trees() {
     let (mut world, _) = world_with_writer();
     world.run_unchecked(&format!("u2 merge /a {}", full_page("/")));
     world.run_unchecked("u2 merge /a");
@@ -273,7 +273,7 @@ fn n13_one_command_frees_a_bounded_number_of_empty_trees() {
 }
 
 #[test]
-fn n13_stored_outcomes_are_limited_per_user_until_they_are_acknowledged_or_expire() {
+fn stored_outcomes_are_limited_per_user_until_they_are_acknowledged_or_expire() {
     let (mut world, _) = world_with_writer();
     world.run_unchecked("login u3 user ann");
     world.run_unchecked("u3 open ttl=900000");
@@ -311,7 +311,7 @@ fn n13_stored_outcomes_are_limited_per_user_until_they_are_acknowledged_or_expir
 }
 
 #[test]
-fn n13_listing_uploads_reads_none_of_other_users() {
+fn listing_uploads_reads_none_of_other_users() {
     let (mut world, operations) = world_with_writer();
     for id in 0..100 {
         world.run_unchecked(&format!("c1 multipart create /a/other {id}"));

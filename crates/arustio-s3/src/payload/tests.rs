@@ -116,7 +116,7 @@ async fn chunks_can_be_split_anywhere() {
 }
 
 #[tokio::test]
-async fn s2_a_chunked_body_that_is_cut_anywhere_fails() {
+async fn a_chunked_body_that_is_cut_anywhere_fails() {
     // The last empty line is optional.
     for length in 0..UNSIGNED_BODY.len() - 2 {
         let result = read(&UNSIGNED, &UNSIGNED_BODY[..length], 7).await;
@@ -125,7 +125,7 @@ async fn s2_a_chunked_body_that_is_cut_anywhere_fails() {
 }
 
 #[tokio::test]
-async fn s2_a_malformed_chunked_body_fails() {
+async fn a_malformed_chunked_body_fails() {
     let long_line = format!("{}4\r\n1234", "0".repeat(2000));
     let empty_lines = format!("=={}", "\r\n".repeat(100));
     for (from, to, code) in [
@@ -144,7 +144,7 @@ async fn s2_a_malformed_chunked_body_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s4_a_huge_chunk_is_not_buffered_and_a_stalled_body_times_out() {
+async fn a_huge_chunk_is_not_buffered_and_a_stalled_body_times_out() {
     let headers = [UNSIGNED[0], ("x-amz-decoded-content-length", "4294967295")];
     let pieces = stream::iter([Bytes::from("ffffffff\r\nfirst")]).chain(stream::pending());
     let mut data = payload(&headers, pieces).unwrap();

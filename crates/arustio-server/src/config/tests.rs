@@ -71,7 +71,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn c1_a_file_error_gives_the_line_number_but_not_the_line() {
+fn a_file_error_gives_the_line_number_but_not_the_line() {
     let (_dir, path) = with_file("secret_access_key = 'hidden'\n");
     let flags = args(&["--config", path.to_str().unwrap()]);
     let error = load(&flags, &env(&[])).unwrap_err().to_string();

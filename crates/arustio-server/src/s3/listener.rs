@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn s4_a_panic_fails_only_its_request() {
+    async fn a_panic_fails_only_its_request() {
         let accounts = AccountCache::new(
             1,
             Box::new(|_| bug()),

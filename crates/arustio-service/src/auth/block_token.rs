@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a10_leader_changes_and_node_restarts_never_extend_a_token() {
+    async fn leader_changes_and_node_restarts_never_extend_a_token() {
         let old = leader();
         let node = TokenVerifier::default();
         advance(Duration::from_secs(3_600)).await;

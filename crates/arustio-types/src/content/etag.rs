@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s14_an_etag_has_the_form_of_an_md5_or_contains_a_hyphen() {
+    fn an_etag_has_the_form_of_an_md5_or_contains_a_hyphen() {
         let etag = |identity: &str| Identity::new(identity).etag();
         for stored in ["d41d8cd98f00b204e9800998ecf8427e", "d41d8cd9-12"] {
             assert_eq!(etag(stored), stored);

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn p7_only_evidence_that_both_responses_have_shows_a_rewrite() {
+    fn only_evidence_that_both_responses_have_shows_a_rewrite() {
         let head = |millis| described(Some(millis), None);
         let put = described(None, Some(7));
         for (row, (recorded, found, is_rewrite)) in [

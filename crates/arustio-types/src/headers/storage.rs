@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s11_a_response_updates_the_attributes_only_if_it_shows_more() {
+    fn a_response_updates_the_attributes_only_if_it_shows_more() {
         let none = StorageAttributes::default();
         let unknown = StorageAttributes {
             checksum_unknown: true,

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r3_metadata_that_is_too_old_or_of_unknown_age_is_not_fresh() {
+    fn metadata_that_is_too_old_or_of_unknown_age_is_not_fresh() {
         let fresh = |interval, age| {
             let dir = None;
             let names_ttl = Duration::ZERO;

@@ -70,7 +70,7 @@ fn open(request: &OpenRequest) -> Arc<dyn UnderFileSystem> {
 }
 
 #[tokio::test]
-async fn r8_only_a_noncurrent_read_selects_its_version() {
+async fn only_a_noncurrent_read_selects_its_version() {
     let (url, _) = serve(|request, index| {
         if index == 0 || request.contains("versionid=v1") {
             return ("200 OK\r\netag: \"1\"\r\nx-ms-version-id: v1", "old");
@@ -261,7 +261,7 @@ async fn a_directory_that_contains_itself_ends_a_recursive_listing() {
 }
 
 #[tokio::test]
-async fn a11_an_entra_identity_signs_reads_with_a_cached_delegation_key() {
+async fn an_entra_identity_signs_reads_with_a_cached_delegation_key() {
     let token = |_: &str, _| ("200 OK", r#"{"access_token":"entra","expires_in":3600}"#);
     let (authority, _) = serve(token).await;
     let (url, requests) = serve(|_, _| {
@@ -330,7 +330,7 @@ async fn a11_an_entra_identity_signs_reads_with_a_cached_delegation_key() {
 }
 
 #[tokio::test]
-async fn a12_the_sas_of_a_writer_exceeds_its_prefix_only_with_an_option() {
+async fn the_sas_of_a_writer_exceeds_its_prefix_only_with_an_option() {
     let issue = async |flag, readonly| {
         let options = [("account_key", "a2V5"), (flag, "true")];
         let request = OpenRequest::parse("az://c@acme/team/a", options, Environment::default());
@@ -538,7 +538,7 @@ async fn a_store_cannot_make_a_listing_hold_back_unlimited_data() {
 }
 
 #[tokio::test]
-async fn u6_errors_report_the_request_id_the_requested_delay_and_an_archived_blob() {
+async fn errors_report_the_request_id_the_requested_delay_and_an_archived_blob() {
     let (url, requests) = serve(|_, index| match index {
         0 => ("503 Busy\r\nretry-after: 200\r\nx-ms-request-id: abc", ""),
         _ => ("409 Conflict\r\nx-ms-error-code: BlobArchived", ""),
@@ -555,7 +555,7 @@ async fn u6_errors_report_the_request_id_the_requested_delay_and_an_archived_blo
 }
 
 #[tokio::test]
-async fn w7_a_blob_has_a_checksum_and_is_resent_if_it_was_corrupted() {
+async fn a_blob_has_a_checksum_and_is_resent_if_it_was_corrupted() {
     let (url, requests) = serve(|_, index| match index {
         0 => ("400 Bad\r\nx-ms-error-code: Md5Mismatch", ""),
         _ => OK,
@@ -585,7 +585,7 @@ async fn a_silent_metadata_service_is_reported_with_the_variable_for_az_login() 
 }
 
 #[tokio::test]
-async fn w7_a_streamed_part_fails_if_the_store_reports_another_md5() {
+async fn a_streamed_part_fails_if_the_store_reports_another_md5() {
     let (url, _) = serve(|_, _| {
         (
             "200 OK\r\netag: 1\r\ncontent-md5: kAFQmDzST7DWlj99KOF/cg==",
@@ -619,7 +619,7 @@ fn copying_store(request: &str, _index: usize) -> (&'static str, &'static str) {
 }
 
 #[tokio::test]
-async fn u12_a_copy_passes_through_the_client_only_if_the_store_does_not_copy() {
+async fn a_copy_passes_through_the_client_only_if_the_store_does_not_copy() {
     let (url, requests) = serve(copying_store).await;
     let ufs = open(&request(&url, &[("sas_token", "sig=a")], &[]));
     for (target, is_transferred) in [("copied", false), ("rejected", true), ("ignored", true)] {
@@ -641,7 +641,7 @@ async fn u12_a_copy_passes_through_the_client_only_if_the_store_does_not_copy() 
 }
 
 #[tokio::test]
-async fn u12_the_store_copies_a_part_only_from_the_required_version() {
+async fn the_store_copies_a_part_only_from_the_required_version() {
     let (url, requests) = serve(copying_store).await;
     let ufs = open(&request(&url, &[("account_key", "a2V5")], &[]));
     for (version, expected) in [("1", Ok(true)), ("0", Err(ErrorKind::Stale))] {

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s8_metadata_names_with_capitals_are_reported_in_lowercase() {
+    fn metadata_names_with_capitals_are_reported_in_lowercase() {
         let json = r#"{"metadata": {"CustomerId": "7", "_source": "lab", "A": "1", "a": "2"}}"#;
         let attributes: Attributes = serde_json::from_str(json).unwrap();
         let expected = [("customerid", "7"), ("_source", "lab"), ("a", "2")];

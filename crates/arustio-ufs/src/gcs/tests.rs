@@ -135,7 +135,7 @@ async fn own_credentials_are_not_sent_to_a_custom_endpoint() {
 }
 
 #[tokio::test]
-async fn s15_a_download_of_a_suffix_shows_the_size_and_the_headers_of_the_object() {
+async fn a_download_of_a_suffix_shows_the_size_and_the_headers_of_the_object() {
     let download = "x-goog-generation: 7\r\ncontent-range: bytes 7-9/10\r\n\
                     content-type: text/csv\r\ncache-control: private, max-age=0\r\n\
                     expires: Thu, 31 Dec 2026 00:00:00 GMT\r\nx-goog-meta-team: ml\r\n\
@@ -232,7 +232,7 @@ async fn a_reader_renews_an_expired_url() {
 }
 
 #[tokio::test]
-async fn r8_only_a_noncurrent_read_selects_its_generation() {
+async fn only_a_noncurrent_read_selects_its_generation() {
     let (endpoint, requests) = server(&[(200, "abc"), (200, "abc")]).await;
     let store = GcsProvider.open(&anonymous(&endpoint)).unwrap();
     for (index, noncurrent) in [false, true].into_iter().enumerate() {

@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn u6_a_response_may_start_late_but_times_out_if_its_body_stalls() {
+    async fn a_response_may_start_late_but_times_out_if_its_body_stalls() {
         let idle_timeout = Duration::from_millis(200);
         let timeouts = TransferTimeouts {
             idle: idle_timeout,

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s8_metadata_values_are_sent_as_ascii_and_survive() {
+    fn metadata_values_are_sent_as_ascii_and_survive() {
         for value in ["", "a  b", " a ", "Köln 東京", "=?UTF-8?B?YQ==?=", "=?x"] {
             let headers = ObjectHeaders {
                 metadata: [("k".to_owned(), value.to_owned())].into(),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn s8_metadata_from_a_store_is_decoded_and_filtered() {
+    fn metadata_from_a_store_is_decoded_and_filtered() {
         let long = vec![b'x'; 9000];
         let response: [(&str, &[u8]); 9] = [
             ("a", b"=?utf-8?q?K=C3=B6ln_5%?= =?UTF-8?B?NDE=?="),

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn m14_filling_the_socket_buffers_is_not_progress_of_the_store() {
+    async fn filling_the_socket_buffers_is_not_progress_of_the_store() {
         let (mut body, _) = TrackedRequestBody::new(vec![0u8; 3 * SEND_CHUNK_SIZE].into());
         let metrics = Arc::clone(body.metrics.insert(Arc::default()));
         for (seconds, progress) in [(5, 0), (0, 0), (5, 1)] {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn u6_a_slow_request_does_not_time_out_while_it_makes_progress() {
+    async fn a_slow_request_does_not_time_out_while_it_makes_progress() {
         let chunk_count = 20;
         let bytes = Bytes::from(vec![7; chunk_count * SEND_CHUNK_SIZE]);
         let (mut body, progress) = TrackedRequestBody::new(bytes.into());
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn u6_a_stalled_request_times_out() {
+    async fn a_stalled_request_times_out() {
         let (mut body, progress) =
             TrackedRequestBody::new(Bytes::from(vec![7; 2 * SEND_CHUNK_SIZE]).into());
         next_chunk_len(&mut body).await;

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn u6_limit_grows_with_every_response_during_slow_start() {
+    fn limit_grows_with_every_response_during_slow_start() {
         let mut state = State {
             slow_start: true,
             ..state(8)
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn u6_limit_shrinks_immediately_and_once_per_round() {
+    fn limit_shrinks_immediately_and_once_per_round() {
         let mut state = state(10);
         assert_eq!(
             state.on_response(&CONFIG, true, true),
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn u6_limit_grows_only_while_saturated() {
+    fn limit_grows_only_while_saturated() {
         let mut state = state(10);
         for _ in 0..40 {
             assert_eq!(state.on_response(&CONFIG, false, false), Adjustment::Keep);

@@ -279,7 +279,7 @@ async fn assert_deadline_starts_at_the_call(
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_deadline_includes_the_wait_for_a_permit() {
+async fn deadline_includes_the_wait_for_a_permit() {
     let single_permit = LimitConfig {
         min_concurrency: 1,
         initial_concurrency: 1,

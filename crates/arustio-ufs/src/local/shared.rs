@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn u8_a_shared_version_has_no_device_and_allows_for_clock_skew() {
+    async fn a_shared_version_has_no_device_and_allows_for_clock_skew() {
         let dir = shared_dir();
         let path = dir.path().join("file");
         std::fs::write(&path, "x").unwrap();

@@ -59,7 +59,7 @@ async fn a_replaced_file_keeps_its_mode() {
 }
 
 #[tokio::test]
-async fn t5_a_listing_at_the_maximum_depth_holds_few_descriptors() {
+async fn a_listing_at_the_maximum_depth_holds_few_descriptors() {
     // The deepest key has 4,095 bytes.
     const DEPTH: usize = 2_047;
     let (dir, ufs) = temp_store();
@@ -148,7 +148,7 @@ async fn external_files_are_objects_and_symlinks_are_not_followed() {
 }
 
 #[tokio::test]
-async fn u8_a_new_file_is_marked_as_recently_modified() {
+async fn a_new_file_is_marked_as_recently_modified() {
     let (dir, ufs) = temp_store();
     put(&ufs, "k").await;
     let key = UfsKey::new("k");
@@ -159,7 +159,7 @@ async fn u8_a_new_file_is_marked_as_recently_modified() {
 }
 
 #[tokio::test]
-async fn r1_modifying_a_file_in_place_makes_a_running_read_stale() {
+async fn modifying_a_file_in_place_makes_a_running_read_stale() {
     let (dir, ufs) = temp_store();
     let path = dir.path().join("k");
     std::fs::write(&path, vec![b'a'; 3 << 20]).unwrap();
@@ -176,7 +176,7 @@ async fn r1_modifying_a_file_in_place_makes_a_running_read_stale() {
 }
 
 #[tokio::test]
-async fn w3_a_crashed_writers_upload_is_listed_by_key_and_aborted() {
+async fn a_crashed_writers_upload_is_listed_by_key_and_aborted() {
     let (dir, ufs) = temp_store();
     let begin = UfsUploadOptions::new(WriteId::new(0xdead), DEADLINE);
     let upload = ufs.begin_upload(&UfsKey::new("d/k"), begin).await.unwrap();
@@ -252,7 +252,7 @@ async fn completing_an_upload_can_be_retried_after_a_failed_precondition() {
 }
 
 #[tokio::test]
-async fn p5_nothing_becomes_visible_after_the_deadline() {
+async fn nothing_becomes_visible_after_the_deadline() {
     let (_dir, ufs) = temp_store();
     let late = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), Duration::ZERO);
     let error = ufs
@@ -268,7 +268,7 @@ async fn p5_nothing_becomes_visible_after_the_deadline() {
 }
 
 #[tokio::test]
-async fn u3_non_utf8_names_are_reported_as_skipped() {
+async fn non_utf8_names_are_reported_as_skipped() {
     use std::os::unix::ffi::OsStrExt;
     let (dir, ufs) = temp_store();
     let name = std::ffi::OsStr::from_bytes(b"bad\xff");
@@ -329,9 +329,9 @@ async fn paginated_recursive_listing_is_complete_and_sorted() {
 /// Checks that a listing succeeds even if one of its directories is unreadable. Root can read any
 /// directory, so when run as root this test reruns itself as an unprivileged user.
 #[tokio::test]
-async fn u3_an_unreadable_directory_does_not_break_the_listing() {
+async fn an_unreadable_directory_does_not_break_the_listing() {
     if rustix::process::geteuid().is_root() {
-        return rerun_unprivileged("u3_an_unreadable_directory_does_not_break_the_listing");
+        return rerun_unprivileged("an_unreadable_directory_does_not_break_the_listing");
     }
     let (dir, ufs) = temp_store();
     for key in ["a/f", "a/locked/f", "lost+found/f", "z/f"] {
@@ -363,9 +363,9 @@ async fn u3_an_unreadable_directory_does_not_break_the_listing() {
 }
 
 #[tokio::test]
-async fn u4_a_read_only_file_can_be_renamed() {
+async fn a_read_only_file_can_be_renamed() {
     if rustix::process::geteuid().is_root() {
-        return rerun_unprivileged("u4_a_read_only_file_can_be_renamed");
+        return rerun_unprivileged("a_read_only_file_can_be_renamed");
     }
     let (dir, ufs) = temp_store();
     std::fs::write(dir.path().join("a"), "for reading").unwrap();
@@ -390,10 +390,10 @@ async fn u4_a_read_only_file_can_be_renamed() {
 }
 
 #[tokio::test]
-async fn u4_a_rename_that_is_not_permitted_keeps_the_version_of_its_source() {
+async fn a_rename_that_is_not_permitted_keeps_the_version_of_its_source() {
     if rustix::process::geteuid().is_root() {
         return rerun_unprivileged(
-            "u4_a_rename_that_is_not_permitted_keeps_the_version_of_its_source",
+            "a_rename_that_is_not_permitted_keeps_the_version_of_its_source",
         );
     }
     let (dir, ufs) = temp_store();

@@ -130,7 +130,7 @@ mod tests {
     use crate::http::fault::ErrorResponse;
 
     #[test]
-    fn u7_only_features_rejected_as_not_implemented_are_disabled() {
+    fn only_features_rejected_as_not_implemented_are_disabled() {
         let unsupported = UnsupportedFeatures::default();
         let rejected = |status| {
             Fault::Rejected(ErrorResponse {

@@ -300,7 +300,7 @@ mod tests {
     use crate::provider::Environment;
 
     #[test]
-    fn a12_session_names_are_valid_and_distinct() {
+    fn session_names_are_valid_and_distinct() {
         assert_eq!(session_name("ann@example.com"), "ann@example.com");
         let account = session_name("oidc:system:serviceaccount:ml:trainer");
         assert!(account.starts_with("oidc.system.serviceaccount.ml.trainer="));
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a12_amazon_s3_issues_nothing_without_a_role() {
+    async fn amazon_s3_issues_nothing_without_a_role() {
         let options = [("access_key_id", "id"), ("secret_access_key", "key")];
         let request = OpenRequest::parse("s3://bucket", options, Environment::default());
         let issuer = S3Issuer::open(&request.unwrap()).unwrap();

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn u9_an_edit_drops_only_metadata_that_describes_the_old_content() {
+    fn an_edit_drops_only_metadata_that_describes_the_old_content() {
         let kept = [("content-type", "a/b"), ("x-amz-meta-color", "red")];
         let content = [("x-amz-meta-mtime", "1"), (MODE_HEADER, LINK_MODE)];
         let never = [("etag", "x"), (WRITE_ID_HEADER, "x")];
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn s8_a_directive_to_the_store_is_never_sent() {
+    fn a_directive_to_the_store_is_never_sent() {
         let response = headers(&[("x-amz-meta-snowball-auto-extract", "true")]);
         assert!(kept_by_copy(&response).is_empty() && kept_by_edit(&response).is_empty());
         let explicit = ObjectHeaders {
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn u9_content_type_comes_from_the_last_component() {
+    fn content_type_comes_from_the_last_component() {
         let guess = |key| guess_content_type(&UfsKey::new(key));
         assert_eq!(guess("a.d/page.HTML").unwrap(), "text/html");
         for key in ["a.html/", "a.html/b", "html", "a.unheard-of"] {

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a12_the_prefix_is_escaped_in_the_resource_and_in_the_listing_condition() {
+    fn the_prefix_is_escaped_in_the_resource_and_in_the_listing_condition() {
         for (prefix, pattern) in [
             ("team/", "team/*"),
             ("a*b?/", "a${*}b${?}/*"),
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a12_other_stores_than_amazon_s3_deny_administration() {
+    fn other_stores_than_amazon_s3_deny_administration() {
         let policy = session_policy(PolicyScope {
             partition: "aws",
             bucket: "b",
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a12_only_a_writable_mount_allows_changes_and_only_a_whole_bucket_lists_uploads() {
+    fn only_a_writable_mount_allows_changes_and_only_a_whole_bucket_lists_uploads() {
         for action in [
             "Put",
             "Delete",

@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn u7_a_store_on_ec2_or_behind_a_load_balancer_is_not_amazon_s3() {
+    fn a_store_on_ec2_or_behind_a_load_balancer_is_not_amazon_s3() {
         for (host, is_third_party) in [
             ("s3", false),
             ("s3-fips.us-east-1", false),

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s11_a_request_can_only_strengthen_the_encryption_of_its_mount() {
+    fn a_request_can_only_strengthen_the_encryption_of_its_mount() {
         let parse = |text: &str| {
             let mut words = text.split(' ').map(str::to_owned);
             Encryption {

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a12_a_store_without_sts_is_not_an_outage() {
+    fn a_store_without_sts_is_not_an_outage() {
         let found = [400, 501, 429, 503].map(|status| is_permanent(&parse_sts_error(status, b"")));
         assert_eq!(found, [true, true, false, false]);
     }

@@ -48,7 +48,7 @@ async fn a_private_ca_is_trusted_through_the_environment_the_profile_or_the_moun
 }
 
 #[tokio::test]
-async fn c2_the_ca_of_a_mount_is_not_a_path_and_never_receives_the_clients_credentials() {
+async fn the_ca_of_a_mount_is_not_a_path_and_never_receives_the_clients_credentials() {
     let server = FakeWebServer::start().await.unwrap();
     let bundle = ("ca_bundle", CA_PEM);
     let huge = CA_PEM.repeat(100);

@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn u3_a_page_with_unusual_keys_is_parsed_completely() {
+    fn a_page_with_unusual_keys_is_parsed_completely() {
         let page = "<?xml version=\"1.0\"?><ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
             <EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
             <Contents><Key>a%2F%2Fb+c%2Bd</Key><Size>3</Size>\

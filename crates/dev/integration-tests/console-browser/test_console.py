@@ -148,7 +148,7 @@ def test_pins_show_their_cached_share_and_a_path_without_data(cluster, page):
     cluster.run("arustio", "fs", "unpin", "/pinned/deleted.bin")
 
 
-def test_v6_names_with_markup_or_control_characters_are_shown_as_text(cluster, page, screenshot):
+def test_names_with_markup_or_control_characters_are_shown_as_text(cluster, page, screenshot):
     names = {
         "<img src=x onerror=alert(1)>": "<img src=x onerror=alert(1)>",
         "\"'><script>alert(1)": "\"'><script>alert(1)",

@@ -118,7 +118,7 @@ async fn begin_upload(ufs: &dyn UnderFileSystem, key: &str) -> Box<dyn Upload> {
 }
 
 #[tokio::test]
-async fn w2_own_write_is_recognized_after_a_lost_response() {
+async fn own_write_is_recognized_after_a_lost_response() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let rule = FaultRule::new(FaultAction::ApplyThenReset)
@@ -145,7 +145,7 @@ async fn w2_own_write_is_recognized_after_a_lost_response() {
 }
 
 #[tokio::test]
-async fn w2_own_multipart_completion_is_recognized_after_a_lost_response() {
+async fn own_multipart_completion_is_recognized_after_a_lost_response() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let upload = begin_upload(&*ufs, "k").await;
@@ -165,7 +165,7 @@ async fn w2_own_multipart_completion_is_recognized_after_a_lost_response() {
 }
 
 #[tokio::test]
-async fn p5_request_that_exceeds_its_deadline_is_reported_as_in_doubt() {
+async fn request_that_exceeds_its_deadline_is_reported_as_in_doubt() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server
@@ -183,7 +183,7 @@ async fn p5_request_that_exceeds_its_deadline_is_reported_as_in_doubt() {
 }
 
 #[tokio::test]
-async fn w3_an_upload_that_is_dropped_is_aborted() {
+async fn an_upload_that_is_dropped_is_aborted() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let upload = begin_upload(&*ufs, "k").await;
@@ -199,7 +199,7 @@ async fn w3_an_upload_that_is_dropped_is_aborted() {
 }
 
 #[tokio::test]
-async fn u6_truncated_body_is_resumed() {
+async fn truncated_body_is_resumed() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let bytes: Bytes = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
@@ -219,7 +219,7 @@ async fn u6_truncated_body_is_resumed() {
 }
 
 #[tokio::test]
-async fn r1_truncated_body_is_never_resumed_from_another_version() {
+async fn truncated_body_is_never_resumed_from_another_version() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server.backdoor().put("bucket", "k", vec![b'a'; 3_000_000]);
@@ -238,7 +238,7 @@ async fn r1_truncated_body_is_never_resumed_from_another_version() {
 }
 
 #[tokio::test]
-async fn u6_throttled_requests_are_retried_and_the_error_counts_the_attempts() {
+async fn throttled_requests_are_retried_and_the_error_counts_the_attempts() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     server
@@ -299,7 +299,7 @@ async fn misconfigured_mount_produces_a_readable_error() {
 }
 
 #[tokio::test]
-async fn u3_keys_that_cannot_be_sent_in_a_url_are_still_listed() {
+async fn keys_that_cannot_be_sent_in_a_url_are_still_listed() {
     let server = start(Profile::Aws).await;
     for key in ["a/../b", "a/./b", "a//b", "a/\n", "plain"] {
         server.backdoor().put("bucket", key, "x");
@@ -331,7 +331,7 @@ const EXPECTED_SUPPORT: [(Profile, [Support; 3]); 6] = {
 };
 
 #[tokio::test]
-async fn u7_probe_detects_which_preconditions_a_store_enforces() {
+async fn probe_detects_which_preconditions_a_store_enforces() {
     for (profile, [writes, source, others]) in EXPECTED_SUPPORT {
         let server = start(profile).await;
         let found = run_probe(&server, "s3://bucket/below")
@@ -367,7 +367,7 @@ async fn u7_probe_detects_which_preconditions_a_store_enforces() {
 /// Checks that the capability probe leaves nothing in the store, no matter which of its requests is
 /// denied. A permission can be revoked at any time, and may cover only some requests.
 #[tokio::test]
-async fn u7_probe_leaves_nothing_behind_whichever_request_is_denied() {
+async fn probe_leaves_nothing_behind_whichever_request_is_denied() {
     use S3Operation::*;
     let server = start(Profile::Aws).await;
     let mut denied_count = 0;
@@ -450,7 +450,7 @@ async fn wrong_region_error_names_the_region_of_the_bucket() {
 }
 
 #[tokio::test]
-async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
+async fn unsupported_precondition_is_omitted_and_checked_by_the_client() {
     let server = start(Profile::Oss).await;
     let ufs = open(&server, "s3://bucket");
     put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap();
@@ -476,7 +476,7 @@ async fn u7_unsupported_precondition_is_omitted_and_checked_by_the_client() {
 /// the mutation. This test checks, for each such mutation, that the time spent on the `HEAD` counts
 /// against the mutation's deadline.
 #[tokio::test]
-async fn p5_request_after_a_head_check_gets_only_the_remaining_deadline() {
+async fn request_after_a_head_check_gets_only_the_remaining_deadline() {
     let server = start(Profile::NoPreconditions).await;
     let found = run_probe(&server, "s3://bucket").await.unwrap();
     let ufs = open_measured(&server, "s3://bucket", found.to_mount());
@@ -532,7 +532,7 @@ fn secrets(id: &str, key: &str) -> SecretOptions {
 }
 
 #[tokio::test]
-async fn u6_open_store_keeps_working_after_its_keys_are_rotated() {
+async fn open_store_keeps_working_after_its_keys_are_rotated() {
     let server = start(Profile::Aws).await;
     let endpoint = server.endpoint();
     let options = [("endpoint", endpoint.as_str())];
@@ -594,7 +594,7 @@ async fn start_flaky_credential_provider() -> String {
 }
 
 #[tokio::test]
-async fn p3_batch_delete_fails_if_the_response_has_a_key_that_was_not_requested() {
+async fn batch_delete_fails_if_the_response_has_a_key_that_was_not_requested() {
     const LIST_RESPONSE: &str = "<ListBucketResult>\
         <Contents><Key>a</Key><Size>1</Size><ETag>\"1\"</ETag>\
         <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>\
@@ -652,7 +652,7 @@ async fn an_upload_continues_after_its_credentials_expire() {
 }
 
 #[tokio::test]
-async fn u6_failed_request_to_the_credential_provider_is_retried() {
+async fn failed_request_to_the_credential_provider_is_retried() {
     let server = start(Profile::Aws).await;
     let temp_dir = tempfile::tempdir().unwrap();
     let token = temp_dir.path().join("token");
@@ -678,7 +678,7 @@ async fn u6_failed_request_to_the_credential_provider_is_retried() {
 }
 
 #[tokio::test]
-async fn u7_delete_keeps_a_newer_version_even_if_the_store_ignores_preconditions() {
+async fn delete_keeps_a_newer_version_even_if_the_store_ignores_preconditions() {
     let server = start(Profile::Minio).await;
     let ufs = open(&server, "s3://bucket");
     let old = put(&*ufs, "k", WriteMode::CreateOnly).await.unwrap();
@@ -718,7 +718,7 @@ async fn copy_handles_unusual_keys_and_sets_the_new_write_id() {
 }
 
 #[tokio::test]
-async fn u12_a_part_without_a_response_times_out_and_is_retried() {
+async fn a_part_without_a_response_times_out_and_is_retried() {
     let server = start(Profile::Aws).await;
     let ufs = open(&server, "s3://bucket");
     let version = put(&*ufs, "a", WriteMode::CreateOnly).await.unwrap();
@@ -762,7 +762,7 @@ async fn u12_a_part_without_a_response_times_out_and_is_retried() {
 }
 
 #[tokio::test]
-async fn u4_directory_marker_is_copied_without_a_multipart_upload() {
+async fn directory_marker_is_copied_without_a_multipart_upload() {
     for profile in [Profile::Aws, Profile::Minio] {
         let server = start(profile).await;
         let found = run_probe(&server, "s3://bucket").await.unwrap();

@@ -42,7 +42,7 @@ fn refused() -> NodeError {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r4_failing_node_is_avoided_with_backoff_and_probed_once() {
+async fn failing_node_is_avoided_with_backoff_and_probed_once() {
     let view = view();
     let selector = NodeSelector::default();
     let choose = || selector.choose(&view, &key()).unwrap().id;
@@ -71,7 +71,7 @@ async fn replicas_are_the_first_nodes_that_are_not_avoided() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn o4_an_unreachable_node_is_logged_once_a_minute_and_listed_until_it_responds() {
+async fn an_unreachable_node_is_logged_once_a_minute_and_listed_until_it_responds() {
     let selector = NodeSelector::default();
     let node = NodeId::new(1);
     assert!(selector.record_error(node, &refused()));

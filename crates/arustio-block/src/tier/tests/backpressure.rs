@@ -16,7 +16,7 @@ fn burst_waits(store: &TieredStore, content: u64) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r13_one_pass_that_is_larger_than_memory_and_faster_than_the_disk_loses_nothing() {
+async fn one_pass_that_is_larger_than_memory_and_faster_than_the_disk_loses_nothing() {
     for part_bytes in [LEN, CHUNK] {
         let (store, _) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
         let keys = || (0..40).map(|index| small_key(1, index));
@@ -33,7 +33,7 @@ async fn r13_one_pass_that_is_larger_than_memory_and_faster_than_the_disk_loses_
 }
 
 #[tokio::test(start_paused = true)]
-async fn r13_writes_wait_for_a_hung_disk_once_and_not_at_all_while_it_lags() {
+async fn writes_wait_for_a_hung_disk_once_and_not_at_all_while_it_lags() {
     let (store, faulty) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
     let stall = faulty.stall();
     assert!(burst_waits(&store, 1));
@@ -46,7 +46,7 @@ async fn r13_writes_wait_for_a_hung_disk_once_and_not_at_all_while_it_lags() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn r13_writes_wait_for_a_full_disk_only_if_its_blocks_are_idle() {
+async fn writes_wait_for_a_full_disk_only_if_its_blocks_are_idle() {
     for (idle_secs, waits) in [(0, false), (600, true)] {
         let (store, _) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
         for index in 0..80 {

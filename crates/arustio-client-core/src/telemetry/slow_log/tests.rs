@@ -41,7 +41,7 @@ async fn stat(millis: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn o12_the_parts_of_a_slow_operation_add_up_to_its_duration() {
+async fn the_parts_of_a_slow_operation_add_up_to_its_duration() {
     let (lines, _) = logged(async {
         let read = async {
             spend(timing::metadata, 10).await;
@@ -64,7 +64,7 @@ async fn o12_the_parts_of_a_slow_operation_add_up_to_its_duration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn o12_a_flood_of_slow_operations_is_counted_but_not_logged() {
+async fn a_flood_of_slow_operations_is_counted_but_not_logged() {
     let (lines, count) = logged(async {
         futures::future::join_all((0..1_000).map(|_| stat(100))).await;
         sleep(RATE_LIMIT_WINDOW).await;

@@ -198,13 +198,13 @@ fn run_rename(moved: ObjectMove<'_>, origin: EffectOrigin, choices: &mut Choices
 }
 
 #[test]
-fn u4_a_rename_ends_safely_after_any_responses() {
+fn a_rename_ends_safely_after_any_responses() {
     let ended = with_move(|moved| for_every_run(|origin, it| run_rename(moved, origin, it)));
     assert!(ended > 1_000, "{ended}");
 }
 
 #[test]
-fn u6_a_copy_that_keeps_timing_out_counts_as_an_outage_with_that_cause() {
+fn a_copy_that_keeps_timing_out_counts_as_an_outage_with_that_cause() {
     use rename::{Action, Event};
     let (copies, end) = with_move(|moved| {
         let (mut steps, mut action) = RenameSteps::start(moved, EffectOrigin::Caller, false);
@@ -232,7 +232,7 @@ fn u6_a_copy_that_keeps_timing_out_counts_as_an_outage_with_that_cause() {
 }
 
 #[test]
-fn p5_a_delete_ends_only_after_its_requests_have_expired() {
+fn a_delete_ends_only_after_its_requests_have_expired() {
     use delete::{Action, Event};
     let key = UfsKey::new("a");
     let ended = for_every_run(|origin, choices| {
@@ -280,7 +280,7 @@ fn p5_a_delete_ends_only_after_its_requests_have_expired() {
 }
 
 #[test]
-fn p5_a_marker_ends_only_after_its_requests_have_expired() {
+fn a_marker_ends_only_after_its_requests_have_expired() {
     use marker::{Action, Event};
     let ended = for_every_run(|origin, choices| {
         let may_defer = choices.pick(&[false, true])?;
@@ -319,7 +319,7 @@ fn p5_a_marker_ends_only_after_its_requests_have_expired() {
 }
 
 #[test]
-fn u13_a_local_file_without_the_write_id_has_moved_only_if_its_source_is_gone() {
+fn a_local_file_without_the_write_id_has_moved_only_if_its_source_is_gone() {
     use rename::{Action, Event};
     let identity = "1-2-3.0-4.0-5";
     let found = || Event::DestinationChecked(Ok(Some(object(identity, None))));

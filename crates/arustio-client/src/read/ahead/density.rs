@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn r6_only_dense_random_misses_fetch_spans_and_each_only_once() {
+    fn only_dense_random_misses_fetch_spans_and_each_only_once() {
         for (misses, mib, spans) in [(2000, 256, 64), (164, 1024, 0), (100_000, 1 << 20, 0)] {
             let mut density = MissDensity::default();
             let offsets = scattered(misses, mib * MIB);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn r6_a_columnar_query_fetches_no_spans() {
+    fn a_columnar_query_fetches_no_spans() {
         let narrow_column = (0..256).map(|row_group| (row_group ^ 3) * MIB);
         assert_eq!(count_spans(&mut MissDensity::default(), narrow_column), 0);
         let mut density = MissDensity::default();
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn r6_no_more_spans_are_fetched_once_the_cache_has_lost_one() {
+    fn no_more_spans_are_fetched_once_the_cache_has_lost_one() {
         let mut density = MissDensity::default();
         assert_eq!(count_spans(&mut density, scattered(200, 64 * MIB)), 16);
         density.record_miss(0, Instant::now() + 2 * FILL_DURATION);

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn r12_a_large_read_over_slow_connections_reaches_150_mb_per_second() {
+    async fn a_large_read_over_slow_connections_reaches_150_mb_per_second() {
         for new_window in [Window::declared, Window::detected] {
             let window = new_window(0..1 << 30, Instant::now());
             let (rate, requests) = download(window, SimulatedLink::new(10, 1000)).await;
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn r12_requests_stay_large_unless_smaller_ones_are_much_faster() {
+    async fn requests_stay_large_unless_smaller_ones_are_much_faster() {
         for (case, mib, link, max_requests) in [
             ("fast connections", 2048, SimulatedLink::new(90, 1000), 256),
             ("a short file", 128, SimulatedLink::new(10, 1000), 16),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn r12_the_window_follows_the_measured_rate() {
+    fn the_window_follows_the_measured_rate() {
         for mut window in [detected_at(0), Window::declared(0..1 << 40, Instant::now())] {
             for (rate, expected) in [(1000, 64), (1, 4), (10, 40), (1000, 64)] {
                 let size = scan(&mut window, 256 * MIB, 128 * KIB, rate * MIB);

@@ -21,7 +21,7 @@ fn publish(state: &mut State) {
 }
 
 #[test]
-fn m4_the_open_flags_decide_how_a_conflict_is_resolved() {
+fn the_open_flags_decide_how_a_conflict_is_resolved() {
     let mode_after = |mut state: State, writes: &[WriteMode]| {
         for mode in writes {
             write(&mut state, 1, *mode).unwrap();
@@ -62,7 +62,7 @@ fn only_a_write_into_the_base_version_downloads_it() {
 }
 
 #[test]
-fn m3_a_file_with_a_failed_write_is_never_published() {
+fn a_file_with_a_failed_write_is_never_published() {
     let mut state = State::existing(10, true);
     state.fail_write(Errno::NOSPC);
     assert!(state.is_unpublished());
@@ -75,7 +75,7 @@ fn m3_a_file_with_a_failed_write_is_never_published() {
 }
 
 #[test]
-fn m7_only_a_rejected_background_publish_fails_the_next_write() {
+fn only_a_rejected_background_publish_fails_the_next_write() {
     let denied = Err(Blocked::Failed(Errno::ACCESS));
     for (errno, next) in [
         (Errno::ACCESS, denied),
@@ -118,7 +118,7 @@ fn appends_during_the_publish_of_a_replacement_merge_afterward() {
 }
 
 #[test]
-fn m13_delayed_appends_survive_a_rebase_and_a_later_failed_write() {
+fn delayed_appends_survive_a_rebase_and_a_later_failed_write() {
     let mut state = State::existing(10, false);
     write(&mut state, 3, Append).unwrap();
     assert!(state.acknowledge());
@@ -133,7 +133,7 @@ fn m13_delayed_appends_survive_a_rebase_and_a_later_failed_write() {
 }
 
 #[test]
-fn m15_released_bytes_cannot_be_modified_or_uploaded_again() {
+fn released_bytes_cannot_be_modified_or_uploaded_again() {
     let mut state = State::created(false, true);
     apply(&mut state, Edit::Resize(1_000), Replace).unwrap();
     assert_eq!(

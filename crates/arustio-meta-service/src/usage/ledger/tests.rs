@@ -29,7 +29,7 @@ fn report(client: u128, sequence: u64, mount: u64, cache_bytes: u64) -> wire::Re
 }
 
 #[test]
-fn o1_a_repeated_report_is_counted_once() {
+fn a_repeated_report_is_counted_once() {
     let (mut ledger, now) = ledger();
     for (user, sequence) in [("ann", 1), ("ann", 1), ("ann", 2), ("ann", 1), ("bob", 1)] {
         ledger.record(user, &Permissions::Admin, report(1, sequence, 1, 10), now);
@@ -149,7 +149,7 @@ fn only_live_nodes_flag_a_client_and_its_state_expires() {
 }
 
 #[test]
-fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
+fn a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
     let (mut ledger, now) = ledger();
     let mut usage = ClientUsage::default();
     (usage.ufs[0].requests, usage.ufs[0].errors) = (50, 50);
@@ -180,7 +180,7 @@ fn o4_a_user_without_a_grant_cannot_affect_health_and_other_users_are_named() {
 }
 
 #[test]
-fn o5_a_user_with_many_clients_does_not_displace_those_of_other_users() {
+fn a_user_with_many_clients_does_not_displace_those_of_other_users() {
     let (mut ledger, start) = ledger();
     let mut closed = report(1, 1, 1, 0);
     closed.closed = true;
@@ -195,7 +195,7 @@ fn o5_a_user_with_many_clients_does_not_displace_those_of_other_users() {
 }
 
 #[test]
-fn o5_memory_is_bounded_for_any_number_of_clients_and_mounts() {
+fn memory_is_bounded_for_any_number_of_clients_and_mounts() {
     let (mut ledger, now) = ledger();
     for id in 1..=20_000_u64 {
         let mut report = report(id.into(), 1, id, 1);

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn s8_default_headers_add_three_bytes_to_a_record() {
+    fn default_headers_add_three_bytes_to_a_record() {
         for content_type in COMMON_TYPES.iter().copied().map(Some).chain([None]) {
             let packed = PackedHeaders::new(Some(&of_type(content_type)));
             assert_eq!(packed.unpack(), Ok(Some(of_type(content_type))));

@@ -122,7 +122,7 @@ fn flip(bytes: &mut [u8], at: usize) {
 }
 
 #[test]
-fn n3_log_engine_rejects_a_corrupt_wal_and_drops_only_a_torn_write() {
+fn log_engine_rejects_a_corrupt_wal_and_drops_only_a_torn_write() {
     let log = EngineKind::Log;
     let family = Family::Log;
     for at_end in [false, true] {

@@ -106,7 +106,7 @@ async fn each_record_is_one_bounded_json_line() {
 }
 
 #[tokio::test]
-async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
+async fn rotation_bounds_the_log_and_keeps_the_newest_records() {
     let (log, writer) = Fixture::open();
     for number in 0..20_000 {
         let target = format!("/{number}");
@@ -129,7 +129,7 @@ async fn a8_rotation_bounds_the_log_and_keeps_the_newest_records() {
 }
 
 #[tokio::test]
-async fn a8_a_flood_of_denials_displaces_no_other_record_and_its_losses_are_counted() {
+async fn a_flood_of_denials_displaces_no_other_record_and_its_losses_are_counted() {
     let (log, writer) = Fixture::open();
     log.audit.record_as(
         Privilege::Write,
@@ -167,7 +167,7 @@ async fn a8_a_flood_of_denials_displaces_no_other_record_and_its_losses_are_coun
 }
 
 #[tokio::test]
-async fn a8_a_flood_displaces_no_record_of_a_higher_privilege() {
+async fn a_flood_displaces_no_record_of_a_higher_privilege() {
     use Privilege::{Admin, None, Read, Write};
     for flood in [None, Read, Write] {
         let (log, writer) = Fixture::open();
@@ -213,7 +213,7 @@ fn lines_that_cannot_be_written_are_counted_and_the_log_recovers() {
 }
 
 #[tokio::test]
-async fn a8_other_mounts_do_not_displace_the_reads_of_an_audited_mount() {
+async fn other_mounts_do_not_displace_the_reads_of_an_audited_mount() {
     let (fixture, writer) = Fixture::open();
     let record = |privilege, target: &str| {
         let audit = &fixture.audit;
@@ -229,7 +229,7 @@ async fn a8_other_mounts_do_not_displace_the_reads_of_an_audited_mount() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a8_opens_wait_for_a_slow_log_instead_of_being_dropped() {
+async fn opens_wait_for_a_slow_log_instead_of_being_dropped() {
     let (fixture, writer) = Fixture::open();
     let audit = &fixture.audit;
     while timeout(REPORT_INTERVAL, audit.wait_for_room())

@@ -279,7 +279,7 @@ async fn a_token_with_a_huge_lifetime_causes_no_panic() {
 }
 
 #[tokio::test]
-async fn a12_a_writer_gets_and_sends_a_downscoped_token() {
+async fn a_writer_gets_and_sends_a_downscoped_token() {
     let mut key: Value = serde_json::from_str(&key_with_urls("http://third.example")).unwrap();
     key["type"] = "service_account".into();
     for (file, source, readonly, role) in [

@@ -184,7 +184,7 @@ const CORRUPTED: (u16, &str) = (
 );
 
 #[tokio::test]
-async fn w7_a_small_write_has_a_checksum_and_is_resent_if_it_was_corrupted() {
+async fn a_small_write_has_a_checksum_and_is_resent_if_it_was_corrupted() {
     let (endpoint, requests) = server(&[CORRUPTED, (200, OBJECT)]).await;
     let store = UfsRegistry::with_all(1)
         .open(&probed(&endpoint))
@@ -199,7 +199,7 @@ async fn w7_a_small_write_has_a_checksum_and_is_resent_if_it_was_corrupted() {
 }
 
 #[tokio::test]
-async fn w7_a_completion_has_the_checksum_of_all_parts_and_fails_if_they_were_corrupted() {
+async fn a_completion_has_the_checksum_of_all_parts_and_fails_if_they_were_corrupted() {
     let (upload, requests) = begin(&[STARTED, CORRUPTED]).await;
     let upload = upload.unwrap();
     upload.put_part(1, "1234".into(), DEADLINE).await.unwrap();
@@ -215,7 +215,7 @@ async fn w7_a_completion_has_the_checksum_of_all_parts_and_fails_if_they_were_co
 }
 
 #[tokio::test]
-async fn w7_a_streamed_part_fails_if_the_store_reports_another_checksum() {
+async fn a_streamed_part_fails_if_the_store_reports_another_checksum() {
     let part = r#"{"name":"p","generation":"7","size":"9","crc32c":"4waSgw=="}"#;
     let (endpoint, _) = server(&[(200, part); 4]).await;
     let store = GcsProvider.open(&anonymous(&endpoint)).unwrap();

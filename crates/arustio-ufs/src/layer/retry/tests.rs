@@ -37,7 +37,7 @@ async fn exhaust(state: RetryState, error: UfsError) -> (u64, UfsError) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_throttling_is_retried_for_the_timeout_with_backoff_and_one_notice() {
+async fn throttling_is_retried_for_the_timeout_with_backoff_and_one_notice() {
     let (sender, notices) = std::sync::mpsc::sync_channel(100);
     let policy = mounted(StoreRetryConfig {
         notice: Some(Arc::new(move |line: &str| {
@@ -62,7 +62,7 @@ async fn u6_throttling_is_retried_for_the_timeout_with_backoff_and_one_notice() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_retry_after_is_waited_for_unless_it_exceeds_the_timeout() {
+async fn retry_after_is_waited_for_unless_it_exceeds_the_timeout() {
     let policy = mounted(config());
     for (requested, waited) in [(25, 50), (200, 0)] {
         let error = UfsError::RateLimited {
@@ -75,7 +75,7 @@ async fn u6_retry_after_is_waited_for_unless_it_exceeds_the_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_steps_of_an_operation_share_the_timeout_until_one_succeeds() {
+async fn steps_of_an_operation_share_the_timeout_until_one_succeeds() {
     let policy = mounted(config());
     let steps = async {
         assert_eq!(exhaust(policy.begin_read(), busy()).await.0, 60);
@@ -87,7 +87,7 @@ async fn u6_steps_of_an_operation_share_the_timeout_until_one_succeeds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_a_mutation_stops_in_time_for_its_deadline_and_stays_in_doubt() {
+async fn a_mutation_stops_in_time_for_its_deadline_and_stays_in_doubt() {
     let mut state = mounted(config()).begin(Duration::from_secs(20));
     let lost = UfsError::Unavailable {
         at: at(),
@@ -101,14 +101,14 @@ async fn p5_a_mutation_stops_in_time_for_its_deadline_and_stays_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_the_time_that_a_part_spent_in_transfer_does_not_count() {
+async fn the_time_that_a_part_spent_in_transfer_does_not_count() {
     let state = mounted(config()).begin(60 * TIMEOUT);
     sleep(5 * TIMEOUT).await;
     assert_eq!(exhaust(state, busy()).await.0, 60);
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_an_endpoint_that_has_never_responded_fails_early() {
+async fn an_endpoint_that_has_never_responded_fails_early() {
     let error = UfsError::Unreachable {
         at: at(),
         endpoint: String::new(),
@@ -124,7 +124,7 @@ async fn u6_an_endpoint_that_has_never_responded_fails_early() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f1_a_canceled_operation_does_not_wait_for_the_store() {
+async fn a_canceled_operation_does_not_wait_for_the_store() {
     let policy = mounted(StoreRetryConfig {
         is_canceled: Some(|| true),
         ..config()
@@ -133,7 +133,7 @@ async fn f1_a_canceled_operation_does_not_wait_for_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_a_queued_read_is_abandoned_only_if_other_requests_fail() {
+async fn a_queued_read_is_abandoned_only_if_other_requests_fail() {
     let policy = mounted(config());
     let mut queued = policy.begin_read();
     let without_failures = tokio::time::timeout(10 * TIMEOUT, queued.stalled(at));
@@ -146,7 +146,7 @@ async fn u6_a_queued_read_is_abandoned_only_if_other_requests_fail() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn u6_the_final_error_counts_the_attempts_under_all_deadlines() {
+async fn the_final_error_counts_the_attempts_under_all_deadlines() {
     let policy = mounted(config());
     let sent = Cell::new(0);
     let request = || {

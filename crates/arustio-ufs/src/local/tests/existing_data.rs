@@ -73,7 +73,7 @@ fn rewrite_keeping_mtime(path: &Path) {
 }
 
 #[tokio::test]
-async fn u13_a_new_file_has_the_permissions_of_a_direct_write() {
+async fn a_new_file_has_the_permissions_of_a_direct_write() {
     let (dir, ufs) = temp_store();
     let team = dir.path().join("team");
     create_team_directory(&team);
@@ -107,7 +107,7 @@ async fn u13_a_new_file_has_the_permissions_of_a_direct_write() {
 }
 
 #[tokio::test]
-async fn u13_a_file_that_an_editor_replaces_keeps_its_acl_unless_the_new_one_is_more_private() {
+async fn a_file_that_an_editor_replaces_keeps_its_acl_unless_the_new_one_is_more_private() {
     let is_root = rustix::process::geteuid().is_root();
     let if_other_group = if is_root { "new" } else { "old" };
     for (mode, kept) in [
@@ -143,7 +143,7 @@ async fn u13_a_file_that_an_editor_replaces_keeps_its_acl_unless_the_new_one_is_
 }
 
 #[tokio::test]
-async fn u13_a_replaced_file_keeps_its_acl_and_inherits_none() {
+async fn a_replaced_file_keeps_its_acl_and_inherits_none() {
     let (dir, ufs) = temp_store();
     let path = |name| dir.path().join(name);
     create_team_directory(&path("team"));
@@ -160,7 +160,7 @@ async fn u13_a_replaced_file_keeps_its_acl_and_inherits_none() {
 }
 
 #[tokio::test]
-async fn u13_a_renamed_directory_has_its_permissions_before_it_has_a_file() {
+async fn a_renamed_directory_has_its_permissions_before_it_has_a_file() {
     let (dir, ufs) = temp_store();
     let path = |name: &str| dir.path().join(name);
     create_team_directory(&path("old"));
@@ -190,7 +190,7 @@ async fn u13_a_renamed_directory_has_its_permissions_before_it_has_a_file() {
 }
 
 #[tokio::test]
-async fn u13_a_rewrite_with_equal_size_and_mtime_is_detected() {
+async fn a_rewrite_with_equal_size_and_mtime_is_detected() {
     let (dir, ufs) = temp_store();
     let path = dir.path().join("f");
     put(&ufs, "f").await;
@@ -212,7 +212,7 @@ async fn u13_a_rewrite_with_equal_size_and_mtime_is_detected() {
 }
 
 #[tokio::test]
-async fn u13_a_rename_to_another_spelling_of_the_same_file_is_rejected() {
+async fn a_rename_to_another_spelling_of_the_same_file_is_rejected() {
     let (dir, ufs) = temp_store();
     put(&ufs, "f").await;
     // Both names refer to one file, as on a file system that ignores case.
@@ -222,7 +222,7 @@ async fn u13_a_rename_to_another_spelling_of_the_same_file_is_rejected() {
 }
 
 #[tokio::test]
-async fn u13_other_users_cannot_open_the_data_of_an_unfinished_write() {
+async fn other_users_cannot_open_the_data_of_an_unfinished_write() {
     let (dir, ufs) = temp_store();
     let begin = UfsUploadOptions::new(WriteId::new(1), DEADLINE);
     let upload = ufs.begin_upload(&UfsKey::new("f"), begin).await.unwrap();
@@ -231,7 +231,7 @@ async fn u13_other_users_cannot_open_the_data_of_an_unfinished_write() {
 }
 
 #[tokio::test]
-async fn u13_the_staging_group_cannot_open_an_unfinished_write_to_a_private_path() {
+async fn the_staging_group_cannot_open_an_unfinished_write_to_a_private_path() {
     let (dir, ufs) = temp_store();
     for key in ["private", "shared", "acl", "home/sub/f"] {
         put(&ufs, key).await;

@@ -69,7 +69,7 @@ async fn a_role_is_assumed_with_the_credentials_of_its_source_profile() {
 }
 
 #[tokio::test]
-async fn a12_a_web_identity_is_exchanged_for_a_limited_session_of_the_writer() {
+async fn a_web_identity_is_exchanged_for_a_limited_session_of_the_writer() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let sts = format!("http://{}", listener.local_addr().unwrap());
     let server = tokio::spawn(async move {

@@ -55,7 +55,7 @@ async fn gcs_requires_a_content_length() {
 }
 
 #[tokio::test]
-async fn r2_returns_a_gzip_encoded_object_only_if_gzip_is_accepted() {
+async fn returns_a_gzip_encoded_object_only_if_gzip_is_accepted() {
     assert_deviation(Profile::R2, async |client| {
         let put = client.call("PUT", "/data/x").body("stored");
         put.header("content-encoding", "gzip").send().await;

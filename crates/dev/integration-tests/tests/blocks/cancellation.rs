@@ -57,7 +57,7 @@ async fn expect_lease<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u6
 }
 
 #[tokio::test]
-async fn r5_canceled_waiter_is_not_granted_the_lease() {
+async fn canceled_waiter_is_not_granted_the_lease() {
     let mut server = server(ByteSize::mib(32)).await;
     let mut holder = server.peer().await;
     let mut waiter = server.peer().await;
@@ -81,7 +81,7 @@ async fn r5_canceled_waiter_is_not_granted_the_lease() {
 }
 
 #[tokio::test]
-async fn r5_lease_of_a_canceled_request_is_released_immediately() {
+async fn lease_of_a_canceled_request_is_released_immediately() {
     let mut server = server(ByteSize::mib(32)).await;
     let mut first = server.peer().await;
     let mut second = server.peer().await;

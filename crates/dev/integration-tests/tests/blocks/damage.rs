@@ -132,7 +132,7 @@ async fn file_of(server: &TestServer, key: BlockKey) -> PathBuf {
 }
 
 #[tokio::test]
-async fn r4_block_file_damaged_while_running_is_dropped_and_counted() {
+async fn block_file_damaged_while_running_is_dropped_and_counted() {
     let mut server = start(disk_only).await;
     for (at, damage) in (0..).zip(DAMAGES) {
         for (wire, (name, client)) in (0..).zip(clients()) {
@@ -176,7 +176,7 @@ async fn r4_block_file_damaged_while_running_is_dropped_and_counted() {
 }
 
 #[tokio::test]
-async fn r4_block_file_damaged_between_runs_is_dropped_and_counted() {
+async fn block_file_damaged_between_runs_is_dropped_and_counted() {
     let mut server = start(disk_only).await;
     let mut damaged = Vec::new();
     // Apply each kind of damage once per client.

@@ -98,7 +98,7 @@ fn with_lease_duration(lease: Duration) -> impl FnOnce(&mut ServerConfig) {
 }
 
 #[tokio::test]
-async fn r5_one_lease_is_granted_and_its_fills_reach_the_waiters() {
+async fn one_lease_is_granted_and_its_fills_reach_the_waiters() {
     for (_, client) in clients() {
         let mut server = start(with_lease_duration(LONG_TIMEOUT)).await;
         let fixture = Fixture {
@@ -270,7 +270,7 @@ async fn plain_writes_also_reach_the_waiters(fixture: &Fixture<'_>) {
 }
 
 #[tokio::test]
-async fn r4_slow_holder_loses_its_lease_and_late_fills_are_compared() {
+async fn slow_holder_loses_its_lease_and_late_fills_are_compared() {
     for (_, client) in clients() {
         let mut server = start(with_lease_duration(Duration::from_millis(100))).await;
         let fixture = Fixture {
@@ -310,7 +310,7 @@ async fn r4_slow_holder_loses_its_lease_and_late_fills_are_compared() {
 }
 
 #[tokio::test]
-async fn r4_node_at_its_lease_and_waiter_limits_responds_busy() {
+async fn node_at_its_lease_and_waiter_limits_responds_busy() {
     for (_, client) in clients() {
         let mut server = start(|config| {
             config.block.fill.lease = LONG_TIMEOUT;
@@ -340,7 +340,7 @@ fn want(key: &BlockKey, offset: u64, length: u64) -> (Header, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn r4_closing_a_connection_releases_its_leases() {
+async fn closing_a_connection_releases_its_leases() {
     let mut server = start(with_lease_duration(LONG_TIMEOUT)).await;
     let key = key(1, 0);
     let mut holder = server.peer().await;

@@ -169,7 +169,7 @@ async fn cached_bytes(server: &TestServer, key: BlockKey) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn r4_node_adopts_and_seals_a_memfd_that_holds_a_whole_block() {
+async fn node_adopts_and_seals_a_memfd_that_holds_a_whole_block() {
     let mut server = server().await;
     let mut peer = LocalPeer::connect(&server).await;
     assert_eq!(peer.features & body::FILES, body::FILES);
@@ -240,7 +240,7 @@ async fn partial_memfd_fills_are_copied_and_sent_to_waiting_readers() {
 }
 
 #[tokio::test]
-async fn r4_invalid_memfd_is_rejected_and_releases_the_lease() {
+async fn invalid_memfd_is_rejected_and_releases_the_lease() {
     let mut server = server().await;
     let mut peer = LocalPeer::connect(&server).await;
     let mut next = LocalPeer::connect(&server).await;

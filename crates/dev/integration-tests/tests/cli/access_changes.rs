@@ -119,7 +119,7 @@ async fn a_login_fails_if_the_server_reports_a_ca_that_it_does_not_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn a11_a_mount_follows_its_grant_from_write_to_read_and_back() {
+async fn a_mount_follows_its_grant_from_write_to_read_and_back() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "dir/f", "");
     let token = env.user_with_grant("ann", &["write"]).await;

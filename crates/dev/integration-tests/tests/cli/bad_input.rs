@@ -77,7 +77,7 @@ async fn malformed_credential_provider_settings_name_their_variable() {
 }
 
 #[tokio::test]
-async fn c1_malformed_credentials_cause_no_panic_and_are_not_printed() {
+async fn malformed_credentials_cause_no_panic_and_are_not_printed() {
     let env = TestEnv::start().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());
     let uri = "s3://user:hidden@test-bucket";
@@ -171,7 +171,7 @@ async fn unreachable_proxy_error_names_the_proxy_and_its_variable() {
 }
 
 #[tokio::test]
-async fn n6_invalid_paths_are_rejected_naming_the_bad_component() {
+async fn invalid_paths_are_rejected_naming_the_bad_component() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "ls", "/data/../x"])
         .await
@@ -368,7 +368,7 @@ async fn unknown_host_is_reported_as_unreachable() {
 }
 
 #[tokio::test]
-async fn n7_removing_or_moving_a_mount_point_or_removing_its_parent_fails() {
+async fn removing_or_moving_a_mount_point_or_removing_its_parent_fails() {
     let env = TestEnv::start().await;
     env.run(&["fs", "mkdir", "/top"]).await.ok();
     env.mount("/top/data", "s3://test-bucket").await.ok();
@@ -391,7 +391,7 @@ async fn n7_removing_or_moving_a_mount_point_or_removing_its_parent_fails() {
 }
 
 #[tokio::test]
-async fn u5_read_only_mount_rejects_every_change() {
+async fn read_only_mount_rejects_every_change() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "f", "x");
     let endpoint = format!("endpoint={}", env.s3.endpoint());
@@ -425,7 +425,7 @@ async fn u5_read_only_mount_rejects_every_change() {
 }
 
 #[tokio::test]
-async fn w2_exclusive_create_fails_if_the_key_exists_only_in_the_bucket() {
+async fn exclusive_create_fails_if_the_key_exists_only_in_the_bucket() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "ls", "/data"]).await.ok();
     env.s3.backdoor().put(BUCKET, "f", "theirs");
@@ -454,7 +454,7 @@ async fn paths_can_be_reused_immediately_after_a_move_or_a_removal() {
 }
 
 #[tokio::test]
-async fn u4_move_onto_an_externally_created_object_loses_no_data() {
+async fn move_onto_an_externally_created_object_loses_no_data() {
     let env = TestEnv::mounted().await;
     env.put("/data/a", b"ours").await;
     env.run(&["fs", "ls", "/data"]).await.ok();
@@ -510,7 +510,7 @@ async fn usage_errors_exit_with_2_and_help_exits_with_0() {
 }
 
 #[tokio::test]
-async fn c1_usage_errors_do_not_print_secrets() {
+async fn usage_errors_do_not_print_secrets() {
     let cli = env!("CARGO_BIN_EXE_arustio-under-test");
     let server = env!("CARGO_BIN_EXE_arustio-server-under-test");
     let token = |kind| {

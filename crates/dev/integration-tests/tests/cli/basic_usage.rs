@@ -36,7 +36,7 @@ async fn the_three_commands_of_the_readme_work_as_written() {
 }
 
 #[tokio::test]
-async fn u7_mounting_warns_if_the_store_ignores_preconditions() {
+async fn mounting_warns_if_the_store_ignores_preconditions() {
     for (profile, warns) in [(Profile::Minio, false), (Profile::NoPreconditions, true)] {
         let env = TestEnv::with_profile(profile).await;
         let output = env.mount("/data", "s3://test-bucket").await;
@@ -46,7 +46,7 @@ async fn u7_mounting_warns_if_the_store_ignores_preconditions() {
 }
 
 #[tokio::test]
-async fn u1_file_is_stored_under_its_own_path_in_aws_and_minio() {
+async fn file_is_stored_under_its_own_path_in_aws_and_minio() {
     for profile in [Profile::Aws, Profile::Minio] {
         let env = TestEnv::with_profile(profile).await;
         env.mount("/data", "s3://test-bucket/below").await.ok();
@@ -248,7 +248,7 @@ async fn path_settings_are_inherited_and_changing_them_keeps_the_data() {
 }
 
 #[tokio::test]
-async fn r3_change_in_the_bucket_is_visible_immediately_after_a_sync() {
+async fn change_in_the_bucket_is_visible_immediately_after_a_sync() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "d/f", "one");
     assert_eq!(env.run(&["fs", "cat", "/data/d/f"]).await.ok(), "one");
@@ -263,7 +263,7 @@ async fn r3_change_in_the_bucket_is_visible_immediately_after_a_sync() {
 }
 
 #[tokio::test]
-async fn n1_stale_ok_returns_cached_metadata_without_store_requests() {
+async fn stale_ok_returns_cached_metadata_without_store_requests() {
     let env = TestEnv::mounted().await;
     env.put("/data/d/f", b"12345").await;
     env.run(&["fs", "ls", "-R", "/data"]).await.ok();
@@ -293,7 +293,7 @@ async fn n1_stale_ok_returns_cached_metadata_without_store_requests() {
 }
 
 #[tokio::test]
-async fn u3_invalid_keys_are_reported_and_do_not_affect_other_files() {
+async fn invalid_keys_are_reported_and_do_not_affect_other_files() {
     let env = TestEnv::mounted().await;
     for key in ["good", "a//b", "x/../y", "./z", "both", "both/inside"] {
         env.s3.backdoor().put(BUCKET, key, "x");
@@ -313,7 +313,7 @@ async fn u3_invalid_keys_are_reported_and_do_not_affect_other_files() {
 }
 
 #[tokio::test]
-async fn c1_secret_never_appears_in_output() {
+async fn secret_never_appears_in_output() {
     let env = TestEnv::start().await;
     let mounted = env.mount("/data", "s3://test-bucket").await;
     assert!(

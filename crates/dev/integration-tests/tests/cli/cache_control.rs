@@ -19,7 +19,7 @@ async fn run(env: &TestEnv, line: &str) -> CommandOutput {
 }
 
 #[tokio::test]
-async fn q2_a_tree_is_pinned_listed_and_unpinned_and_one_that_does_not_fit_is_not_loaded() {
+async fn a_tree_is_pinned_listed_and_unpinned_and_one_that_does_not_fit_is_not_loaded() {
     let mut env = TestEnv::mounted_with(SMALL_CACHE).await;
     env.s3.backdoor().put(BUCKET, "a\tb/f", vec![1; 1 << 20]);
     env.s3.backdoor().put(BUCKET, "big", vec![2; 3 << 20]);
@@ -68,7 +68,7 @@ async fn q2_a_tree_is_pinned_listed_and_unpinned_and_one_that_does_not_fit_is_no
 }
 
 #[tokio::test]
-async fn q5_a_quota_applies_to_a_load_that_follows_set_conf() {
+async fn a_quota_applies_to_a_load_that_follows_set_conf() {
     let env = TestEnv::mounted_with(&[("ARUSTIO_METADATA__NODES__HEARTBEAT", "500ms")]).await;
     for number in 0..8 {
         env.s3
@@ -118,7 +118,7 @@ async fn pinning_again_reports_a_change_of_expiry() {
 }
 
 #[tokio::test]
-async fn q1_free_warns_an_administrator_about_pinned_data() {
+async fn free_warns_an_administrator_about_pinned_data() {
     let env = TestEnv::mounted_with(SMALL_CACHE).await;
     env.s3.backdoor().put(BUCKET, "d/f", vec![1; 1000]);
     env.s3.backdoor().put(BUCKET, "other", vec![1; 1000]);
@@ -135,7 +135,7 @@ async fn q1_free_warns_an_administrator_about_pinned_data() {
 }
 
 #[tokio::test]
-async fn q6_the_shards_of_a_load_cover_every_file_once() {
+async fn the_shards_of_a_load_cover_every_file_once() {
     let env = TestEnv::mounted().await;
     for number in 0..30 {
         env.s3

@@ -227,7 +227,7 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text:
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k1_each_volume_has_its_own_process_and_only_its_users_grants() {
+async fn each_volume_has_its_own_process_and_only_its_users_grants() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let bob = env.user_with_grant("bob", &["read"]).await;
@@ -269,7 +269,7 @@ async fn k1_each_volume_has_its_own_process_and_only_its_users_grants() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
+async fn a_failed_publish_explains_itself_and_leaves_nothing_behind() {
     let mut env = TestEnv::mounted().await;
     env.put("/data/file", b"").await;
     let ann = env.user_with_grant("ann", &["read"]).await;
@@ -296,7 +296,7 @@ async fn k2_a_failed_publish_explains_itself_and_leaves_nothing_behind() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() {
+async fn concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() {
     let env = TestEnv::mounted().await;
     let delay = ["fs", "set-conf", "/data", "append.delay=1m"];
     env.run(&delay).await.ok();
@@ -329,7 +329,7 @@ async fn k4_concurrent_and_repeated_calls_mount_once_and_unpublishing_flushes() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
+async fn open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
@@ -366,7 +366,7 @@ async fn k4_k5_open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_m18_unpublishing_waits_for_moves_and_reports_a_rejected_one() {
+async fn unpublishing_waits_for_moves_and_reports_a_rejected_one() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -398,7 +398,7 @@ async fn k4_m18_unpublishing_waits_for_moves_and_reports_a_rejected_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
+async fn unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -418,7 +418,7 @@ async fn k4_unpublishing_reports_a_crashed_mount_that_was_not_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_unpublishing_reports_a_supervisor_that_is_killed_before_its_final_report() {
+async fn unpublishing_reports_a_supervisor_that_is_killed_before_its_final_report() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -438,7 +438,7 @@ async fn k4_unpublishing_reports_a_supervisor_that_is_killed_before_its_final_re
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
+async fn a_volumes_user_cannot_read_or_stop_another_volume() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
@@ -486,7 +486,7 @@ async fn k8_a_volumes_user_cannot_read_or_stop_another_volume() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k8_the_processes_and_files_of_a_compromised_volume_are_removed() {
+async fn the_processes_and_files_of_a_compromised_volume_are_removed() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     // On a disk, removing the directories below can take minutes.
@@ -520,7 +520,7 @@ async fn k8_the_processes_and_files_of_a_compromised_volume_are_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k8_a_volume_that_exceeds_its_memory_is_replaced_and_others_continue() {
+async fn a_volume_that_exceeds_its_memory_is_replaced_and_others_continue() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
@@ -541,7 +541,7 @@ async fn k8_a_volume_that_exceeds_its_memory_is_replaced_and_others_continue() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k9_a_mounter_exits_after_sigterm_only_when_its_last_volume_is_unmounted() {
+async fn a_mounter_exits_after_sigterm_only_when_its_last_volume_is_unmounted() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
@@ -568,7 +568,7 @@ async fn k9_a_mounter_exits_after_sigterm_only_when_its_last_volume_is_unmounted
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-async fn k4_k5_a_restarted_mounter_reports_the_unsaved_files_of_its_predecessor() {
+async fn a_restarted_mounter_reports_the_unsaved_files_of_its_predecessor() {
     let env = TestEnv::mounted().await;
     let ann = env.user_with_grant("ann", &["write"]).await;
     let mut driver = NodeDriver::start(&env).await;
@@ -690,7 +690,7 @@ impl Provisioner {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k3_deleting_a_volume_removes_only_the_directory_that_was_created_for_it() {
+async fn deleting_a_volume_removes_only_the_directory_that_was_created_for_it() {
     let env = TestEnv::mounted().await;
     let token = env.user_with_grant("csi", &["write"]).await;
     let fs = arustio_client::connect(&env.address).await.unwrap();

@@ -92,7 +92,7 @@ async fn declared_grants_replace_those_of_their_mount_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k7_a_removed_mount_loses_its_grants_once_and_stays_mounted() {
+async fn a_removed_mount_loses_its_grants_once_and_stays_mounted() {
     let env = TestEnv::start().await;
     env.file("secret/access_key_id", ACCESS_KEY.as_bytes());
     env.file("secret/secret_access_key", SECRET_KEY.as_bytes());
@@ -130,7 +130,7 @@ async fn k7_a_removed_mount_loses_its_grants_once_and_stays_mounted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k7_a_mistake_neither_delays_a_revocation_nor_takes_over_another_mount() {
+async fn a_mistake_neither_delays_a_revocation_nor_takes_over_another_mount() {
     let env = TestEnv::start().await;
     env.mount("/data", "s3://test-bucket/data").await.ok();
     let grant = ["admin", "grant", "group:m", "/data", "read"];
@@ -163,7 +163,7 @@ async fn k7_a_mistake_neither_delays_a_revocation_nor_takes_over_another_mount()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn k7_access_that_moves_to_another_grantee_is_granted_before_it_is_revoked() {
+async fn access_that_moves_to_another_grantee_is_granted_before_it_is_revoked() {
     let env = TestEnv::start().await;
     env.file("secret/access_key_id", ACCESS_KEY.as_bytes());
     env.file("secret/secret_access_key", SECRET_KEY.as_bytes());

@@ -87,7 +87,7 @@ async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o11_doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_operations() {
+async fn doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_operations() {
     let (cluster, fs) = TestCluster::mounted().await;
     let config = cluster.client_config();
     wait_until_clean(&config).await;
@@ -134,7 +134,7 @@ async fn o11_doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_ope
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o11_doctor_checks_the_remaining_servers_without_a_leader() {
+async fn doctor_checks_the_remaining_servers_without_a_leader() {
     let mut cluster = TestCluster::group(3, |_| ()).await;
     cluster.servers[0].config.metadata.raft.reserve = ByteSize(1 << 60);
     cluster.start_all().await;
@@ -155,7 +155,7 @@ async fn o11_doctor_checks_the_remaining_servers_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_server() {
+async fn doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_server() {
     let cluster = TestCluster::start().await;
     wait_until_clean(&cluster.client_config()).await;
     let mut params = rcgen::CertificateParams::new(["s3.example".to_owned()]).unwrap();
@@ -193,7 +193,7 @@ async fn o11_doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_serve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
+async fn failed_store_checks_do_not_count_as_errors_of_the_cluster() {
     let (cluster, _fs) = TestCluster::mounted().await;
     cluster.fault(FaultRule::new(FaultAction::Deny));
     let admin = cluster.admin();
@@ -216,7 +216,7 @@ async fn o11_failed_store_checks_do_not_count_as_errors_of_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o3_a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
+async fn a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
     let env = TestEnv::with_settings(&[("ARUSTIO_METADATA__RAFT__RESERVE", "1000TiB")]).await;
     let config = client_config(vec![env.address.clone()]);
     let diagnosis = diagnosis_with(&config, &[("disk_full", " free")]).await;

@@ -23,7 +23,7 @@ async fn explain_when_cached(fs: &Client, cached_bytes: u64) -> Explanation {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read() {
+async fn explain_changes_nothing_and_predicts_the_store_requests_of_a_read() {
     let (cluster, admin) = TestCluster::mounted().await;
     let mut conf = PathConf::default();
     conf.set("block.size", "64KiB").unwrap();
@@ -80,7 +80,7 @@ async fn o10_explain_changes_nothing_and_predicts_the_store_requests_of_a_read()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a5_explain_needs_a_grant() {
+async fn explain_needs_a_grant() {
     let (cluster, admin) = TestCluster::mounted().await;
     admin.write("/data/f", "secret").await.unwrap();
     let token = cluster.add_user("ann", false, &[]).await;

@@ -159,7 +159,7 @@ async fn log_lines_have_a_time_and_a_level() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m1_open_sees_every_earlier_close_on_any_mount() {
+async fn open_sees_every_earlier_close_on_any_mount() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -187,7 +187,7 @@ async fn m1_open_sees_every_earlier_close_on_any_mount() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts() {
+async fn attribute_changes_show_immediately_locally_and_soon_on_other_mounts() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -205,7 +205,7 @@ async fn m2_attribute_changes_show_immediately_locally_and_soon_on_other_mounts(
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() {
+async fn writes_show_immediately_locally_and_atomically_elsewhere_on_close() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -239,7 +239,7 @@ async fn m3_writes_show_immediately_locally_and_atomically_elsewhere_on_close() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
+async fn an_edit_replaces_only_the_version_that_was_opened() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -263,7 +263,7 @@ async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
+async fn next_mount_reports_files_that_a_killed_mount_did_not_publish() {
     let env = TestEnv::mounted().await;
     let mut one = env.fuse("one").await;
     assert!(
@@ -327,7 +327,7 @@ async fn m5_next_mount_reports_files_that_a_killed_mount_did_not_publish() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
+async fn file_never_disappears_while_it_is_repeatedly_replaced() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -351,7 +351,7 @@ async fn m6_file_never_disappears_while_it_is_repeatedly_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m3_reader_of_a_large_file_sees_writes_by_other_processes() {
+async fn reader_of_a_large_file_sees_writes_by_other_processes() {
     let env = TestEnv::mounted().await;
     let other = env.fuse("other").await;
     for (name, options) in [("with", &[][..]), ("without", &["-o", "passthrough=no"])] {
@@ -380,7 +380,7 @@ async fn m3_reader_of_a_large_file_sees_writes_by_other_processes() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m8_lock_excludes_others_until_its_holder_closes_the_file() {
+async fn lock_excludes_others_until_its_holder_closes_the_file() {
     let env = TestEnv::mounted().await;
     let mount = env.fuse("one").await;
     let script = "for size in 10 2000000; do
@@ -554,7 +554,7 @@ async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m7_log_that_stays_open_is_published_while_it_is_written() {
+async fn log_that_stays_open_is_published_while_it_is_written() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let other = env.fuse("other").await;
@@ -629,7 +629,7 @@ async fn background_mount_is_ready_on_return_and_closes_inherited_descriptors() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m9_names_ttl_allows_stale_metadata_only_under_its_path() {
+async fn names_ttl_allows_stale_metadata_only_under_its_path() {
     let env = TestEnv::mounted().await;
     env.run(&["fs", "mkdir", "/data/rests", "/data/moves"])
         .await
@@ -731,7 +731,7 @@ async fn edit_uploads_only_the_changed_parts_of_a_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn r1_open_file_stays_readable_after_a_rename_moves_its_object() {
+async fn open_file_stays_readable_after_a_rename_moves_its_object() {
     let env = TestEnv::mounted().await;
     for key in ["d/before", "d/after"] {
         env.s3.backdoor().put(BUCKET, key, vec![7; 2 << 20]);
@@ -767,7 +767,7 @@ async fn r1_open_file_stays_readable_after_a_rename_moves_its_object() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
+async fn operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
     let env = TestEnv::mounted().await;
     let store = env.s3.backdoor();
     let first = (0..256).map(|number| format!("d/a/{number}"));
@@ -798,7 +798,7 @@ async fn p2_operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn m3_page_read_during_a_write_is_not_stale_after_the_write() {
+async fn page_read_during_a_write_is_not_stale_after_the_write() {
     let env = TestEnv::mounted().await;
     let one = env.fuse("one").await;
     let script = "exec 5> f; printf 0 >&5

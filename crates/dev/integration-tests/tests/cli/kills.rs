@@ -80,7 +80,7 @@ async fn ctrl_c_during_an_upload_leaves_no_object_file_or_multipart_upload() {
 }
 
 #[tokio::test]
-async fn w3_writer_killed_before_the_store_commit_leaves_nothing() {
+async fn writer_killed_before_the_store_commit_leaves_nothing() {
     let env = TestEnv::mounted().await;
     // The session must last long enough to upload the whole file.
     env.set_session_ttl(test_size("10s", "20s"));
@@ -101,7 +101,7 @@ async fn w3_writer_killed_before_the_store_commit_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn w3_file_is_published_if_its_writer_is_killed_after_the_store_commit() {
+async fn file_is_published_if_its_writer_is_killed_after_the_store_commit() {
     let env = TestEnv::mounted().await;
     let local = env.file("f", b"whole");
     // The object is stored, the response is lost, and the `HEAD` that follows hangs.
@@ -127,7 +127,7 @@ async fn w3_file_is_published_if_its_writer_is_killed_after_the_store_commit() {
 }
 
 #[tokio::test]
-async fn p4_delete_is_completed_after_its_client_is_killed() {
+async fn delete_is_completed_after_its_client_is_killed() {
     let env = TestEnv::mounted().await;
     for i in 0..20 {
         env.s3.backdoor().put(BUCKET, &format!("d/f{i}"), "x");
@@ -147,7 +147,7 @@ async fn p4_delete_is_completed_after_its_client_is_killed() {
 }
 
 #[tokio::test]
-async fn p4_move_is_completed_after_its_client_is_killed() {
+async fn move_is_completed_after_its_client_is_killed() {
     let env = TestEnv::mounted().await;
     env.put("/data/a", b"content").await;
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
@@ -167,7 +167,7 @@ async fn p4_move_is_completed_after_its_client_is_killed() {
 }
 
 #[tokio::test]
-async fn r1_reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
+async fn reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
     let env = TestEnv::mounted().await;
     let size = 48 << 20;
     env.s3.backdoor().put(BUCKET, "f", vec![b'a'; size]);
@@ -191,7 +191,7 @@ async fn r1_reader_of_a_replaced_object_gets_one_complete_version_or_stale() {
 }
 
 #[tokio::test]
-async fn w2_one_of_two_concurrent_writers_wins_and_the_other_fails() {
+async fn one_of_two_concurrent_writers_wins_and_the_other_fails() {
     let env = TestEnv::mounted().await;
     let one = env.file("one", &vec![b'1'; 1 << 20]);
     let two = env.file("two", &vec![b'2'; 1 << 20]);

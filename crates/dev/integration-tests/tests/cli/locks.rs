@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::env::TestEnv;
 
 #[tokio::test]
-async fn n14_a_lock_is_listed_under_its_current_path_until_it_is_released() {
+async fn a_lock_is_listed_under_its_current_path_until_it_is_released() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"x").await;
     let config = ClientConfig::new().addresses(vec![env.address.clone()]);

@@ -11,7 +11,7 @@ use arustio_testkit::test_cluster::{BUCKET, eventually};
 use super::env::TestEnv;
 
 #[tokio::test]
-async fn t1_mirror_does_not_follow_links_in_the_target() {
+async fn mirror_does_not_follow_links_in_the_target() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "v2/model", "model");
     env.file("outside/thesis", b"mine");
@@ -39,7 +39,7 @@ async fn t1_mirror_does_not_follow_links_in_the_target() {
 }
 
 #[tokio::test]
-async fn t1_mirror_does_not_enter_a_mount_in_the_target() {
+async fn mirror_does_not_enter_a_mount_in_the_target() {
     let env = TestEnv::mounted().await;
     env.file("src/f", b"x");
     env.file("disk/kept", b"x");
@@ -59,7 +59,7 @@ async fn t1_mirror_does_not_enter_a_mount_in_the_target() {
 }
 
 #[tokio::test]
-async fn t1_a_dry_run_does_not_list_directories_that_are_kept() {
+async fn a_dry_run_does_not_list_directories_that_are_kept() {
     let env = TestEnv::mounted().await;
     env.file("src/f", b"x");
     env.file("disk/kept", b"x");
@@ -83,7 +83,7 @@ async fn t1_a_dry_run_does_not_list_directories_that_are_kept() {
 }
 
 #[tokio::test]
-async fn t2_a_source_mount_without_files_counts_as_empty() {
+async fn a_source_mount_without_files_counts_as_empty() {
     let env = TestEnv::start().await;
     for (store, path) in [("top", "/all"), ("disk", "/all/d"), ("inner", "/all/d/n")] {
         env.file(&format!("{store}/sub/f"), b"x");
@@ -106,7 +106,7 @@ async fn t2_a_source_mount_without_files_counts_as_empty() {
 }
 
 #[tokio::test]
-async fn t2_a_missing_store_is_not_an_empty_directory() {
+async fn a_missing_store_is_not_an_empty_directory() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "k", "x");
     env.mount("/all/bucket", "s3://test-bucket").await.ok();
@@ -148,7 +148,7 @@ async fn t2_a_missing_store_is_not_an_empty_directory() {
 }
 
 #[tokio::test]
-async fn t3_mirror_detects_changes_that_keep_the_size() {
+async fn mirror_detects_changes_that_keep_the_size() {
     let env = TestEnv::mounted().await;
     for (name, seconds) in [("current", 2000), ("older", 1000), ("sibling", 1000)] {
         let file = File::open(env.file("f", &name.as_bytes()[..5])).unwrap();
@@ -184,7 +184,7 @@ async fn t3_mirror_detects_changes_that_keep_the_size() {
 }
 
 #[tokio::test]
-async fn t4_directory_modes_are_copied_and_temporary_files_are_private() {
+async fn directory_modes_are_copied_and_temporary_files_are_private() {
     let env = TestEnv::mounted().await;
     let chmod = |name: &str, mode| {
         fs::set_permissions(env.path(name), Permissions::from_mode(mode)).unwrap()
@@ -232,7 +232,7 @@ async fn t4_directory_modes_are_copied_and_temporary_files_are_private() {
 }
 
 #[tokio::test]
-async fn t2_du_skips_a_directory_that_is_deleted_after_it_was_listed() {
+async fn du_skips_a_directory_that_is_deleted_after_it_was_listed() {
     let env = TestEnv::mounted().await;
     for key in ["d/gone/f", "d/kept/f"] {
         env.s3.backdoor().put(BUCKET, key, "x");
@@ -254,7 +254,7 @@ async fn t2_du_skips_a_directory_that_is_deleted_after_it_was_listed() {
 }
 
 #[tokio::test]
-async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
+async fn du_prints_its_maximum_depth_on_a_small_stack() {
     let env = TestEnv::mounted().await;
     env.s3
         .backdoor()
@@ -271,7 +271,7 @@ async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
 }
 
 #[tokio::test]
-async fn t2_an_emptied_source_below_a_mount_root_counts_as_empty() {
+async fn an_emptied_source_below_a_mount_root_counts_as_empty() {
     let env = TestEnv::start().await;
     env.file("outer/sub/own", b"x");
     env.file("inner/f", b"x");
@@ -285,7 +285,7 @@ async fn t2_an_emptied_source_below_a_mount_root_counts_as_empty() {
 }
 
 #[tokio::test]
-async fn t6_an_excluded_directory_is_neither_copied_nor_deleted() {
+async fn an_excluded_directory_is_neither_copied_nor_deleted() {
     let env = TestEnv::mounted().await;
     for name in [
         "src/a",
@@ -314,7 +314,7 @@ async fn t6_an_excluded_directory_is_neither_copied_nor_deleted() {
 }
 
 #[tokio::test]
-async fn t6_exclude_keeps_empty_directories_and_skips_entries_that_cannot_be_copied() {
+async fn exclude_keeps_empty_directories_and_skips_entries_that_cannot_be_copied() {
     let env = TestEnv::mounted().await;
     for name in ["src/a", "src/logs/x.tmp", "to/was-file", "to/extra"] {
         env.file(name, b"x");
@@ -342,7 +342,7 @@ async fn t6_exclude_keeps_empty_directories_and_skips_entries_that_cannot_be_cop
 }
 
 #[tokio::test]
-async fn t7_mirror_rejects_a_followed_link_that_leads_into_the_target() {
+async fn mirror_rejects_a_followed_link_that_leads_into_the_target() {
     for leads_to in ["to", "to/d", "to/d/f"] {
         let env = TestEnv::start().await;
         for name in ["src/a", "to/d/f"] {
@@ -361,7 +361,7 @@ async fn t7_mirror_rejects_a_followed_link_that_leads_into_the_target() {
 }
 
 #[tokio::test]
-async fn t8_delete_replaces_files_with_directories_and_the_reverse() {
+async fn delete_replaces_files_with_directories_and_the_reverse() {
     let env = TestEnv::mounted().await;
     for name in ["to/d/sub/x.log", "to/empty", "to/f", "src/d", "src/f/sub/x"] {
         env.file(name, b"x");
@@ -419,7 +419,7 @@ async fn mirror_rejects_an_empty_local_path() {
 }
 
 #[tokio::test]
-async fn t1_a_mirror_that_deletes_rejects_a_link_to_a_directory() {
+async fn a_mirror_that_deletes_rejects_a_link_to_a_directory() {
     let env = TestEnv::mounted().await;
     for name in ["disk/backup", "src/f", "to/old"] {
         env.file(name, b"x");
@@ -441,7 +441,7 @@ async fn t1_a_mirror_that_deletes_rejects_a_link_to_a_directory() {
 }
 
 #[tokio::test]
-async fn t2_an_empty_mount_whose_copy_has_only_excluded_files_does_not_prevent_deletion() {
+async fn an_empty_mount_whose_copy_has_only_excluded_files_does_not_prevent_deletion() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"x").await;
     fs::create_dir(env.path("disk")).unwrap();
@@ -455,7 +455,7 @@ async fn t2_an_empty_mount_whose_copy_has_only_excluded_files_does_not_prevent_d
 }
 
 #[tokio::test]
-async fn t6_include_deletes_only_the_directories_that_it_empties_or_replaces() {
+async fn include_deletes_only_the_directories_that_it_empties_or_replaces() {
     let env = TestEnv::mounted().await;
     for name in ["src/was_dir.txt", "to/gone/sub/a.txt", "to/mixed/a.txt"] {
         env.file(name, b"x");

@@ -26,7 +26,7 @@ impl TestEnv {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_read_commands_work_for_a_reader_on_objects_that_were_never_listed() {
+async fn read_commands_work_for_a_reader_on_objects_that_were_never_listed() {
     let env = TestEnv::mounted().await;
     let token = env.user_with_grant("job", &["read"]).await;
     for dir in ["stat", "ls", "cat", "du", "copy", "load", "sync"] {
@@ -72,7 +72,7 @@ async fn a11_read_commands_work_for_a_reader_on_objects_that_were_never_listed()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a12_a_server_uses_its_own_identity_only_for_allowed_stores() {
+async fn a_server_uses_its_own_identity_only_for_allowed_stores() {
     const SETTINGS: &[(&str, &str)] = &[
         ("AWS_ACCESS_KEY_ID", "minioadmin"),
         ("AWS_SECRET_ACCESS_KEY", "minioadmin"),
@@ -130,7 +130,7 @@ async fn a11_a12_a_server_uses_its_own_identity_only_for_allowed_stores() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn a11_a_reader_can_mount_and_read_but_not_write() {
+async fn a_reader_can_mount_and_read_but_not_write() {
     let env = TestEnv::mounted().await;
     let bucket = env.s3.backdoor();
     for number in 0..20 {

@@ -5,7 +5,7 @@ use arustio_testkit::test_cluster::BUCKET;
 use super::env::TestEnv;
 
 #[tokio::test]
-async fn n3_acknowledged_changes_survive_a_restart_and_a_crash() {
+async fn acknowledged_changes_survive_a_restart_and_a_crash() {
     let mut env = TestEnv::mounted().await;
     env.put("/data/f", b"content").await;
     env.run(&["fs", "mkdir", "/plain"]).await.ok();
@@ -48,7 +48,7 @@ async fn cached_blocks_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn n8_unmount_leaves_the_bucket_intact_and_a_remount_shows_its_files() {
+async fn unmount_leaves_the_bucket_intact_and_a_remount_shows_its_files() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", b"content").await;
     env.run(&["fs", "unmount", "/data"]).await.ok();

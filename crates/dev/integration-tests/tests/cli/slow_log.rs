@@ -34,7 +34,7 @@ fn check_slow_read(log: &str) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o12_the_cli_logs_a_slow_read_only_on_request() {
+async fn the_cli_logs_a_slow_read_only_on_request() {
     let env = TestEnv::mounted().await;
     put_slow_file(&env);
     let cat = ["fs", "cat", "/data/f", "--slow-threshold", "200ms"];
@@ -44,7 +44,7 @@ async fn o12_the_cli_logs_a_slow_read_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o12_the_s3_endpoint_logs_a_slow_read() {
+async fn the_s3_endpoint_logs_a_slow_read() {
     let mut env = TestEnv::start().await;
     put_slow_file(&env);
     let mut server = server_command(&env.path("second"));
@@ -69,7 +69,7 @@ async fn o12_the_s3_endpoint_logs_a_slow_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn o13_a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
+async fn a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
     let env = TestEnv::mounted().await;
     put_slow_file(&env);
     let dir = env.path("one");

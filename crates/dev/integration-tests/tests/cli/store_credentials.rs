@@ -46,7 +46,7 @@ async fn mounting_discovers_and_records_the_region_of_the_bucket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c2_the_key_of_the_s3_endpoint_is_not_used_for_a_store() {
+async fn the_key_of_the_s3_endpoint_is_not_used_for_a_store() {
     let env = TestEnv::start().await;
     let store = start_store(&env).await;
     let script = run(&env, "", "s3 credentials").await.ok();

@@ -39,7 +39,7 @@ async fn close(cluster: &TestCluster, fs: Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o1_reported_store_requests_equal_the_count_of_the_store() {
+async fn reported_store_requests_equal_the_count_of_the_store() {
     // The second store ignores preconditions, so a write also sends a `HEAD`.
     for profile in [Profile::Aws, Profile::NoPreconditions] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -81,7 +81,7 @@ async fn o1_reported_store_requests_equal_the_count_of_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses() {
+async fn traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("file", vec![7; MIB]);
     let load = fs.load(vec![p("/data/file")], LoadOptions::default());
@@ -116,7 +116,7 @@ async fn o1_traffic_is_attributed_to_its_user_and_mount_and_loads_are_not_misses
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o1_a_miss_saves_nothing_and_listings_and_unread_loads_are_a_loss() {
+async fn a_miss_saves_nothing_and_listings_and_unread_loads_are_a_loss() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("missed", "text");
     cluster.put("loaded", "unread");
@@ -141,7 +141,7 @@ async fn o1_a_miss_saves_nothing_and_listings_and_unread_loads_are_a_loss() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn o1_reads_from_the_page_cache_of_a_fuse_mount_count_as_hits() {
+async fn reads_from_the_page_cache_of_a_fuse_mount_count_as_hits() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "file", vec![7; 12_000]);
     let mount = env.fuse_as(None, "mount", &[]).await;
@@ -200,7 +200,7 @@ async fn totals_restart_with_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
+async fn the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
     let (env, mut cluster) = tokio::join!(TestEnv::start(), TestCluster::bootstrapped(3));
     let leader = cluster.leader().await;
     let first = cluster.follower().await;
@@ -249,7 +249,7 @@ async fn o3_the_report_and_the_metrics_show_lost_members_and_a_lost_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o4_a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
+async fn a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
     // Nothing listens on port 1.
     let env = TestEnv::mounted_with(&[("ARUSTIO_FRAMES__ADVERTISE", "127.0.0.1:1")]).await;
     env.wait_until_healthy().await;
@@ -271,7 +271,7 @@ async fn o4_a_client_that_cannot_reach_a_block_node_logs_it_and_is_flagged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn o4_the_cluster_is_degraded_while_such_a_client_is_connected() {
+async fn the_cluster_is_degraded_while_such_a_client_is_connected() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
         config.frames.advertise = Some("127.0.0.1:1".to_owned());
     })

@@ -687,7 +687,7 @@ async fn copy_never_writes_through_a_symlink_created_by_an_earlier_copy() {
 }
 
 #[tokio::test]
-async fn u3_removing_a_tree_reports_a_file_hidden_by_a_directory() {
+async fn removing_a_tree_reports_a_file_hidden_by_a_directory() {
     for line in ["fs rm -r /data/t/d", "fs mirror --delete local:@/t /data/t"] {
         let env = TestEnv::mounted().await;
         env.file("t/kept", b"x");
@@ -721,7 +721,7 @@ async fn copy_with_no_cache_bypasses_the_cache() {
 }
 
 #[tokio::test]
-async fn u12_cp_and_mirror_copy_in_the_store_and_keep_headers_and_tags() {
+async fn cp_and_mirror_copy_in_the_store_and_keep_headers_and_tags() {
     let env = TestEnv::mounted().await;
     let bucket = env.s3.backdoor();
     let attributes = ObjectAttributes {
@@ -747,7 +747,7 @@ async fn u12_cp_and_mirror_copy_in_the_store_and_keep_headers_and_tags() {
 }
 
 #[tokio::test]
-async fn u12_pending_shows_the_progress_of_a_rename() {
+async fn pending_shows_the_progress_of_a_rename() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put_sparse(BUCKET, "a", 1 << 30, &[]);
     let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::UploadPartCopy);
@@ -768,7 +768,7 @@ async fn u12_pending_shows_the_progress_of_a_rename() {
 }
 
 #[tokio::test]
-async fn u12_a_download_revalidates_a_fully_cached_source() {
+async fn a_download_revalidates_a_fully_cached_source() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "t/f", "old");
     for (line, copy, newer) in [

@@ -170,7 +170,7 @@ async fn a_stored_login_never_replaces_an_address_and_is_used_only_for_its_own()
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn a6_a_fuse_mount_uses_the_stored_login_and_has_only_its_grants() {
+async fn a_fuse_mount_uses_the_stored_login_and_has_only_its_grants() {
     let env = TestEnv::start().await;
     let bucket = env.s3.backdoor();
     for (path, prefix) in [

@@ -13,7 +13,7 @@ use crate::client::cancellation::close_and_assert_nothing_is_left;
 use crate::client::clients::{assert_fails, multipart_content};
 
 #[tokio::test]
-async fn f4_shutdown_commits_the_file_once() {
+async fn shutdown_commits_the_file_once() {
     let (cluster, fs) = TestCluster::mounted().await;
     for contents in [multipart_content(), "small".to_owned(), String::new()] {
         let mut writer = fs.create("/data/f").await.unwrap().into_async_write();
@@ -32,7 +32,7 @@ async fn f4_shutdown_commits_the_file_once() {
 }
 
 #[tokio::test]
-async fn f4_a_failed_shutdown_keeps_failing_and_a_flush_stores_nothing() {
+async fn a_failed_shutdown_keeps_failing_and_a_flush_stores_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     let mut flushed = fs.create("/data/flushed").await.unwrap().into_async_write();
     flushed.write_all(b"x").await.unwrap();
@@ -50,7 +50,7 @@ async fn f4_a_failed_shutdown_keeps_failing_and_a_flush_stores_nothing() {
 }
 
 #[tokio::test]
-async fn f4_an_open_file_reads_lines_and_seeks() {
+async fn an_open_file_reads_lines_and_seeks() {
     fn shared_between_threads<T: Send + Sync>(value: T) -> T {
         value
     }
@@ -75,7 +75,7 @@ async fn with_outdated_file() -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn r1_the_version_is_fixed_once_the_size_is_revealed() {
+async fn the_version_is_fixed_once_the_size_is_revealed() {
     let (_cluster, fs) = with_outdated_file().await;
     let file = fs.open("/data/f").await.unwrap();
     let mut cursor = fs.open("/data/f").await.unwrap().into_async_read();
@@ -90,7 +90,7 @@ async fn r1_the_version_is_fixed_once_the_size_is_revealed() {
 }
 
 #[tokio::test]
-async fn r1_a_read_that_has_revealed_nothing_switches_to_the_current_version() {
+async fn a_read_that_has_revealed_nothing_switches_to_the_current_version() {
     let (cluster, fs) = with_outdated_file().await;
     let file = fs.open("/data/f").await.unwrap();
     assert!(!format!("{file:?}").contains("size"));
@@ -110,7 +110,7 @@ async fn r1_a_read_that_has_revealed_nothing_switches_to_the_current_version() {
 }
 
 #[tokio::test]
-async fn f4_debug_output_is_short_and_has_no_secrets() {
+async fn debug_output_is_short_and_has_no_secrets() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", SECRET).await.unwrap();
     let mut cursor = fs.open("/data/f").await.unwrap().into_async_read();

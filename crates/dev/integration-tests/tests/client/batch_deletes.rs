@@ -55,7 +55,7 @@ fn requests(cluster: &TestCluster) -> [u64; 3] {
 }
 
 #[tokio::test]
-async fn p9_neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
+async fn neighboring_keys_take_a_few_requests_whatever_the_namespace_knows() {
     let many = test_size(24, 200);
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
@@ -106,7 +106,7 @@ async fn mounted(profile: Profile) -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn p9_scattered_keys_take_one_listing_and_two_heads_each() {
+async fn scattered_keys_take_one_listing_and_two_heads_each() {
     for (profile, is_listed) in [
         (Profile::Aws, false),
         (Profile::Minio, true),
@@ -128,7 +128,7 @@ async fn p9_scattered_keys_take_one_listing_and_two_heads_each() {
 }
 
 #[tokio::test]
-async fn p9_a_run_of_single_deletes_lists_only_for_the_last_key_of_a_directory() {
+async fn a_run_of_single_deletes_lists_only_for_the_last_key_of_a_directory() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         let keys = keys("t", 20, 2);
@@ -145,7 +145,7 @@ async fn p9_a_run_of_single_deletes_lists_only_for_the_last_key_of_a_directory()
 }
 
 #[tokio::test]
-async fn p9_an_outdated_entry_does_not_keep_its_object_from_being_deleted() {
+async fn an_outdated_entry_does_not_keep_its_object_from_being_deleted() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         for count in [1, 5] {
@@ -166,7 +166,7 @@ async fn p9_an_outdated_entry_does_not_keep_its_object_from_being_deleted() {
 }
 
 #[tokio::test]
-async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_the_call() {
+async fn a_delete_without_a_listing_spares_an_object_that_is_written_during_the_call() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         for (top, count, is_known) in [("a", 1, true), ("b", 5, true), ("c", 5, false)] {
@@ -198,7 +198,7 @@ async fn p3_a_delete_without_a_listing_spares_an_object_that_is_written_during_t
 }
 
 #[tokio::test]
-async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_them() {
+async fn a_batch_spares_the_objects_that_are_written_after_it_has_checked_them() {
     for profile in PROFILES {
         let (cluster, fs) = mounted(profile).await;
         for count in [1, 5, one_page()] {
@@ -227,7 +227,7 @@ async fn p3_p7_a_batch_spares_the_objects_that_are_written_after_it_has_checked_
 }
 
 #[tokio::test]
-async fn p7_a_batch_deletes_the_objects_that_were_rewritten_before_it() {
+async fn a_batch_deletes_the_objects_that_were_rewritten_before_it() {
     let (cluster, fs) = mounted(Profile::Aws).await;
     for count in [1, one_page()] {
         let keys = keys("t", count, 1);
@@ -241,7 +241,7 @@ async fn p7_a_batch_deletes_the_objects_that_were_rewritten_before_it() {
 }
 
 #[tokio::test]
-async fn p9_the_object_store_deletes_in_batches() {
+async fn the_object_store_deletes_in_batches() {
     let (cluster, fs) = mounted(Profile::Aws).await;
     let keys = keys("t", 50, 5);
     keys.iter().for_each(|key| cluster.put(key, BYTES));
@@ -257,7 +257,7 @@ async fn p9_the_object_store_deletes_in_batches() {
 }
 
 #[tokio::test]
-async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_detect() {
+async fn a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_detect() {
     let (cluster, observer) = mounted(Profile::Aws).await;
     observer.write_new("/data/key", BYTES).await.unwrap();
     let (abort, registration) = AbortHandle::new_pair();
@@ -283,7 +283,7 @@ async fn p7_a_canceled_delete_spares_a_rewrite_that_the_precondition_would_not_d
 }
 
 #[tokio::test]
-async fn p7_a_retried_delete_checks_the_version_again() {
+async fn a_retried_delete_checks_the_version_again() {
     let (cluster, fs) = mounted(Profile::Aws).await;
     fs.write_new("/data/opens-the-store", "").await.unwrap();
     for (count, operation) in [

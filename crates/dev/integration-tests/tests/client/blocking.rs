@@ -55,7 +55,7 @@ fn blocking_client_writes_reads_seeks_and_lists() {
 }
 
 #[test]
-fn w3_a_dropped_blocking_writer_leaves_nothing() {
+fn a_dropped_blocking_writer_leaves_nothing() {
     let (runtime, cluster, fs) = start();
     let mut writer = fs.create("/data/f").unwrap();
     writer.write_all(multipart_content().as_bytes()).unwrap();
@@ -70,7 +70,7 @@ fn w3_a_dropped_blocking_writer_leaves_nothing() {
 }
 
 #[test]
-fn f3_blocking_calls_work_in_spawn_blocking_and_inside_a_runtime() {
+fn blocking_calls_work_in_spawn_blocking_and_inside_a_runtime() {
     let (runtime, cluster, _) = start();
     let builder = Builder::isolated().config(cluster.client_config());
     let connect = runtime.spawn_blocking(|| {

@@ -106,7 +106,7 @@ const PROTECTED_MEMORY: &str = "arustio_block_protected_bytes{tier=\"memory\"}";
 const PROTECTED_DISK: &str = "arustio_block_protected_bytes{tier=\"disk\"}";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q1_a_pinned_tree_stays_cached_through_a_scan_and_a_restart() {
+async fn a_pinned_tree_stays_cached_through_a_scan_and_a_restart() {
     let (mut cluster, mut nodes) = with_nodes(1, small_cache).await;
     put_tree(&cluster, "pinned", 4 * MIB);
     put_tree(&cluster, "loaded", 2 * MIB);
@@ -127,7 +127,7 @@ async fn q1_a_pinned_tree_stays_cached_through_a_scan_and_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q1_a_new_leader_keeps_pins_and_expires_them() {
+async fn a_new_leader_keeps_pins_and_expires_them() {
     let mut cluster = TestCluster::group(3, |config| {
         memory_only(config);
         config.server.role = vec![Role::Metadata, Role::Block];
@@ -181,7 +181,7 @@ async fn q1_a_new_leader_keeps_pins_and_expires_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q2_only_one_of_two_concurrent_pins_gets_the_remaining_space() {
+async fn only_one_of_two_concurrent_pins_gets_the_remaining_space() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, small_cache).await;
     put_tree(&cluster, "a", 4 * MIB);
     put_tree(&cluster, "b", 4 * MIB);
@@ -196,7 +196,7 @@ async fn q2_only_one_of_two_concurrent_pins_gets_the_remaining_space() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q3_a_pin_follows_replaced_and_deleted_files_within_its_reservation() {
+async fn a_pin_follows_replaced_and_deleted_files_within_its_reservation() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, memory_only).await;
     let node = &cluster.servers[0];
     put_tree(&cluster, "pinned", 4 * FILE);
@@ -230,7 +230,7 @@ async fn q3_a_pin_follows_replaced_and_deleted_files_within_its_reservation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_the_pinned_blocks_of_a_lost_node_are_protected_again_when_they_are_read() {
+async fn the_pinned_blocks_of_a_lost_node_are_protected_again_when_they_are_read() {
     let (cluster, mut nodes) = with_nodes(2, memory_only).await;
     put_tree(&cluster, "pinned", 6 * MIB);
     let fs = cluster.client().await;
@@ -251,7 +251,7 @@ async fn q4_the_pinned_blocks_of_a_lost_node_are_protected_again_when_they_are_r
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q5_a_quota_holds_across_nodes_spares_other_mounts_and_can_be_lowered() {
+async fn a_quota_holds_across_nodes_spares_other_mounts_and_can_be_lowered() {
     const QUOTA: &str = "arustio_block_mount_quota_bytes{mount=\"2\"}";
     let (cluster, nodes) = with_nodes(2, small_cache).await;
     let fs = cluster.client().await;

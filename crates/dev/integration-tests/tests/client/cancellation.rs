@@ -54,7 +54,7 @@ pub(crate) async fn close_and_assert_nothing_is_left(cluster: &TestCluster, fs: 
 }
 
 #[tokio::test]
-async fn f1_a_call_that_is_canceled_while_it_waits_for_a_writer_never_runs() {
+async fn a_call_that_is_canceled_while_it_waits_for_a_writer_never_runs() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, notices) = client_with_notices(&cluster, |_| ()).await;
     fs.write_new("/data/source", "source").await.unwrap();
@@ -85,7 +85,7 @@ async fn f1_a_call_that_is_canceled_while_it_waits_for_a_writer_never_runs() {
 }
 
 #[tokio::test]
-async fn f1_a_canceled_rename_does_not_replace_a_file_that_is_committed_later() {
+async fn a_canceled_rename_does_not_replace_a_file_that_is_committed_later() {
     let (cluster, _) = TestCluster::mounted().await;
     let client = DelayingClient::connect(&cluster).await;
     let fs = &client.fs;
@@ -120,7 +120,7 @@ async fn f1_a_canceled_rename_does_not_replace_a_file_that_is_committed_later() 
 }
 
 #[tokio::test]
-async fn f1_a_canceled_rename_is_visible_while_its_object_moves_and_is_never_reverted() {
+async fn a_canceled_rename_is_visible_while_its_object_moves_and_is_never_reverted() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/source", "source").await.unwrap();
     let on_copy = |action| FaultRule::new(action).on(S3Operation::CopyObject);
@@ -140,7 +140,7 @@ async fn f1_a_canceled_rename_is_visible_while_its_object_moves_and_is_never_rev
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_a_rename_that_is_canceled_during_a_change_of_leader_loses_no_later_write() {
+async fn a_rename_that_is_canceled_during_a_change_of_leader_loses_no_later_write() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let fs = cluster.client().await;
     cluster
@@ -175,7 +175,7 @@ async fn f1_a_rename_that_is_canceled_during_a_change_of_leader_loses_no_later_w
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f1_many_canceled_calls_leave_nothing_behind() {
+async fn many_canceled_calls_leave_nothing_behind() {
     const PATHS: u64 = 16;
     let (cluster, fs) = TestCluster::mounted().await;
     let cancel_calls = async |number: u64| {
@@ -201,7 +201,7 @@ async fn f1_many_canceled_calls_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn f1_a_canceled_write_that_waits_for_the_store_delays_only_calls_that_see_its_file() {
+async fn a_canceled_write_that_waits_for_the_store_delays_only_calls_that_see_its_file() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/dir/other", "x").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::PutObject);
@@ -227,7 +227,7 @@ async fn f1_a_canceled_write_that_waits_for_the_store_delays_only_calls_that_see
 }
 
 #[tokio::test]
-async fn f1_an_upload_whose_id_the_caller_never_received_is_aborted() {
+async fn an_upload_whose_id_the_caller_never_received_is_aborted() {
     let (cluster, fs) = TestCluster::mounted().await;
     let path = p("/data/f");
     let mut start = fs.create_upload(&path, UploadOptions::new());
@@ -239,7 +239,7 @@ async fn f1_an_upload_whose_id_the_caller_never_received_is_aborted() {
 }
 
 #[tokio::test]
-async fn f1_a_writer_cannot_commit_after_one_of_its_writes_was_canceled() {
+async fn a_writer_cannot_commit_after_one_of_its_writes_was_canceled() {
     let (cluster, fs) = TestCluster::mounted().await;
     let mut writer = fs.create("/data/f").await.unwrap();
     let mut write = writer.write(vec![0; 9 << 20].into());
@@ -251,7 +251,7 @@ async fn f1_a_writer_cannot_commit_after_one_of_its_writes_was_canceled() {
 }
 
 #[tokio::test]
-async fn f2_a_call_inside_a_buffered_loop_completes() {
+async fn a_call_inside_a_buffered_loop_completes() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dir in 0..test_size(1, 4) {
         for file in 0..200 {
@@ -272,7 +272,7 @@ async fn f2_a_call_inside_a_buffered_loop_completes() {
 }
 
 #[tokio::test]
-async fn f2_unpolled_calls_do_not_use_up_the_limit_on_store_requests() {
+async fn unpolled_calls_do_not_use_up_the_limit_on_store_requests() {
     let (cluster, _) = TestCluster::mounted().await;
     cluster.put("f", "x");
     let fs = cluster
@@ -292,7 +292,7 @@ async fn f2_unpolled_calls_do_not_use_up_the_limit_on_store_requests() {
 }
 
 #[tokio::test]
-async fn f2_unpolled_writers_do_not_use_up_the_upload_budget() {
+async fn unpolled_writers_do_not_use_up_the_upload_budget() {
     const PART: usize = 8 << 20;
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster

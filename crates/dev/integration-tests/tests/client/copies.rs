@@ -61,7 +61,7 @@ async fn wait_for_parts(cluster: &TestCluster, count: usize) {
 }
 
 #[tokio::test]
-async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
+async fn a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         for size in [1 << 20, test_size(3 * PART_BYTES + 1, 100_000_000_000)] {
@@ -86,7 +86,7 @@ async fn u12_a_copy_within_a_bucket_moves_no_data_and_reports_its_progress() {
 }
 
 #[tokio::test]
-async fn u12_a_small_copy_is_one_write_and_has_the_etag_of_its_source() {
+async fn a_small_copy_is_one_write_and_has_the_etag_of_its_source() {
     for (profile, expected) in [(Profile::Aws, [1, 0, 0, 0]), (Profile::Minio, [0, 1, 1, 0])] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         cluster.put("a", "small");
@@ -106,7 +106,7 @@ async fn u12_a_small_copy_is_one_write_and_has_the_etag_of_its_source() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_checks_its_source_without_a_listing() {
+async fn a_copy_checks_its_source_without_a_listing() {
     let (cluster, fs) = two_mounts(Profile::Aws).await;
     for number in 0..20 {
         cluster.put(&format!("one/{number}"), "old");
@@ -130,7 +130,7 @@ async fn u12_a_copy_checks_its_source_without_a_listing() {
 }
 
 #[tokio::test]
-async fn u12_u18_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
+async fn a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
     for profile in PROFILES {
         let (cluster, fs) = two_mounts(profile).await;
         for size in [1 << 20, 3 * PART_BYTES] {
@@ -151,7 +151,7 @@ async fn u12_u18_a_copy_between_two_mounts_of_a_bucket_moves_no_data() {
 }
 
 #[tokio::test]
-async fn u12_a_bucket_with_the_same_name_at_another_endpoint_is_another_store() {
+async fn a_bucket_with_the_same_name_at_another_endpoint_is_another_store() {
     let (cluster, fs) = two_mounts(Profile::Aws).await;
     let other = TestCluster::start().await;
     let uri = format!("s3://{BUCKET}/three");
@@ -165,7 +165,7 @@ async fn u12_a_bucket_with_the_same_name_at_another_endpoint_is_another_store() 
 }
 
 #[tokio::test]
-async fn u12_a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_tags() {
+async fn a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_tags() {
     for profile in PROFILES {
         let (cluster, admin) = two_mounts(profile).await;
         cluster
@@ -196,7 +196,7 @@ async fn u12_a_copy_between_mounts_needs_a_grant_on_its_source_and_reveals_no_ta
 }
 
 #[tokio::test]
-async fn w2_a_small_copy_spares_an_object_that_appears_before_its_final_request() {
+async fn a_small_copy_spares_an_object_that_appears_before_its_final_request() {
     let (cluster, _) = two_mounts(Profile::Minio).await;
     for (key, size, last) in [
         ("one/b", 1000, S3Operation::PutObject),
@@ -223,7 +223,7 @@ async fn w2_a_small_copy_spares_an_object_that_appears_before_its_final_request(
 }
 
 #[tokio::test]
-async fn u12_an_archived_object_is_named_whichever_request_copies_it() {
+async fn an_archived_object_is_named_whichever_request_copies_it() {
     let (cluster, fs) = two_mounts(Profile::Aws).await;
     for size in [1000, 2 * PART_BYTES] {
         put_large(&cluster, "one/a", size);
@@ -246,7 +246,7 @@ async fn u12_an_archived_object_is_named_whichever_request_copies_it() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_keeps_headers_metadata_and_tags_within_and_between_mounts() {
+async fn a_copy_keeps_headers_metadata_and_tags_within_and_between_mounts() {
     for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
         let (cluster, fs) = two_mounts(profile).await;
         for bytes in [String::new(), "x".to_owned(), multipart_content()] {
@@ -262,7 +262,7 @@ async fn u12_a_copy_keeps_headers_metadata_and_tags_within_and_between_mounts() 
 }
 
 #[tokio::test]
-async fn u12_a_copy_revalidates_a_cached_source() {
+async fn a_copy_revalidates_a_cached_source() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.mount(MountRequest::new(p("/other"), "mem://other"))
         .await
@@ -279,7 +279,7 @@ async fn u12_a_copy_revalidates_a_cached_source() {
 }
 
 #[tokio::test]
-async fn u12_local_and_memory_stores_copy_files_of_several_parts() {
+async fn local_and_memory_stores_copy_files_of_several_parts() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let dir = tempfile::tempdir().unwrap();
@@ -297,7 +297,7 @@ async fn u12_local_and_memory_stores_copy_files_of_several_parts() {
 }
 
 #[tokio::test]
-async fn u12_a_file_copy_that_misses_its_deadline_is_repeated_in_parts() {
+async fn a_file_copy_that_misses_its_deadline_is_repeated_in_parts() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -313,7 +313,7 @@ async fn u12_a_file_copy_that_misses_its_deadline_is_repeated_in_parts() {
 }
 
 #[tokio::test]
-async fn u12_a_source_that_is_replaced_during_a_copy_is_copied_again() {
+async fn a_source_that_is_replaced_during_a_copy_is_copied_again() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = default_retry_client(&cluster).await;
     put_large(&cluster, "a", 3 * PART_BYTES);
@@ -329,7 +329,7 @@ async fn u12_a_source_that_is_replaced_during_a_copy_is_copied_again() {
 }
 
 #[tokio::test]
-async fn u12_a_killed_or_canceled_copy_leaves_no_upload() {
+async fn a_killed_or_canceled_copy_leaves_no_upload() {
     for is_killed in [true, false] {
         let (cluster, fs) = TestCluster::mounted().await;
         put_large(&cluster, "a", 3 * PART_BYTES);
@@ -352,7 +352,7 @@ async fn u12_a_killed_or_canceled_copy_leaves_no_upload() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_without_copy_permission_goes_through_the_client() {
+async fn a_copy_without_copy_permission_goes_through_the_client() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         let bytes = multipart_content();
@@ -368,7 +368,7 @@ async fn u12_a_copy_without_copy_permission_goes_through_the_client() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_that_cannot_read_the_data_or_the_tags_names_the_cause() {
+async fn a_copy_that_cannot_read_the_data_or_the_tags_names_the_cause() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     let bucket = cluster.bucket();
     bucket.put_with_attributes(BUCKET, "tagged", vec![1; 1 << 20], attributes());
@@ -394,7 +394,7 @@ async fn u12_a_copy_that_cannot_read_the_data_or_the_tags_names_the_cause() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
-async fn u12_minio_copies_between_mounts_unless_the_credential_is_limited_to_one() {
+async fn minio_copies_between_mounts_unless_the_credential_is_limited_to_one() {
     let data = tempfile::tempdir().unwrap();
     let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
     let (_minio, endpoint) = minio.await.unwrap();

@@ -42,7 +42,7 @@ async fn start() -> (TestCluster, Client) {
 }
 
 #[test]
-fn t5_recursive_operations_work_on_a_deep_bucket() {
+fn recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
         // These operations send requests for each directory, and the server resolves the whole path
         // of each request. The time therefore grows with the square of the depth. 510 levels give
@@ -99,7 +99,7 @@ fn deepest_below(top: &str) -> String {
 }
 
 #[test]
-fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
+fn the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
     on_small_stack(async || {
         let (_cluster, fs) = start().await;
         fs.create_dir_all(&deepest_below("/t")).await.unwrap();
@@ -114,7 +114,7 @@ fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() 
 }
 
 #[test]
-fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
+fn a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
     on_small_stack(async || {
         let (_cluster, fs) = start().await;
         let dir = tempfile::tempdir().unwrap();

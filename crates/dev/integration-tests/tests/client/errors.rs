@@ -39,7 +39,7 @@ fn assert_message(error: &FsError, verb: &str, path: &str) {
 }
 
 #[tokio::test]
-async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
+async fn every_rejection_names_the_operation_the_path_and_the_reason() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "bytes").await.unwrap();
     fs.write_new("/data/d/g", "bytes").await.unwrap();
@@ -116,7 +116,7 @@ async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
 }
 
 #[tokio::test]
-async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
+async fn store_failure_names_the_key_the_attempts_and_the_cause() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "bytes").await.unwrap();
     fs.free(&p("/data/f")).await.unwrap();
@@ -144,7 +144,7 @@ async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
 }
 
 #[tokio::test]
-async fn e1_store_rejection_is_reported_for_the_requested_path() {
+async fn store_rejection_is_reported_for_the_requested_path() {
     let (cluster, fs) = TestCluster::mounted().await;
     for path in ["/data/f", "/data/d/a", "/data/d/b"] {
         fs.write_new(path, "bytes").await.unwrap();
@@ -177,7 +177,7 @@ async fn e1_store_rejection_is_reported_for_the_requested_path() {
 }
 
 #[tokio::test]
-async fn e1_rejected_credentials_do_not_appear_in_the_error() {
+async fn rejected_credentials_do_not_appear_in_the_error() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let request = cluster
@@ -197,7 +197,7 @@ async fn e1_rejected_credentials_do_not_appear_in_the_error() {
 }
 
 #[tokio::test]
-async fn e1_unreachable_metadata_service_is_named_by_its_address() {
+async fn unreachable_metadata_service_is_named_by_its_address() {
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = closed.local_addr().unwrap().to_string();
     drop(closed);

@@ -27,7 +27,7 @@ async fn mount_local(fs: &Client, store: &Path) {
 }
 
 #[tokio::test]
-async fn u13_a_tree_with_hard_and_symbolic_links_is_moved_and_deleted_completely() {
+async fn a_tree_with_hard_and_symbolic_links_is_moved_and_deleted_completely() {
     let store = tempfile::tempdir().unwrap();
     let path = |name: &str| store.path().join(name);
     for dir in ["old/monday", "old/tuesday", "outside/kept"] {
@@ -68,7 +68,7 @@ async fn u13_a_tree_with_hard_and_symbolic_links_is_moved_and_deleted_completely
 }
 
 #[tokio::test]
-async fn u3_a_rename_or_delete_that_leaves_a_key_behind_fails() {
+async fn a_rename_or_delete_that_leaves_a_key_behind_fails() {
     for key in ["t/d//x", "t/d/", "t/d/.."] {
         let (cluster, fs) = TestCluster::mounted().await;
         cluster.put(key, "x");
@@ -91,7 +91,7 @@ async fn u3_a_rename_or_delete_that_leaves_a_key_behind_fails() {
 }
 
 #[tokio::test]
-async fn p3_a_recursive_delete_reports_the_objects_that_it_spares() {
+async fn a_recursive_delete_reports_the_objects_that_it_spares() {
     let (cluster, _fs) = TestCluster::mounted().await;
     cluster.put("d/changed", "old");
     let bucket = cluster.bucket();
@@ -114,7 +114,7 @@ async fn p3_a_recursive_delete_reports_the_objects_that_it_spares() {
 }
 
 #[tokio::test]
-async fn u10_markers_move_and_are_deleted_without_a_copy_or_a_stable_etag() {
+async fn markers_move_and_are_deleted_without_a_copy_or_a_stable_etag() {
     for profile in [Profile::Aws, Profile::MinioKms, Profile::SeaweedFs] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         for dir in ["old", "old/a", "old/b", "old/c"] {
@@ -136,7 +136,7 @@ async fn u10_markers_move_and_are_deleted_without_a_copy_or_a_stable_etag() {
 }
 
 #[tokio::test]
-async fn u9_a_rewrite_keeps_the_content_encoding_only_if_both_versions_are_gzip() {
+async fn a_rewrite_keeps_the_content_encoding_only_if_both_versions_are_gzip() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     mount_local(&fs, store.path()).await;

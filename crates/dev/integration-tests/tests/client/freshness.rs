@@ -114,7 +114,7 @@ async fn count_keys(fs: &Client, prefix: &str) -> usize {
 }
 
 #[tokio::test]
-async fn r3_shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
+async fn shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
     // Each data set has several pages, and more lookups than the bounds allow requests.
     let large = test_size(1_100, 2_500);
     let lookups = test_size(70, 200);
@@ -140,7 +140,7 @@ async fn r3_shuffled_lookups_cost_about_one_scan_for_writers_and_readers() {
 }
 
 #[tokio::test]
-async fn r3_unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
+async fn unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
     let keys = data_set(1_200, 7);
     let (mut cluster, fs) = cluster_with(&keys).await;
     fs.sync_all("/data").await;
@@ -158,7 +158,7 @@ async fn r3_unchanged_ranges_write_nothing_and_a_lone_lookup_sends_one_head() {
 }
 
 #[tokio::test]
-async fn r3_a_known_directory_costs_one_head_and_disappears_with_its_last_key() {
+async fn a_known_directory_costs_one_head_and_disappears_with_its_last_key() {
     let (mut cluster, fs) = cluster_with(&data_set(5, 2)).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
@@ -175,7 +175,7 @@ async fn r3_a_known_directory_costs_one_head_and_disappears_with_its_last_key() 
 }
 
 #[tokio::test]
-async fn r3_an_older_range_does_not_hide_the_entries_of_a_new_directory() {
+async fn an_older_range_does_not_hide_the_entries_of_a_new_directory() {
     let (cluster, fs) = cluster_with(&data_set(1, 1)).await;
     fs.sync_all("/data").await;
     cluster.put("new/file", "x");
@@ -189,7 +189,7 @@ async fn r3_an_older_range_does_not_hide_the_entries_of_a_new_directory() {
 }
 
 #[tokio::test]
-async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
+async fn ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
     // These sort before and after `/`, and are prefixes of each other.
     const DIRS: [&str; 5] = ["a", "a-b", "a.c", "a0", "b"];
     let mut rng = StdRng::seed_from_u64(1);
@@ -259,7 +259,7 @@ async fn l1_ranges_that_start_anywhere_match_a_bucket_that_keeps_changing() {
 }
 
 #[tokio::test]
-async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_that_end() {
+async fn a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_that_end() {
     let keys = data_set(2_500, 10);
     let (mut cluster, fs) = cluster_with(&keys).await;
     fs.sync_all("/data").await;
@@ -283,7 +283,7 @@ async fn l1_a_range_that_starts_at_the_deleted_end_of_a_directory_removes_only_t
 }
 
 #[tokio::test]
-async fn l1_a_range_leaves_a_nested_mount_alone() {
+async fn a_range_leaves_a_nested_mount_alone() {
     let keys = data_set(test_size(110, 200), 2);
     let (cluster, fs) = cluster_with(&keys).await;
     cluster.put("inner/f", "inner");
@@ -299,7 +299,7 @@ async fn l1_a_range_leaves_a_nested_mount_alone() {
 }
 
 #[tokio::test]
-async fn r3_credentials_that_cannot_list_the_common_prefix_list_the_ones_below_it() {
+async fn credentials_that_cannot_list_the_common_prefix_list_the_ones_below_it() {
     let keys = data_set(200, 50);
     let (mut cluster, fs) = cluster_with(&keys).await;
     fs.sync_all("/data").await;
@@ -330,7 +330,7 @@ async fn walking_small_directories_does_not_list_each_of_them() {
 }
 
 #[tokio::test]
-async fn l1_new_small_directories_take_a_few_commands_per_page() {
+async fn new_small_directories_take_a_few_commands_per_page() {
     // Pages end in the middle of a directory.
     let keys = data_set(2_100, 3);
     let (cluster, _fs) = cluster_with(&keys).await;
@@ -356,7 +356,7 @@ async fn l1_new_small_directories_take_a_few_commands_per_page() {
 }
 
 #[tokio::test]
-async fn s5_a_listing_of_partitions_costs_its_pages_for_writers_and_readers() {
+async fn a_listing_of_partitions_costs_its_pages_for_writers_and_readers() {
     let keys: Vec<_> = (0..96)
         .map(|n| format!("table/day={}/hour={:02}/part", n / 24, n % 24))
         .collect();
@@ -370,7 +370,7 @@ async fn s5_a_listing_of_partitions_costs_its_pages_for_writers_and_readers() {
 }
 
 #[tokio::test]
-async fn s5_a_short_page_lists_no_further_directories() {
+async fn a_short_page_lists_no_further_directories() {
     let (cluster, fs) = cluster_with(&data_set(10_000, 1_000)).await;
     let query = KeyQuery {
         prefix: "set/",
@@ -385,7 +385,7 @@ async fn s5_a_short_page_lists_no_further_directories() {
 }
 
 #[tokio::test]
-async fn s5_a_partial_prefix_syncs_only_the_names_that_have_it() {
+async fn a_partial_prefix_syncs_only_the_names_that_have_it() {
     let keys: Vec<_> = test_size(1_000..2_100, 0..2_500)
         .map(|n| format!("{:03}-{}.gz", n / 10, n % 10))
         .collect();
@@ -407,7 +407,7 @@ async fn s5_a_partial_prefix_syncs_only_the_names_that_have_it() {
 }
 
 #[tokio::test]
-async fn r3_a_change_appears_during_sustained_reads() {
+async fn a_change_appears_during_sustained_reads() {
     let keys = data_set(40, 2);
     let (cluster, fs) = cluster_with(&keys).await;
     stat_all(&fs, &keys).await;
@@ -422,7 +422,7 @@ async fn r3_a_change_appears_during_sustained_reads() {
 }
 
 #[tokio::test]
-async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
+async fn known_entries_outlast_a_store_that_hangs_or_throttles() {
     let check = async |fault| {
         let (mut cluster, _) = cluster_with(&data_set(2, 2)).await;
         let fs = default_retry_client(&cluster).await;
@@ -471,7 +471,7 @@ async fn r10_known_entries_outlast_a_store_that_hangs_or_throttles() {
 }
 
 #[tokio::test]
-async fn r10_listings_that_hang_are_an_outage_although_head_works() {
+async fn listings_that_hang_are_an_outage_although_head_works() {
     let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
@@ -483,7 +483,7 @@ async fn r10_listings_that_hang_are_an_outage_although_head_works() {
 }
 
 #[tokio::test]
-async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_change() {
+async fn expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_change() {
     let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
     let file = "/data/set/0000/0000";
     stat(&fs, file).await.unwrap();
@@ -510,7 +510,7 @@ async fn r10_expired_metadata_is_not_served_for_a_denial_an_unknown_name_or_a_ch
 }
 
 #[tokio::test]
-async fn u6_a_reader_continues_the_retries_of_the_server() {
+async fn a_reader_continues_the_retries_of_the_server() {
     let (cluster, _) = cluster_with(&data_set(1, 1)).await;
     let token = cluster.add_user("rob", false, &[]).await;
     cluster.grant("rob", "/data", Access::Read).await;
@@ -524,7 +524,7 @@ async fn u6_a_reader_continues_the_retries_of_the_server() {
 }
 
 #[tokio::test]
-async fn r10_a_few_failed_requests_are_not_an_outage() {
+async fn a_few_failed_requests_are_not_an_outage() {
     let (mut cluster, fs) = cluster_with(&data_set(1, 1)).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
@@ -535,7 +535,7 @@ async fn r10_a_few_failed_requests_are_not_an_outage() {
 }
 
 #[tokio::test]
-async fn r10_a_read_on_which_a_change_depends_fails_during_an_outage() {
+async fn a_read_on_which_a_change_depends_fails_during_an_outage() {
     let (mut cluster, fs) = cluster_with(&data_set(1, 1)).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
@@ -556,7 +556,7 @@ async fn r10_a_read_on_which_a_change_depends_fails_during_an_outage() {
 }
 
 #[tokio::test]
-async fn a6_a_name_prefix_with_a_slash_removes_no_directory() {
+async fn a_name_prefix_with_a_slash_removes_no_directory() {
     let (cluster, fs) = cluster_with(&data_set(1, 1)).await;
     let before = stat(&fs, "/data/set/0000/0000").await.unwrap();
     let request = RefreshRequest {
@@ -582,7 +582,7 @@ async fn a6_a_name_prefix_with_a_slash_removes_no_directory() {
 }
 
 #[tokio::test]
-async fn l2_a_range_sends_no_request_for_a_neighbor_that_is_being_written() {
+async fn a_range_sends_no_request_for_a_neighbor_that_is_being_written() {
     let keys = data_set(40, 2);
     let (mut cluster, fs) = cluster_with(&keys).await;
     fs.sync_all("/data").await;

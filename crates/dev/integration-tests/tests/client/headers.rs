@@ -43,7 +43,7 @@ async fn edit(fs: &Client, path: &str, bytes: &str) -> Result<Committed> {
 }
 
 #[tokio::test]
-async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
+async fn edits_and_renames_keep_headers_metadata_and_tags() {
     // Between them, these stores copy with `CopyObject`, with a GET and a PUT, and in parts.
     for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -73,7 +73,7 @@ async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
 }
 
 #[tokio::test]
-async fn u9_another_append_to_a_small_file_costs_one_put() {
+async fn another_append_to_a_small_file_costs_one_put() {
     let (cluster, fs) = TestCluster::mounted().await;
     let requests = || {
         let counted = cluster
@@ -102,7 +102,7 @@ async fn u9_another_append_to_a_small_file_costs_one_put() {
 }
 
 #[tokio::test]
-async fn u9_a_sync_detects_headers_that_changed_under_the_same_etag() {
+async fn a_sync_detects_headers_that_changed_under_the_same_etag() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "same").await.unwrap();
     let bucket = cluster.bucket();
@@ -113,7 +113,7 @@ async fn u9_a_sync_detects_headers_that_changed_under_the_same_etag() {
 }
 
 #[tokio::test]
-async fn u9_u16_tagging_permissions_are_needed_only_for_objects_with_tags() {
+async fn tagging_permissions_are_needed_only_for_objects_with_tags() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::GetObjectTagging));
     cluster.put("plain", "old");

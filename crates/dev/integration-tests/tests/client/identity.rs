@@ -227,7 +227,7 @@ async fn move_directory_at_two_steps(cluster: &TestCluster, other: &Client, requ
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_replaced() {
+async fn a_request_fails_with_moved_whenever_its_directory_is_moved_or_replaced() {
     use Request::{Chmod, Create, Delete, List, Mkdir, Refresh, Rename, Replace, Rmdir, Stat};
     let (cluster, other) = TestCluster::mounted().await;
     // Each step adds objects, which a listing for a concurrent step must not hide (R3).
@@ -248,7 +248,7 @@ async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_repla
 }
 
 #[tokio::test]
-async fn n12_a_listing_never_continues_in_another_directory() {
+async fn a_listing_never_continues_in_another_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Unmounting replaces the directory without moving thousands of objects.
     for n in 0..=MAX_LIST_ENTRIES {
@@ -273,7 +273,7 @@ async fn n12_a_listing_never_continues_in_another_directory() {
 }
 
 #[tokio::test]
-async fn n12_guards_that_hold_cost_no_extra_rpc() {
+async fn guards_that_hold_cost_no_extra_rpc() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write_new("/data/d/f", "bytes").await.unwrap();
     let (fs, sent) = counted_client(&cluster).await;
@@ -302,7 +302,7 @@ async fn n12_guards_that_hold_cost_no_extra_rpc() {
 }
 
 #[tokio::test]
-async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
+async fn attributes_are_not_applied_to_a_file_that_was_rewritten() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let written = fs.write_new("/data/f", "old").await.unwrap().status;
     let guards = guard(&fs, "/data/f").await;
@@ -335,7 +335,7 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
 }
 
 #[tokio::test]
-async fn m17_attributes_change_only_if_they_are_the_expected_ones() {
+async fn attributes_change_only_if_they_are_the_expected_ones() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let stored = fs.write_new("/data/f", "old").await.unwrap().status.mode;
     let path = p("/data/f");
@@ -347,7 +347,7 @@ async fn m17_attributes_change_only_if_they_are_the_expected_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version() {
+async fn attributes_that_follow_a_commit_are_not_applied_to_the_next_version() {
     let (cluster, other) = TestCluster::mounted().await;
     let rewriter = other.clone();
     let rewrite_after_commit = move |command: &Command| {
@@ -372,7 +372,7 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
 }
 
 #[tokio::test]
-async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
+async fn deleting_a_directory_that_was_just_renamed_is_not_a_success() {
     let (cluster, other) = TestCluster::mounted().await;
     other.create_dir_all("/data/d").await.unwrap();
     let options = DeleteOptions::new().guards(guard(&other, "/data").await);
@@ -388,7 +388,7 @@ async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
 }
 
 #[tokio::test]
-async fn n12_locate_follows_a_directory_until_it_is_deleted() {
+async fn locate_follows_a_directory_until_it_is_deleted() {
     let (_cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/a/b").await.unwrap();
     let inode = stat(&fs, "/data/a/b").await.inode;
@@ -405,7 +405,7 @@ async fn n12_locate_follows_a_directory_until_it_is_deleted() {
 }
 
 #[tokio::test]
-async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
+async fn an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/d").await.unwrap();
     let minted = CreateOptions::new().id(MINTED);
@@ -441,7 +441,7 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_w8_recovery_publishes_a_file_with_its_id_and_mode() {
+async fn recovery_publishes_a_file_with_its_id_and_mode() {
     let (cluster, fs) = TestCluster::mounted().await;
     let killable = KillableClient::connect(&cluster).await;
     let options = CreateOptions::new().id(MINTED).attributes(mode(0o600));
@@ -466,7 +466,7 @@ async fn w3_w8_recovery_publishes_a_file_with_its_id_and_mode() {
 }
 
 #[tokio::test]
-async fn u2_a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
+async fn a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
     let (cluster, fs) = TestCluster::mounted().await;
     for key in ["deleted/f", "renamed/f", "dropped/f", "outer/inner/f"] {
         cluster.put(key, "bytes");
@@ -493,7 +493,7 @@ async fn u2_a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
 }
 
 #[tokio::test]
-async fn u2_keep_parent_writes_no_marker_for_an_unlisted_directory_that_has_other_objects() {
+async fn keep_parent_writes_no_marker_for_an_unlisted_directory_that_has_other_objects() {
     let (cluster, fs) = TestCluster::mounted().await;
     for key in ["deleted/f", "deleted/g", "last/f", "renamed/f", "renamed/g"] {
         cluster.put(key, "bytes");
@@ -510,7 +510,7 @@ async fn u2_keep_parent_writes_no_marker_for_an_unlisted_directory_that_has_othe
 }
 
 #[tokio::test]
-async fn u2_keep_parent_keeps_an_unlisted_parent_of_a_directory_that_the_store_has_lost() {
+async fn keep_parent_keeps_an_unlisted_parent_of_a_directory_that_the_store_has_lost() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("outer/inner/f", "bytes");
     fs.rm("/data/outer/inner/f").await.unwrap();
@@ -520,7 +520,7 @@ async fn u2_keep_parent_keeps_an_unlisted_parent_of_a_directory_that_the_store_h
 }
 
 #[tokio::test]
-async fn u2_a_head_clears_maybe_link_for_all_clients() {
+async fn a_head_clears_maybe_link_for_all_clients() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("file", "b");
     let metadata = [("mode".to_owned(), "41471".to_owned())].into();
@@ -557,7 +557,7 @@ async fn deleting_a_listed_file_sends_one_head_to_sync_and_one_to_compare_its_st
 }
 
 #[tokio::test]
-async fn n5_start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded() {
+async fn start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded() {
     let (cluster, fs) = TestCluster::mounted().await;
     // More than one page of the store, so that entries are returned while it is being listed.
     let all: Vec<String> = (0..1_100).map(|n| format!("f{n:04}")).collect();

@@ -40,7 +40,7 @@ fn create_upload_fault(action: FaultAction) -> FaultRule {
 }
 
 #[tokio::test]
-async fn w3_intent_stays_pending_if_its_upload_cannot_be_aborted() {
+async fn intent_stays_pending_if_its_upload_cannot_be_aborted() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = short_session_client(&cluster, Duration::ZERO).await;
     cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
@@ -60,7 +60,7 @@ async fn w3_intent_stays_pending_if_its_upload_cannot_be_aborted() {
 }
 
 #[tokio::test]
-async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
+async fn lost_upload_is_found_and_aborted_despite_clock_skew() {
     const CLOCK_SKEW_MS: i64 = 10 * 60 * 1000;
     let (cluster, fs) = TestCluster::mounted().await;
     for skew_ms in [-CLOCK_SKEW_MS, CLOCK_SKEW_MS] {
@@ -83,7 +83,7 @@ async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
 }
 
 #[tokio::test]
-async fn p5_upload_that_is_created_after_its_writer_failed_is_aborted() {
+async fn upload_that_is_created_after_its_writer_failed_is_aborted() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = short_session_client(&cluster, long_late_request()).await;
     cluster.fault(create_upload_fault(FaultAction::DelayApply(ARRIVAL_DELAY)).times(1));
@@ -101,7 +101,7 @@ async fn p5_upload_that_is_created_after_its_writer_failed_is_aborted() {
 }
 
 #[tokio::test]
-async fn p5_write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
+async fn write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = cluster.client().await;
     let delay = FaultAction::DelayApply(Duration::from_millis(300));
@@ -122,7 +122,7 @@ async fn p5_write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
 }
 
 #[tokio::test]
-async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
+async fn write_in_doubt_is_recovered_only_after_its_request_has_expired() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = short_session_client(&cluster, long_late_request()).await;
     let put = FaultRule::new(FaultAction::DelayApply(ARRIVAL_DELAY)).on(S3Operation::PutObject);
@@ -141,7 +141,7 @@ async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
 }
 
 #[tokio::test]
-async fn p5_rejected_delete_waits_for_concurrent_requests_that_are_in_doubt() {
+async fn rejected_delete_waits_for_concurrent_requests_that_are_in_doubt() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/a", "a").await.unwrap();
     fs.write_new("/data/d/b", "b").await.unwrap();

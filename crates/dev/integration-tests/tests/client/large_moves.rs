@@ -148,7 +148,7 @@ impl SteppedMove {
 }
 
 #[tokio::test]
-async fn p2_a_command_outwaits_pending_wait_only_while_the_copy_makes_progress() {
+async fn a_command_outwaits_pending_wait_only_while_the_copy_makes_progress() {
     let mut moving = SteppedMove::start().await;
     let (fs, is_waiting) = moving.other_client().await;
 
@@ -177,7 +177,7 @@ async fn p2_a_command_outwaits_pending_wait_only_while_the_copy_makes_progress()
 }
 
 #[tokio::test]
-async fn p2_the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
+async fn the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
     let mut moving = SteppedMove::start_with("/large", &["a/small"]).await;
     eventually(async || {
         let pending = moving.fs.pending_ops().await;
@@ -194,7 +194,7 @@ async fn p2_the_old_key_of_a_small_file_is_free_before_a_large_one_has_moved() {
 }
 
 #[tokio::test]
-async fn p2_a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
+async fn a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
     let mut moving = SteppedMove::start_with("/large", &["new/small"]).await;
     rename(&moving.fs, "/data/new", "/data/a", ObjectsMove::ByClient).await;
     let (fs, is_waiting) = moving.other_client().await;
@@ -212,7 +212,7 @@ async fn p2_a_command_outwaits_pending_wait_behind_a_queued_directory_move() {
 }
 
 #[tokio::test]
-async fn p4_a_large_move_does_not_delay_the_other_work_of_a_server() {
+async fn a_large_move_does_not_delay_the_other_work_of_a_server() {
     const SIZE: u64 = 2 * PART_BYTES;
     let (cluster, _) = TestCluster::mounted_with(Profile::Aws, |config| {
         config.recovery.enabled = true;
@@ -241,7 +241,7 @@ async fn p4_a_large_move_does_not_delay_the_other_work_of_a_server() {
 }
 
 #[tokio::test]
-async fn u4_a_rejected_move_without_a_source_does_not_hide_the_objects_at_its_keys() {
+async fn a_rejected_move_without_a_source_does_not_hide_the_objects_at_its_keys() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("a", "first");
     rename(&fs, "/data/a", "/data/b", ObjectsMove::ByServer).await;
@@ -259,7 +259,7 @@ async fn u4_a_rejected_move_without_a_source_does_not_hide_the_objects_at_its_ke
 }
 
 #[tokio::test]
-async fn o3_a_stalled_move_degrades_health_until_it_makes_progress() {
+async fn a_stalled_move_degrades_health_until_it_makes_progress() {
     let mut moving = SteppedMove::start().await;
     let admin = moving.cluster.admin();
     let stalled = async || {
@@ -281,7 +281,7 @@ async fn o3_a_stalled_move_degrades_health_until_it_makes_progress() {
 }
 
 #[tokio::test]
-async fn u12_a_huge_object_moves_in_the_store_and_only_failed_parts_are_retried() {
+async fn a_huge_object_moves_in_the_store_and_only_failed_parts_are_retried() {
     // Both sizes exceed the 5 GiB that one request can copy.
     let size: u64 = test_size(5_400_000_000, 100_000_000_000);
     for profile in PROFILES {
@@ -314,7 +314,7 @@ async fn u12_a_huge_object_moves_in_the_store_and_only_failed_parts_are_retried(
 }
 
 #[tokio::test]
-async fn u12_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
+async fn a_copy_that_misses_its_deadline_is_repeated_in_parts() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -330,7 +330,7 @@ async fn u12_a_copy_that_misses_its_deadline_is_repeated_in_parts() {
 }
 
 #[tokio::test]
-async fn u12_the_copies_of_a_directory_share_one_window_and_block_no_other_request() {
+async fn the_copies_of_a_directory_share_one_window_and_block_no_other_request() {
     let (cluster, fs) = TestCluster::mounted().await;
     for index in 0..100 {
         put_large(&cluster, &format!("a/{index}"), 4 * PART_BYTES);
@@ -353,7 +353,7 @@ async fn u12_the_copies_of_a_directory_share_one_window_and_block_no_other_reque
 }
 
 #[tokio::test]
-async fn u12_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
+async fn progress_is_listed_and_a_killed_executor_leaves_no_upload() {
     const SIZE: u64 = 3 * PART_BYTES;
     let scenario = |parts: u64| async move {
         let (cluster, fs) = TestCluster::mounted().await;
@@ -374,7 +374,7 @@ async fn u12_progress_is_listed_and_a_killed_executor_leaves_no_upload() {
 }
 
 #[tokio::test]
-async fn u12_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
+async fn a_source_that_is_replaced_between_two_parts_is_not_mixed() {
     const SIZE: u64 = 3 * PART_BYTES;
     for profile in [Profile::Aws, Profile::R2, Profile::NoPreconditions] {
         for new_size in [SIZE + 1000, 1000] {
@@ -398,7 +398,7 @@ async fn u12_a_source_that_is_replaced_between_two_parts_is_not_mixed() {
 }
 
 #[tokio::test]
-async fn u12_a_store_without_part_copies_still_moves_large_objects() {
+async fn a_store_without_part_copies_still_moves_large_objects() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Gcs, |_| ()).await;
     put_large(&cluster, "a", 3 * PART_BYTES);
     fs.mv("/data/a", "/data/b").await.unwrap();
@@ -416,7 +416,7 @@ async fn u12_a_store_without_part_copies_still_moves_large_objects() {
 }
 
 #[tokio::test]
-async fn u12_a_rejected_copy_names_its_cause_and_leaves_no_upload() {
+async fn a_rejected_copy_names_its_cause_and_leaves_no_upload() {
     let causes = [
         (Some(S3Operation::UploadPartCopy), "on the copy source"),
         (Some(S3Operation::GetObjectTagging), "s3:GetObjectTagging"),

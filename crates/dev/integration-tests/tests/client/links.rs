@@ -31,7 +31,7 @@ async fn listed(fs: &Client) -> Vec<(String, Option<String>)> {
 }
 
 #[tokio::test]
-async fn u2_u14_link_reports_its_target_and_its_object_is_marked_as_a_link() {
+async fn link_reports_its_target_and_its_object_is_marked_as_a_link() {
     let (cluster, fs) = TestCluster::mounted().await;
     let created = link(&fs, "../a/ü", "/data/l").await.unwrap();
     let found = fs.stat(&p("/data/l"), StatOptions::default()).await;
@@ -121,7 +121,7 @@ async fn follow_in_batch(fs: &Client, path: &str) -> Result<String> {
 }
 
 #[tokio::test]
-async fn n15_links_are_followed_in_every_component_whatever_the_namespace_knows() {
+async fn links_are_followed_in_every_component_whatever_the_namespace_knows() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/run/9/model", "weights").await.unwrap();
     for (target, path) in [
@@ -161,7 +161,7 @@ async fn n15_links_are_followed_in_every_component_whatever_the_namespace_knows(
 }
 
 #[tokio::test]
-async fn n15_a_link_never_leaves_its_mount_and_a_loop_ends() {
+async fn a_link_never_leaves_its_mount_and_a_loop_ends() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let mut stores = Vec::new();
     for mount in ["/data/nested", "/data2"] {
@@ -197,7 +197,7 @@ async fn n15_a_link_never_leaves_its_mount_and_a_loop_ends() {
 }
 
 #[tokio::test]
-async fn n15_following_links_costs_a_regular_file_no_request() {
+async fn following_links_costs_a_regular_file_no_request() {
     let cluster = listed_directory().await;
     let fs = cluster.client().await;
     for number in 1..10 {
@@ -256,7 +256,7 @@ async fn scan(fs: &Client, numbers: impl Iterator<Item = usize>) {
 }
 
 #[tokio::test]
-async fn u2_resolving_a_directory_costs_one_head_per_file_and_few_merges() {
+async fn resolving_a_directory_costs_one_head_per_file_and_few_merges() {
     // Each case has many times more files than it allows merges.
     for (callers, files) in [(1, test_size(120, LISTED_FILES)), (8, LISTED_FILES)] {
         let cluster = listed_directory_of(files).await;
@@ -280,7 +280,7 @@ async fn u2_resolving_a_directory_costs_one_head_per_file_and_few_merges() {
 }
 
 #[tokio::test]
-async fn u2_scattered_lookups_resolve_few_other_files() {
+async fn scattered_lookups_resolve_few_other_files() {
     let cluster = listed_directory().await;
     let fs = cluster.client().await;
     let heads = || {
@@ -297,7 +297,7 @@ async fn u2_scattered_lookups_resolve_few_other_files() {
 }
 
 #[tokio::test]
-async fn u2_resolving_notices_an_object_that_changed_after_the_listing() {
+async fn resolving_notices_an_object_that_changed_after_the_listing() {
     let cluster = listed_directory().await;
     let fs = cluster.client().await;
     cluster.put("000", "no longer a link");
@@ -308,7 +308,7 @@ async fn u2_resolving_notices_an_object_that_changed_after_the_listing() {
 }
 
 #[tokio::test]
-async fn r10_a_link_check_that_can_wait_for_the_read_is_skipped_in_an_outage() {
+async fn a_link_check_that_can_wait_for_the_read_is_skipped_in_an_outage() {
     let cluster = listed_directory().await;
     let fs = cluster.client().await;
     cluster.fault(FaultRule::new(FaultAction::Hang));

@@ -59,7 +59,7 @@ async fn syncing_one_path_reports_whether_it_was_added_changed_or_removed() {
 }
 
 #[tokio::test]
-async fn n5_large_recursive_listing_returns_every_entry_once() {
+async fn large_recursive_listing_returns_every_entry_once() {
     let dirs = test_size(2, DIRS);
     for profile in [Profile::Aws, Profile::Minio] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -89,7 +89,7 @@ async fn n5_large_recursive_listing_returns_every_entry_once() {
 }
 
 #[tokio::test]
-async fn n5_first_entries_arrive_while_the_store_is_still_being_listed() {
+async fn first_entries_arrive_while_the_store_is_still_being_listed() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..3500 {
         cluster.put(&format!("flat/f{i:05}"), "x");
@@ -106,7 +106,7 @@ async fn n5_first_entries_arrive_while_the_store_is_still_being_listed() {
 }
 
 #[tokio::test]
-async fn l4_canceled_sync_releases_its_sync_lock() {
+async fn canceled_sync_releases_its_sync_lock() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "x");
     cluster.put("g", "x");
@@ -131,7 +131,7 @@ async fn l4_canceled_sync_releases_its_sync_lock() {
 }
 
 #[tokio::test]
-async fn n5_unconsumed_listing_sends_few_store_requests() {
+async fn unconsumed_listing_sends_few_store_requests() {
     let (cluster, fs) = TestCluster::mounted().await;
     fill(&cluster, DIRS);
     fs.exists("/data/t").await.unwrap();
@@ -153,7 +153,7 @@ async fn n5_unconsumed_listing_sends_few_store_requests() {
 }
 
 #[tokio::test]
-async fn l4_clients_that_wait_for_a_sync_see_its_result() {
+async fn clients_that_wait_for_a_sync_see_its_result() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
     cluster.put("d/f", "put there");
@@ -214,7 +214,7 @@ async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
 }
 
 #[tokio::test]
-async fn r3_path_recently_synced_by_another_client_costs_one_rpc() {
+async fn path_recently_synced_by_another_client_costs_one_rpc() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..10 {
         cluster.put(&format!("d/f{i}"), "x");
@@ -233,7 +233,7 @@ async fn r3_path_recently_synced_by_another_client_costs_one_rpc() {
 }
 
 #[tokio::test]
-async fn r3_metadata_older_than_the_paths_sync_interval_is_revalidated() {
+async fn metadata_older_than_the_paths_sync_interval_is_revalidated() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "x");
     fs.names("/data/d").await;
@@ -258,7 +258,7 @@ async fn r3_metadata_older_than_the_paths_sync_interval_is_revalidated() {
 }
 
 #[tokio::test]
-async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
+async fn lookup_finds_a_file_that_a_concurrent_listing_merged() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Suspend the lookup after each of its first steps, and let a listing overtake it.
     for steps in 1..6 {
@@ -281,7 +281,7 @@ async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
 }
 
 #[tokio::test]
-async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry() {
+async fn a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry() {
     // More pages than the listing reads ahead of its consumer.
     const ENTRIES: usize = 4_500;
     let (cluster, fs) = TestCluster::mounted().await;

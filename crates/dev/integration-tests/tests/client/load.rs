@@ -79,7 +79,7 @@ async fn cached(fs: &Client, path: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_tree_is_loaded_once_and_then_read_from_the_cache() {
+async fn tree_is_loaded_once_and_then_read_from_the_cache() {
     let (cluster, fs) = TestCluster::mounted().await;
     let sizes = [0, 1, 40_000, MIB, 5 * MIB + 3, 20 * MIB];
     for (number, size) in sizes.iter().enumerate() {
@@ -241,7 +241,7 @@ async fn loaded_blocks_displace_frequently_read_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_concurrent_loads_and_reads_fetch_a_cold_file_once() {
+async fn concurrent_loads_and_reads_fetch_a_cold_file_once() {
     let (cluster, fs) = TestCluster::mounted().await;
     let content: Vec<u8> =
         Vec::from_iter((0..12 * MIB / 4096).map(|page| vec![page as u8; 4096])).concat();
@@ -303,7 +303,7 @@ async fn load_respects_its_bandwidth_limit() {
 }
 
 #[tokio::test]
-async fn r1_replaced_file_is_reported_and_the_others_are_loaded() {
+async fn replaced_file_is_reported_and_the_others_are_loaded() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("a", vec![1; MIB]);
     cluster.put("b", vec![2; MIB]);

@@ -219,7 +219,7 @@ async fn load_with(fs: &Client, path: &str, options: LoadOptions) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
+async fn a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
     let fixture = Fixture::start(3, |_| ()).await;
     let cluster = &fixture.cluster;
     let large = vec![7; (13 << 20) + 5];
@@ -242,7 +242,7 @@ async fn q7_a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_its_loss() {
+async fn the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_its_loss() {
     let mut fixture = Fixture::start(2, |_| ()).await;
     let cluster = &fixture.cluster;
     let variables = [
@@ -272,7 +272,7 @@ async fn q7_the_caller_loads_a_store_that_servers_cannot_access_and_health_repor
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
+async fn a_loader_rejects_forged_expired_and_misapplied_orders() {
     const LIFETIME: Duration = Duration::from_secs(2);
     let fixture = Fixture::start(1, |config| config.metadata.nodes.token_lifetime = LIFETIME).await;
     let config = fixture.cluster.client_config();
@@ -374,7 +374,7 @@ async fn q7_a_loader_rejects_forged_expired_and_misapplied_orders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies() {
+async fn a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies() {
     let mut fixture = Fixture::with_files(FILES, 2, |config| {
         config.block.disk.capacity = Some(ByteSize(0))
     })
@@ -400,7 +400,7 @@ async fn q4_a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
+async fn only_the_blocks_of_a_removed_node_are_fetched_again() {
     let mut fixture = Fixture::with_files(FILES, 3, |_| ()).await;
     fixture.pin().await;
     fixture.nodes[2].1.stop().await;
@@ -413,7 +413,7 @@ async fn q4_only_the_blocks_of_a_removed_node_are_fetched_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_lost() {
+async fn a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_lost() {
     let mut fixture = Fixture::start(2, |config| {
         config.metadata.nodes.heartbeat = Duration::from_millis(50);
         config.metadata.nodes.expiry = Duration::from_secs(1);
@@ -428,7 +428,7 @@ async fn q4_a_pin_returns_without_an_operator_after_a_node_or_its_blocks_are_los
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_a_pin_that_was_never_loaded_is_reported_while_its_small_files_load_concurrently() {
+async fn a_pin_that_was_never_loaded_is_reported_while_its_small_files_load_concurrently() {
     let mut fixture = Fixture::with_files(FILES, 1, |_| ()).await;
     let hang = fixture
         .cluster
@@ -447,7 +447,7 @@ async fn q4_a_pin_that_was_never_loaded_is_reported_while_its_small_files_load_c
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_restarting_every_node_causes_no_repair_traffic() {
+async fn restarting_every_node_causes_no_repair_traffic() {
     let mut fixture = Fixture::start(3, |_| ()).await;
     fixture.pin().await;
     for (_, node) in &mut fixture.nodes {
@@ -461,7 +461,7 @@ async fn q4_restarting_every_node_causes_no_repair_traffic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits_again() {
+async fn a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits_again() {
     let mut fixture = Fixture::with_files(FILES, 2, |config| {
         config.block.memory.capacity = Some(ByteSize::mib(6));
         config.block.disk.capacity = Some(ByteSize(0));
@@ -486,7 +486,7 @@ async fn q4_a_pin_that_no_longer_fits_is_reported_and_repaired_only_when_it_fits
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q8_a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
+async fn a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
     let mut fixture = Fixture::start(1, |_| ()).await;
     fixture.cluster.put("large", vec![7; 20 << 20]);
     let read_range = async |cluster: &TestCluster| {
@@ -522,7 +522,7 @@ async fn q8_a_drain_moves_unpinned_and_partial_blocks_without_a_reader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q8_a_drain_fails_while_its_node_is_down_and_continues_after_restarts() {
+async fn a_drain_fails_while_its_node_is_down_and_continues_after_restarts() {
     let mut fixture = Fixture::start(2, |_| ()).await;
     load(&fixture.cluster.client().await, "/data/set").await;
     fixture.take_store_bytes();
@@ -549,7 +549,7 @@ async fn q8_a_drain_fails_while_its_node_is_down_and_continues_after_restarts() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q4_a_pin_that_cannot_move_is_reported_and_stays_protected_on_its_previous_owner() {
+async fn a_pin_that_cannot_move_is_reported_and_stays_protected_on_its_previous_owner() {
     let mut fixture =
         Fixture::start(1, |config| config.block.disk.capacity = Some(ByteSize(0))).await;
     fixture.pin().await;
@@ -568,7 +568,7 @@ async fn q4_a_pin_that_cannot_move_is_reported_and_stays_protected_on_its_previo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q8_a_drain_fails_if_the_other_nodes_cannot_hold_the_pins() {
+async fn a_drain_fails_if_the_other_nodes_cannot_hold_the_pins() {
     let fixture = Fixture::with_files(FILES, 2, |config| {
         config.block.memory.capacity = Some(ByteSize::mib(6));
         config.block.disk.capacity = Some(ByteSize(0));
@@ -584,7 +584,7 @@ async fn q8_a_drain_fails_if_the_other_nodes_cannot_hold_the_pins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q8_a_drain_retries_a_rejected_block_before_it_counts_as_evicted() {
+async fn a_drain_retries_a_rejected_block_before_it_counts_as_evicted() {
     let mut fixture = Fixture::start(1, |_| ()).await;
     fixture.cluster.put("large", vec![7; 4 << 20]);
     let fs = fixture.cluster.client().await;
@@ -603,7 +603,7 @@ async fn q8_a_drain_retries_a_rejected_block_before_it_counts_as_evicted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn q7_throttled_loads_delay_neither_readers_nor_other_loads() {
+async fn throttled_loads_delay_neither_readers_nor_other_loads() {
     const LOADS: u64 = 16;
     let fixture = Fixture::start(1, |_| ()).await;
     let cluster = &fixture.cluster;
@@ -642,7 +642,7 @@ async fn q7_throttled_loads_delay_neither_readers_nor_other_loads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_a_readers_misses_are_filled_from_previous_owners_and_despite_a_dead_node() {
+async fn a_readers_misses_are_filled_from_previous_owners_and_despite_a_dead_node() {
     let mut fixture = Fixture::start(0, |_| ()).await;
     fixture.join_node().await;
     let token = fixture.reader_token().await;
@@ -667,7 +667,7 @@ async fn a9_a_readers_misses_are_filled_from_previous_owners_and_despite_a_dead_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r5_sixteen_readers_of_a_cold_file_cause_one_download() {
+async fn sixteen_readers_of_a_cold_file_cause_one_download() {
     let mut fixture = Fixture::start(0, |_| ()).await;
     for _ in 0..3 {
         fixture.join_node().await;

@@ -97,7 +97,7 @@ fn take_requests(cluster: &TestCluster) -> String {
 }
 
 #[tokio::test]
-async fn s15_the_design_page_has_the_store_requests_of_each_call() {
+async fn the_design_page_has_the_store_requests_of_each_call() {
     let mut cluster = TestCluster::bootstrapped(1).await;
     let fs = cluster.client().await;
     let token = cluster.add_user("rob", false, &[]).await;
@@ -158,7 +158,7 @@ async fn s15_the_design_page_has_the_store_requests_of_each_call() {
 }
 
 #[tokio::test]
-async fn s15_unknown_parents_cost_requests_only_for_a_missing_path_or_a_write() {
+async fn unknown_parents_cost_requests_only_for_a_missing_path_or_a_write() {
     let keys = ["a", "b", "c", "d", "e"].map(|top| format!("{top}/dir/file"));
     let (cluster, fs) = cluster_with(&keys).await;
     for (call, path, exists, requests) in [
@@ -179,7 +179,7 @@ async fn s15_unknown_parents_cost_requests_only_for_a_missing_path_or_a_write() 
 }
 
 #[tokio::test]
-async fn s15_the_cold_read_of_an_unlisted_file_makes_three_metadata_requests() {
+async fn the_cold_read_of_an_unlisted_file_makes_three_metadata_requests() {
     let (cluster, _) = cluster_with(&[]).await;
     let client = PausingClient::connect(&cluster).await;
     for suffix in [".bin", "/in/unknown/directories"] {
@@ -222,7 +222,7 @@ async fn a_lookup_by_key_reports_what_is_in_the_way_to_writers_and_readers() {
 }
 
 #[tokio::test]
-async fn s15_a_cold_epoch_costs_at_most_half_as_much_again_as_in_the_store() {
+async fn a_cold_epoch_costs_at_most_half_as_much_again_as_in_the_store() {
     const FILES: u64 = 100;
     for way in ["read", "open", "read_many", "object_store", "reader"] {
         let keys: Vec<_> = (0..FILES)

@@ -32,7 +32,7 @@ async fn mount_local(fs: &Client) -> TempDir {
 }
 
 #[tokio::test]
-async fn u10_only_the_marker_key_is_written_and_deleted() {
+async fn only_the_marker_key_is_written_and_deleted() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         fs.write_new("/data/d/f", "bytes").await.unwrap();
@@ -64,7 +64,7 @@ async fn u10_only_the_marker_key_is_written_and_deleted() {
 }
 
 #[tokio::test]
-async fn u10_a_rename_without_markers_leaves_only_the_keys_of_files() {
+async fn a_rename_without_markers_leaves_only_the_keys_of_files() {
     let (cluster, fs) = TestCluster::mounted().await;
     let rename = async |from: &str, to: &str| {
         with_timeout(fs.rename_without_markers(&p(from), &p(to))).await
@@ -87,7 +87,7 @@ async fn u10_a_rename_without_markers_leaves_only_the_keys_of_files() {
 }
 
 #[tokio::test]
-async fn u10_a_marker_that_the_store_does_not_delete_is_an_error_and_stays_visible() {
+async fn a_marker_that_the_store_does_not_delete_is_an_error_and_stays_visible() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_marker(&p("/data/d"), Overwrite).await.unwrap();
     cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::DeleteObject));
@@ -97,7 +97,7 @@ async fn u10_a_marker_that_the_store_does_not_delete_is_an_error_and_stays_visib
 }
 
 #[tokio::test]
-async fn u10_u17_pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
+async fn pruning_stops_at_markers_and_at_objects_that_only_the_store_has() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dir in ["plain", "marked", "used", "top"] {
         let file = format!("/data/{dir}/a/b/f");
@@ -121,7 +121,7 @@ async fn u10_u17_pruning_stops_at_markers_and_at_objects_that_only_the_store_has
 }
 
 #[tokio::test]
-async fn u10_u17_pruning_does_not_wait_for_a_write() {
+async fn pruning_does_not_wait_for_a_write() {
     let (cluster, fs) = TestCluster::mounted().await;
     let _store = mount_local(&fs).await;
     let other = cluster.client().await;
@@ -139,7 +139,7 @@ async fn u10_u17_pruning_does_not_wait_for_a_write() {
 }
 
 #[tokio::test]
-async fn u10_a_write_succeeds_at_whatever_step_its_directory_is_pruned() {
+async fn a_write_succeeds_at_whatever_step_its_directory_is_pruned() {
     let (cluster, fs) = TestCluster::mounted().await;
     let _store = mount_local(&fs).await;
     let kinds = ["data/new", "local/overwrite", "data/overwrite", "local/new"];
@@ -175,7 +175,7 @@ async fn u10_a_write_succeeds_at_whatever_step_its_directory_is_pruned() {
 }
 
 #[tokio::test]
-async fn u10_a_local_directory_has_a_marker_while_it_is_empty() {
+async fn a_local_directory_has_a_marker_while_it_is_empty() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = mount_local(&fs).await;
     let dir = p("/local/a/b");

@@ -14,7 +14,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 use crate::client::clients::{FileSystemExt as _, KillableClient, assert_fails};
 
 #[tokio::test]
-async fn n8_handles_that_are_open_become_stale() {
+async fn handles_that_are_open_become_stale() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![7; 1 << 20]);
     let second = Duration::from_secs(1);
@@ -45,7 +45,7 @@ async fn n8_handles_that_are_open_become_stale() {
 }
 
 #[tokio::test]
-async fn n8_open_upload_blocks_unmount_unless_forced() {
+async fn open_upload_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/old", "old").await.unwrap();
     let mut writer = fs
@@ -69,7 +69,7 @@ async fn n8_open_upload_blocks_unmount_unless_forced() {
 }
 
 #[tokio::test]
-async fn n8_pending_operation_blocks_unmount_unless_forced() {
+async fn pending_operation_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "bytes").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
@@ -87,7 +87,7 @@ async fn n8_pending_operation_blocks_unmount_unless_forced() {
 }
 
 #[tokio::test]
-async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
+async fn a_new_mount_trusts_nothing_that_was_cached_before() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", "first");
     let first = fs.mounts().await.unwrap()[0].id;
@@ -115,7 +115,7 @@ async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
 }
 
 #[tokio::test]
-async fn n7_mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
+async fn mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     cluster
@@ -156,7 +156,7 @@ async fn n7_mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
 }
 
 #[tokio::test]
-async fn n7_two_mounts_of_the_same_objects_may_not_both_be_writable() {
+async fn two_mounts_of_the_same_objects_may_not_both_be_writable() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "bytes").await.unwrap();
     let second = cluster.mount(&fs, "/second", "s3://test-bucket/d").await;
@@ -173,7 +173,7 @@ async fn n7_two_mounts_of_the_same_objects_may_not_both_be_writable() {
 }
 
 #[tokio::test]
-async fn n7_a_symbolic_link_does_not_hide_that_two_directories_overlap() {
+async fn a_symbolic_link_does_not_hide_that_two_directories_overlap() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("real/inner")).unwrap();
@@ -191,7 +191,7 @@ async fn n7_a_symbolic_link_does_not_hide_that_two_directories_overlap() {
 }
 
 #[tokio::test]
-async fn p1_a_directory_that_a_link_in_the_store_obstructs_leaves_nothing_pending() {
+async fn a_directory_that_a_link_in_the_store_obstructs_leaves_nothing_pending() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("real")).unwrap();
@@ -219,7 +219,7 @@ async fn p1_a_directory_that_a_link_in_the_store_obstructs_leaves_nothing_pendin
 }
 
 #[tokio::test]
-async fn p1_a_rejected_operation_stays_pending_while_its_cause_or_outcome_is_unknown() {
+async fn a_rejected_operation_stays_pending_while_its_cause_or_outcome_is_unknown() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/source", "data").await.unwrap();
     let reject = || FaultRule::new(FaultAction::BadRequest);
@@ -272,7 +272,7 @@ async fn endpoint_map_redirects_a_mounts_endpoint_for_one_client() {
 }
 
 #[tokio::test]
-async fn u6_open_handles_survive_rotation_of_the_mounts_credentials() {
+async fn open_handles_survive_rotation_of_the_mounts_credentials() {
     const MIB: usize = 1 << 20;
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'f'; 12 * MIB]);
@@ -304,7 +304,7 @@ async fn u6_open_handles_survive_rotation_of_the_mounts_credentials() {
 }
 
 #[tokio::test]
-async fn u8_a_shared_directory_is_not_bound_to_a_host() {
+async fn a_shared_directory_is_not_bound_to_a_host() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let dir = tempfile::tempdir().unwrap();
@@ -327,7 +327,7 @@ async fn u8_a_shared_directory_is_not_bound_to_a_host() {
 }
 
 #[tokio::test]
-async fn m18_a_move_that_a_forced_unmount_abandons_is_not_reported_as_finished() {
+async fn a_move_that_a_forced_unmount_abandons_is_not_reported_as_finished() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/tmp", "weights").await.unwrap();
     cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject));

@@ -105,7 +105,7 @@ async fn upload_through_both(first: &Client, second: &Client, path: &str) {
 }
 
 #[tokio::test]
-async fn s7_s18_parts_arrive_in_any_order_through_any_client() {
+async fn parts_arrive_in_any_order_through_any_client() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
     let dir = tempfile::tempdir().unwrap();
@@ -121,7 +121,7 @@ async fn s7_s18_parts_arrive_in_any_order_through_any_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
-async fn s7_a_writer_with_a_temporary_credential_uploads_to_minio() {
+async fn a_writer_with_a_temporary_credential_uploads_to_minio() {
     let data = tempfile::tempdir().unwrap();
     let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
     let (_minio, endpoint) = minio.await.unwrap();
@@ -160,7 +160,7 @@ async fn s7_a_writer_with_a_temporary_credential_uploads_to_minio() {
 }
 
 #[tokio::test]
-async fn s7_another_client_continues_the_upload_of_a_dead_one() {
+async fn another_client_continues_the_upload_of_a_dead_one() {
     let (cluster, fs) = TestCluster::mounted().await;
     let victim = KillableClient::with_session(&cluster, Duration::from_secs(60)).await;
     let client = victim.fs.clone();
@@ -177,7 +177,7 @@ async fn s7_another_client_continues_the_upload_of_a_dead_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s7_a_completion_can_be_retried_after_its_client_was_killed() {
+async fn a_completion_can_be_retried_after_its_client_was_killed() {
     let (cluster, fs) = TestCluster::mounted().await;
     let scenario = async |name: &str, is_stored: bool, overwrite: bool| {
         let path = format!("/data/{name}/f");
@@ -230,7 +230,7 @@ async fn s7_a_completion_can_be_retried_after_its_client_was_killed() {
 }
 
 #[tokio::test]
-async fn s7_s19_a_retried_completion_returns_the_same_result_and_changes_nothing() {
+async fn a_retried_completion_returns_the_same_result_and_changes_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     let upload = TestUpload::start(&fs, "/data/f", "first").await;
     let loss = CommandLoss {
@@ -247,7 +247,7 @@ async fn s7_s19_a_retried_completion_returns_the_same_result_and_changes_nothing
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s7_s19_conditional_completions_have_one_winner_and_the_losers_stay_usable() {
+async fn conditional_completions_have_one_winner_and_the_losers_stay_usable() {
     let (cluster, fs) = TestCluster::mounted().await;
     let mut racers = Vec::new();
     for text in ["a", "b", "c", "d"] {
@@ -273,7 +273,7 @@ async fn s7_s19_conditional_completions_have_one_winner_and_the_losers_stay_usab
 }
 
 #[tokio::test]
-async fn s7_a_failed_completion_leaves_no_directory_and_a_usable_upload() {
+async fn a_failed_completion_leaves_no_directory_and_a_usable_upload() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let mut upload = TestUpload::start(&fs, "/data/a/b/f", "too small").await;
     upload.send(&fs, 2, "end").await.unwrap();
@@ -288,7 +288,7 @@ async fn s7_a_failed_completion_leaves_no_directory_and_a_usable_upload() {
 }
 
 #[tokio::test]
-async fn s7_an_upload_keeps_its_path_when_a_parent_is_renamed_or_deleted() {
+async fn an_upload_keeps_its_path_when_a_parent_is_renamed_or_deleted() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/dir/old", "old").await.unwrap();
     let first = TestUpload::start(&fs, "/data/dir/first", "1").await;
@@ -305,7 +305,7 @@ async fn s7_an_upload_keeps_its_path_when_a_parent_is_renamed_or_deleted() {
 }
 
 #[tokio::test]
-async fn s7_recovery_of_another_write_on_the_key_spares_the_upload() {
+async fn recovery_of_another_write_on_the_key_spares_the_upload() {
     let (cluster, fs) = TestCluster::mounted().await;
     let upload = TestUpload::start(&fs, "/data/f", "kept").await;
     let hang = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart));
@@ -322,7 +322,7 @@ async fn s7_recovery_of_another_write_on_the_key_spares_the_upload() {
 }
 
 #[tokio::test]
-async fn s7_aborted_and_expired_uploads_are_freed_in_the_store() {
+async fn aborted_and_expired_uploads_are_freed_in_the_store() {
     let (cluster, fs) = TestCluster::mounted().await;
     let kept = TestUpload::start(&fs, "/data/f", "kept").await;
     let mut aborted = TestUpload::start(&fs, "/data/f", "aborted").await;
@@ -343,7 +343,7 @@ async fn s7_aborted_and_expired_uploads_are_freed_in_the_store() {
 }
 
 #[tokio::test]
-async fn s7_an_upload_whose_id_was_never_recorded_is_freed_and_others_are_spared() {
+async fn an_upload_whose_id_was_never_recorded_is_freed_and_others_are_spared() {
     let (cluster, fs) = TestCluster::mounted().await;
     let kept = TestUpload::start(&fs, "/data/f", "kept").await;
     let lost = FaultRule::new(FaultAction::ApplyThenReset).on(S3Operation::CreateMultipartUpload);
@@ -371,7 +371,7 @@ async fn s7_an_upload_whose_id_was_never_recorded_is_freed_and_others_are_spared
 }
 
 #[tokio::test]
-async fn s7_only_its_user_and_administrators_can_use_an_upload() {
+async fn only_its_user_and_administrators_can_use_an_upload() {
     let (cluster, admin) = TestCluster::mounted().await;
     let connect = async |name: &str, access| {
         let token = cluster.add_user(name, false, &[]).await;
@@ -406,7 +406,7 @@ async fn s7_only_its_user_and_administrators_can_use_an_upload() {
 }
 
 #[tokio::test]
-async fn s7_uploads_are_listed_by_key_and_then_by_creation() {
+async fn uploads_are_listed_by_key_and_then_by_creation() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let mut uploads = Vec::new();
     for key in ["a/c", "b", "a-b", "a/c", "a"] {

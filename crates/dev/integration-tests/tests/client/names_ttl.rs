@@ -52,7 +52,7 @@ async fn size(fs: &Client, path: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn r11_only_files_under_the_setting_are_looked_up_without_a_request() {
+async fn only_files_under_the_setting_are_looked_up_without_a_request() {
     let (cluster, other) = TestCluster::mounted().await;
     create_data_set(&cluster, &other, HOUR).await;
     other.write("/data/outside", "old").await.unwrap();
@@ -82,7 +82,7 @@ async fn r11_only_files_under_the_setting_are_looked_up_without_a_request() {
 }
 
 #[tokio::test]
-async fn r11_a_cached_status_expires() {
+async fn a_cached_status_expires() {
     let ttl = Duration::from_millis(200);
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, ttl).await;
@@ -98,7 +98,7 @@ async fn r11_a_cached_status_expires() {
 }
 
 #[tokio::test]
-async fn r11_a_client_sees_its_own_changes_immediately() {
+async fn a_client_sees_its_own_changes_immediately() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     let [a, b, c] = FILES;
@@ -117,7 +117,7 @@ async fn r11_a_client_sees_its_own_changes_immediately() {
 }
 
 #[tokio::test]
-async fn r11_changes_use_the_current_version() {
+async fn changes_use_the_current_version() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     read_in_every_way(&fs).await;
@@ -140,7 +140,7 @@ async fn r11_changes_use_the_current_version() {
 }
 
 #[tokio::test]
-async fn r11_a_read_that_finds_its_version_missing_drops_the_cached_status() {
+async fn a_read_that_finds_its_version_missing_drops_the_cached_status() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
     cluster.put("set/cold", "old");
@@ -161,7 +161,7 @@ async fn reader(cluster: &TestCluster) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r11_a_revoked_grant_ends_the_use_of_cached_statuses() {
+async fn a_revoked_grant_ends_the_use_of_cached_statuses() {
     let (cluster, admin) = TestCluster::mounted().await;
     create_data_set(&cluster, &admin, HOUR).await;
     let fs = reader(&cluster).await;
@@ -171,7 +171,7 @@ async fn r11_a_revoked_grant_ends_the_use_of_cached_statuses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r11_cached_files_stay_readable_without_a_quorum() {
+async fn cached_files_stay_readable_without_a_quorum() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     // Users connect only to a node that has joined with a token, and so has a certificate.
     let operator = cluster.admin();

@@ -154,7 +154,7 @@ async fn assert_bucket_matches_namespace(cluster: &TestCluster, fs: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n1_histories_of_four_clients_are_linearizable() {
+async fn histories_of_four_clients_are_linearizable() {
     let first: u64 = rand::random();
     let rounds = [
         (Profile::Aws, SyncInterval::Never),
@@ -179,7 +179,7 @@ async fn n1_histories_of_four_clients_are_linearizable() {
 }
 
 #[tokio::test]
-async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
+async fn acknowledged_changes_are_immediately_visible_to_other_clients() {
     let (cluster, one) = TestCluster::mounted().await;
     let two = cluster.client().await;
     let mut contents = HashMap::new();
@@ -212,7 +212,7 @@ async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
 }
 
 #[tokio::test]
-async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
+async fn a_removed_tree_leaves_no_directory_in_a_local_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());
@@ -232,7 +232,7 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
 /// Checks that removing a large tree leaves no directory in a local store. The tree's listing spans
 /// several pages, so a directory can be on a different page than its contents.
 #[tokio::test]
-async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
+async fn a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     for outer in 0..30 {
@@ -254,7 +254,7 @@ async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
 /// Checks that removing a tree from a local store also deletes implicit directories. The store
 /// creates these as the parents of a written file, without a request to create a directory.
 #[tokio::test]
-async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
+async fn a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());
@@ -317,7 +317,7 @@ async fn concurrent_first_calls_share_one_open_store() {
 }
 
 #[tokio::test]
-async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
+async fn move_completes_in_a_store_that_cannot_record_write_ids() {
     let cluster = TestCluster::start().await;
     let registry =
         Arc::new(UfsRegistry::new(1).with(Scheme::File, Arc::new(NoXattrProvider::default())));

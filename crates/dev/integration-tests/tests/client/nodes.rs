@@ -399,7 +399,7 @@ impl ResponseOverrides for CorruptNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r4_blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
+async fn blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
     let cluster = metadata_only().await;
     let (_, mut nodes, [one, two]) = two_nodes(&cluster).await;
     let blocks = Arc::new(FakeBlocks {

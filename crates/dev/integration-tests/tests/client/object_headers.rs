@@ -86,7 +86,7 @@ fn heads(cluster: &TestCluster) -> u64 {
 }
 
 #[tokio::test]
-async fn s8_headers_are_recorded_by_a_write_and_survive_a_rename_and_a_rebuild() {
+async fn headers_are_recorded_by_a_write_and_survive_a_rename_and_a_rebuild() {
     for profile in [Profile::Aws, Profile::Minio] {
         let (cluster, fs) = mounted_as(profile).await;
         set_interval(&fs, SyncInterval::Never).await;
@@ -112,7 +112,7 @@ async fn s8_headers_are_recorded_by_a_write_and_survive_a_rename_and_a_rebuild()
 }
 
 #[tokio::test]
-async fn s8_a_cold_open_costs_one_head_and_a_warm_one_costs_one_query() {
+async fn a_cold_open_costs_one_head_and_a_warm_one_costs_one_query() {
     let (cluster, fs) = TestCluster::mounted().await;
     set_interval(&fs, SyncInterval::Never).await;
     let (other, rpcs) = counted_client(&cluster).await;
@@ -149,7 +149,7 @@ async fn s8_a_cold_open_costs_one_head_and_a_warm_one_costs_one_query() {
 }
 
 #[tokio::test]
-async fn s8_the_head_that_revalidates_a_listed_file_also_records_its_headers() {
+async fn the_head_that_revalidates_a_listed_file_also_records_its_headers() {
     let (cluster, fs) = TestCluster::mounted().await;
     put(&cluster, "f", &"x".repeat(5000), "a/b");
     fs.sync_all("/data").await;
@@ -160,7 +160,7 @@ async fn s8_the_head_that_revalidates_a_listed_file_also_records_its_headers() {
 }
 
 #[tokio::test]
-async fn s8_s21_any_head_sync_detects_a_change_of_only_the_headers() {
+async fn any_head_sync_detects_a_change_of_only_the_headers() {
     let (cluster, fs) = TestCluster::mounted().await;
     set_interval(&fs, SyncInterval::Never).await;
     let written = write(&fs, "/data/f", "same", with(all_headers())).await;
@@ -174,7 +174,7 @@ async fn s8_s21_any_head_sync_detects_a_change_of_only_the_headers() {
 }
 
 #[tokio::test]
-async fn s8_a_sync_of_unchanged_headers_writes_no_metadata() {
+async fn a_sync_of_unchanged_headers_writes_no_metadata() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("listed", "x".repeat(5000));
     fs.sync_all("/data").await;
@@ -190,7 +190,7 @@ async fn s8_a_sync_of_unchanged_headers_writes_no_metadata() {
 }
 
 #[tokio::test]
-async fn s8_a_reader_that_switches_to_a_new_version_reports_its_headers() {
+async fn a_reader_that_switches_to_a_new_version_reports_its_headers() {
     let (cluster, fs) = TestCluster::mounted().await;
     put(&cluster, "f", "old", "a/old");
     let options = OpenOptions::new().resolve_headers(true);
@@ -201,7 +201,7 @@ async fn s8_a_reader_that_switches_to_a_new_version_reports_its_headers() {
 }
 
 #[tokio::test]
-async fn s8_s20_reserved_and_invalid_metadata_cannot_be_written() {
+async fn reserved_and_invalid_metadata_cannot_be_written() {
     let (cluster, fs) = TestCluster::mounted().await;
     let reserved = metadata(&[("mode", "41471"), ("arustio-write-id", "1"), ("a", "b")]);
     let written = write(&fs, "/data/f", "target", with(reserved)).await;
@@ -223,7 +223,7 @@ async fn s8_s20_reserved_and_invalid_metadata_cannot_be_written() {
 }
 
 #[tokio::test]
-async fn s8_edits_keep_headers_and_other_writes_replace_them_in_every_store() {
+async fn edits_keep_headers_and_other_writes_replace_them_in_every_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     std::fs::write(store.path().join("external"), "x").unwrap();
@@ -259,7 +259,7 @@ async fn s8_edits_keep_headers_and_other_writes_replace_them_in_every_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s8_recovery_publishes_a_file_with_its_headers() {
+async fn recovery_publishes_a_file_with_its_headers() {
     let (cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());

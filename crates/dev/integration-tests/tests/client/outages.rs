@@ -54,7 +54,7 @@ async fn outlasts<T: std::fmt::Debug>(
 
 /// The cases run concurrently, because each waits for the deadline of a `PUT`.
 #[tokio::test]
-async fn u6_a_write_that_misses_its_deadline_is_repeated_as_an_upload() {
+async fn a_write_that_misses_its_deadline_is_repeated_as_an_upload() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = retrying_client(&cluster, Duration::ZERO).await;
     fs.write_new("/data/old", "old").await.unwrap();
@@ -89,7 +89,7 @@ async fn u6_a_write_that_misses_its_deadline_is_repeated_as_an_upload() {
 }
 
 #[tokio::test]
-async fn u6_writes_outlast_an_outage_at_every_request() {
+async fn writes_outlast_an_outage_at_every_request() {
     use S3Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, HeadObject, PutObject, UploadPart,
     };
@@ -113,7 +113,7 @@ async fn u6_writes_outlast_an_outage_at_every_request() {
 }
 
 #[tokio::test]
-async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
+async fn mkdir_rename_delete_and_symlink_outlast_an_outage() {
     use S3Operation::{CopyObject, DeleteObject, DeleteObjects, HeadObject, PutObject};
     let run = async |action| {
         let (cluster, other) = TestCluster::mounted().await;
@@ -150,7 +150,7 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
 }
 
 #[tokio::test]
-async fn u6_a_permission_error_is_not_retried() {
+async fn a_permission_error_is_not_retried() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = retrying_client(&cluster, Duration::ZERO).await;
     let rule = cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
@@ -164,7 +164,7 @@ async fn u6_a_permission_error_is_not_retried() {
 }
 
 #[tokio::test]
-async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expiry() {
+async fn a_successful_retry_returns_immediately_but_keeps_the_name_until_expiry() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write_new("/data/old", "x").await.unwrap();
     // Longer than the test may take, so an operation that waited for the expiry would fail it.
@@ -185,7 +185,7 @@ async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expi
 }
 
 #[tokio::test]
-async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
+async fn a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = retrying_client(&cluster, Duration::ZERO).await;
     let put = |action| FaultRule::new(action).on(S3Operation::PutObject);
@@ -204,7 +204,7 @@ async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
 }
 
 #[tokio::test]
-async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
+async fn the_namespace_shows_the_winner_after_a_conflict() {
     for (profile, old) in [
         (Profile::Aws, "old".to_owned()),
         (Profile::Minio, multipart_content()),
@@ -231,7 +231,7 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
 }
 
 #[tokio::test]
-async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
+async fn a_client_finishes_its_failed_writes_after_an_outage() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster.client().await;
     let create = async |path| {
@@ -259,7 +259,7 @@ async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
 }
 
 #[tokio::test]
-async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() {
+async fn another_client_can_complete_an_intent_that_its_live_writer_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster.client().await;
     let created = fs
@@ -288,7 +288,7 @@ async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() 
 }
 
 #[tokio::test]
-async fn p4_p11_another_client_can_complete_effects_that_their_live_executor_cannot() {
+async fn another_client_can_complete_effects_that_their_live_executor_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     // The lease outlasts the test.
     let fs = cluster
@@ -306,7 +306,7 @@ async fn p4_p11_another_client_can_complete_effects_that_their_live_executor_can
 }
 
 #[tokio::test]
-async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
+async fn settle_waits_until_the_last_request_of_released_work_has_expired() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write_new("/data/f", "x").await.unwrap();
     let fs = retrying_client(&cluster, Duration::from_secs(3)).await;
@@ -329,7 +329,7 @@ async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
 }
 
 #[tokio::test]
-async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
+async fn a_canceled_settle_finishes_the_intent_that_it_claimed() {
     let (cluster, other) = TestCluster::mounted().await;
     let killable = KillableClient::connect(&cluster).await;
     let created = killable
@@ -360,7 +360,7 @@ async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
 }
 
 #[tokio::test]
-async fn p4_a_background_move_finishes_after_an_outage() {
+async fn a_background_move_finishes_after_an_outage() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "bytes").await.unwrap();
     let options = RenameOptions::new().objects(ObjectsMove::ByClient);
@@ -381,7 +381,7 @@ async fn p4_a_background_move_finishes_after_an_outage() {
 }
 
 #[tokio::test]
-async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
+async fn a_client_finishes_the_work_of_lost_metadata_commands() {
     let (cluster, other) = TestCluster::mounted().await;
     let losing = |matches, applied| client_with_loss(&cluster, CommandLoss { matches, applied });
 
@@ -416,7 +416,7 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
 }
 
 #[tokio::test]
-async fn p4_a_client_clears_its_intent_under_a_new_session_after_its_lease_expired() {
+async fn a_client_clears_its_intent_under_a_new_session_after_its_lease_expired() {
     let (cluster, other) = TestCluster::mounted().await;
     let killable = KillableClient::connect(&cluster).await;
     let created = killable

@@ -24,7 +24,7 @@ async fn marked(fs: &Client) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn w3_an_aborted_write_removes_the_parents_that_nothing_else_needs() {
+async fn an_aborted_write_removes_the_parents_that_nothing_else_needs() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/marked").await.unwrap();
     cluster.put("full/f", "x");
@@ -43,7 +43,7 @@ async fn w3_an_aborted_write_removes_the_parents_that_nothing_else_needs() {
 }
 
 #[tokio::test]
-async fn w2_a_write_that_loses_in_a_new_directory_shows_the_winner() {
+async fn a_write_that_loses_in_a_new_directory_shows_the_winner() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writer = create(&fs, "/data/a/b/f").await;
     cluster.put("a/b/f", "winner");
@@ -52,7 +52,7 @@ async fn w2_a_write_that_loses_in_a_new_directory_shows_the_winner() {
 }
 
 #[tokio::test]
-async fn u2_a_directory_reports_a_marker_only_if_it_has_one() {
+async fn a_directory_reports_a_marker_only_if_it_has_one() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("listed/", "");
     cluster.put("probed/", "");

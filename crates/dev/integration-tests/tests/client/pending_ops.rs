@@ -15,7 +15,7 @@ use crate::client::clients::{
 use crate::client::quick_clusters::mounted_as;
 
 #[tokio::test]
-async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
+async fn pending_operations_are_listed_with_key_kind_age_and_last_error() {
     let (cluster, fs) = TestCluster::mounted().await;
     let short_lived = cluster
         .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
@@ -97,7 +97,7 @@ async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
 }
 
 #[tokio::test]
-async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
+async fn write_completes_a_pending_delete_first_and_reports_the_wait() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "old").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
@@ -127,7 +127,7 @@ async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
 }
 
 #[tokio::test]
-async fn p2_a_claim_blocks_delete_and_rename_of_the_file_and_its_parents() {
+async fn a_claim_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "old").await.unwrap();
     let overwrite = CreateOptions::new().precondition(Precondition::Any);
@@ -172,7 +172,7 @@ async fn p2_a_claim_blocks_delete_and_rename_of_the_file_and_its_parents() {
 }
 
 #[tokio::test]
-async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
+async fn a_write_into_a_directory_right_after_its_removal_survives_it() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         let (deleted_tx, deleted_rx) = tokio::sync::oneshot::channel();
@@ -211,7 +211,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
 }
 
 #[tokio::test]
-async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
+async fn an_object_that_was_replaced_during_a_recursive_removal_survives() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         for i in 0..20 {
@@ -236,7 +236,7 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
 }
 
 #[tokio::test]
-async fn p3_takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
+async fn takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..5 {
         fs.write_new(&format!("/data/d/f{i}"), "old").await.unwrap();

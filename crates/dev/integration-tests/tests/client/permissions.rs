@@ -62,7 +62,7 @@ async fn mount(cluster: &TestCluster, fs: &Client, readonly: bool) -> Result<Str
 }
 
 #[tokio::test]
-async fn u7_u15_mount_names_the_missing_permission_and_leaves_nothing_behind() {
+async fn mount_names_the_missing_permission_and_leaves_nothing_behind() {
     let expect_error = Err::<&[&str], _>;
     let table = [
         (
@@ -126,7 +126,7 @@ async fn u7_u15_mount_names_the_missing_permission_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn u7_read_only_credentials_require_and_suffice_for_a_read_only_mount() {
+async fn read_only_credentials_require_and_suffice_for_a_read_only_mount() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     for permission in ["s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"] {
@@ -144,7 +144,7 @@ async fn u7_read_only_credentials_require_and_suffice_for_a_read_only_mount() {
 }
 
 #[tokio::test]
-async fn u7_files_can_be_written_without_delete_permission() {
+async fn files_can_be_written_without_delete_permission() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     deny(&cluster, "s3:DeleteObject");
@@ -174,7 +174,7 @@ async fn u7_files_can_be_written_without_delete_permission() {
 }
 
 #[tokio::test]
-async fn u11_a_rename_without_delete_permission_fails_before_it_changes_anything() {
+async fn a_rename_without_delete_permission_fails_before_it_changes_anything() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     deny(&cluster, "s3:DeleteObject");
@@ -205,7 +205,7 @@ async fn u11_a_rename_without_delete_permission_fails_before_it_changes_anything
 /// written (guarantee N7 in `docs/rules.md`). The two endpoints are different host names for
 /// the same server.
 #[tokio::test]
-async fn n7_endpoint_alias_is_detected_by_listing_without_delete_permission() {
+async fn endpoint_alias_is_detected_by_listing_without_delete_permission() {
     for may_delete in [true, false] {
         let (cluster, fs) = TestCluster::mounted().await;
         if !may_delete {
@@ -229,7 +229,7 @@ async fn n7_endpoint_alias_is_detected_by_listing_without_delete_permission() {
 }
 
 #[tokio::test]
-async fn n7_distinct_stores_of_one_name_are_writable_without_delete_permission() {
+async fn distinct_stores_of_one_name_are_writable_without_delete_permission() {
     let (cluster, fs) = TestCluster::mounted().await;
     let (other, _) = TestCluster::mounted().await;
     deny(&other, "s3:DeleteObject");

@@ -170,7 +170,7 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r14_new_clients_move_blocks_from_previous_owners_without_store_reads() {
+async fn new_clients_move_blocks_from_previous_owners_without_store_reads() {
     let mut fixture = Fixture::start(2).await;
     fixture.load().await;
     assert_eq!(fixture.take_store_bytes(), SIZE);
@@ -186,7 +186,7 @@ async fn r14_new_clients_move_blocks_from_previous_owners_without_store_reads() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r14_a_reader_without_leases_fetches_only_what_the_previous_owner_lacks() {
+async fn a_reader_without_leases_fetches_only_what_the_previous_owner_lacks() {
     let mut fixture = Fixture::start(1).await;
     let fs = fixture.cluster.client_with(|config| {
         config.read.min_fetch = arustio_client::ByteSize(BLOCK / 2);
@@ -212,7 +212,7 @@ async fn r14_a_reader_without_leases_fetches_only_what_the_previous_owner_lacks(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r14_cached_bytes_are_those_that_a_reader_does_not_fetch() {
+async fn cached_bytes_are_those_that_a_reader_does_not_fetch() {
     let fixture = Fixture::start(3).await;
     fixture.load().await;
     fixture.take_store_bytes();
@@ -224,7 +224,7 @@ async fn r14_cached_bytes_are_those_that_a_reader_does_not_fetch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r15_loads_and_readers_use_the_replicas_of_the_path() {
+async fn loads_and_readers_use_the_replicas_of_the_path() {
     let fixture = Fixture::start(4).await;
     fixture.set("cache.replicas", "4").await;
     fixture.load().await;
@@ -245,7 +245,7 @@ async fn r15_loads_and_readers_use_the_replicas_of_the_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r15_a_write_fills_the_replicas_of_the_path() {
+async fn a_write_fills_the_replicas_of_the_path() {
     let fixture = Fixture::start(2).await;
     fixture.set("cache.replicas", "2").await;
     let fs = fixture.remote_client().await;
@@ -255,7 +255,7 @@ async fn r15_a_write_fills_the_replicas_of_the_path() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r16_eight_readers_on_a_host_receive_a_cached_file_once() {
+async fn eight_readers_on_a_host_receive_a_cached_file_once() {
     let mut fixture = Fixture::start(2).await;
     fixture.load().await;
     fixture.take_store_bytes();
@@ -296,7 +296,7 @@ impl ResponseOverrides for FailedCopies {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r16_readers_repeat_a_copy_whose_source_has_paused() {
+async fn readers_repeat_a_copy_whose_source_has_paused() {
     let fixture = Fixture::start(2).await;
     fixture.load().await;
     let (remote_bytes, _) = fixture.shares().await[0];
@@ -306,7 +306,7 @@ async fn r16_readers_repeat_a_copy_whose_source_has_paused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r16_a_read_ends_if_the_local_node_never_reaches_the_source() {
+async fn a_read_ends_if_the_local_node_never_reaches_the_source() {
     let fixture = Fixture::start(2).await;
     fixture.load().await;
     let builder = FailedCopies::builder(u64::MAX);
@@ -315,7 +315,7 @@ async fn r16_a_read_ends_if_the_local_node_never_reaches_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r16_eight_readers_on_a_host_receive_an_uncached_file_once() {
+async fn eight_readers_on_a_host_receive_an_uncached_file_once() {
     let fixture = Fixture::start(2).await;
     let delay = FaultRule::new(FaultAction::Delay(Duration::from_millis(200)));
     fixture.cluster.fault(delay.on(S3Operation::GetObject));
@@ -328,7 +328,7 @@ async fn r16_eight_readers_on_a_host_receive_an_uncached_file_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r16_a_small_read_copies_one_chunk_and_survives_the_loss_of_the_local_node() {
+async fn a_small_read_copies_one_chunk_and_survives_the_loss_of_the_local_node() {
     let mut fixture = Fixture::start(2).await;
     fixture.load().await;
     let (remote_bytes, _) = fixture.shares().await[0];

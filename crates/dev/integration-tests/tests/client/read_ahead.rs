@@ -44,7 +44,7 @@ async fn fetched_bytes(reader: &dyn FileReader) -> usize {
 }
 
 #[tokio::test]
-async fn r12_open_streams_hold_no_more_than_the_budget() {
+async fn open_streams_hold_no_more_than_the_budget() {
     let (_cluster, fs, _) = uncached(16 * MIB, ByteSize::mib(32)).await;
     let reader = fs.open("/data/f").await.unwrap();
     let mut streams: Vec<_> = (0..100).map(|_| reader.stream(0..u64::MAX)).collect();
@@ -57,7 +57,7 @@ async fn r12_open_streams_hold_no_more_than_the_budget() {
 }
 
 #[tokio::test]
-async fn r12_unpolled_streams_lose_their_memory_and_continue_later() {
+async fn unpolled_streams_lose_their_memory_and_continue_later() {
     let (_cluster, fs, bytes) = uncached(4 * MIB, ByteSize::mib(16)).await;
     let reader = fs.open("/data/f").await.unwrap();
     let mut idle = Vec::new();
@@ -88,7 +88,7 @@ async fn r12_unpolled_streams_lose_their_memory_and_continue_later() {
 }
 
 #[tokio::test]
-async fn r6_concurrent_whole_file_reads_take_one_request_each_beyond_the_budget() {
+async fn concurrent_whole_file_reads_take_one_request_each_beyond_the_budget() {
     let (cluster, fs, bytes) = uncached(4 * MIB, ByteSize::mib(16)).await;
     cluster.s3.stats().reset();
     for read in join_all((0..12).map(|_| fs.read("/data/f"))).await {
@@ -100,7 +100,7 @@ async fn r6_concurrent_whole_file_reads_take_one_request_each_beyond_the_budget(
 
 /// Reads like a FUSE mount, which fetches the start of a file when it is opened.
 #[tokio::test]
-async fn r12_a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once() {
+async fn a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once() {
     for (length, step, requests) in [
         (3 * MIB - 7, MIB, 2),
         (2 * MIB, 512 * KIB, 2),
@@ -120,7 +120,7 @@ async fn r12_a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once(
 
 /// The second and third reads are what the kernel makes of a program's read of 256 KiB.
 #[tokio::test]
-async fn r12_a_sample_from_the_start_of_a_short_file_does_not_fetch_its_rest() {
+async fn a_sample_from_the_start_of_a_short_file_does_not_fetch_its_rest() {
     let (_cluster, fs, _) = uncached(8 * MIB, ByteSize::mib(128)).await;
     let reader = fs.open("/data/f").await.unwrap();
     reader.read_at(0, 128 * KIB).await.unwrap();
@@ -131,7 +131,7 @@ async fn r12_a_sample_from_the_start_of_a_short_file_does_not_fetch_its_rest() {
 }
 
 #[tokio::test]
-async fn r6_dense_random_reads_fetch_larger_ranges() {
+async fn dense_random_reads_fetch_larger_ranges() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
         config.block.fill.lease = Duration::from_secs(60);
     })
@@ -155,7 +155,7 @@ async fn r6_dense_random_reads_fetch_larger_ranges() {
 
 /// Reads like `memcpy` from a mapped model.
 #[tokio::test]
-async fn r12_reading_the_end_of_each_tensor_first_fetches_it_once() {
+async fn reading_the_end_of_each_tensor_first_fetches_it_once() {
     const STEP: usize = 128 * KIB;
     let (_cluster, fs, bytes) = uncached(32 * MIB, ByteSize::mib(128)).await;
     let reader = fs.open("/data/f").await.unwrap();
@@ -171,7 +171,7 @@ async fn r12_reading_the_end_of_each_tensor_first_fetches_it_once() {
 }
 
 #[tokio::test]
-async fn r12_a_read_after_a_seek_starts_small_and_then_grows() {
+async fn a_read_after_a_seek_starts_small_and_then_grows() {
     let (_cluster, fs, bytes) = uncached(32 * MIB, ByteSize::mib(128)).await;
     let mut cursor = fs.open("/data/f").await.unwrap().into_async_read();
     for offset in (0..16).rev().map(|number| number * 2 * MIB + 77) {
@@ -190,7 +190,7 @@ async fn r12_a_read_after_a_seek_starts_small_and_then_grows() {
 }
 
 #[tokio::test]
-async fn r12_interleaved_sequences_in_one_file_are_each_read_ahead() {
+async fn interleaved_sequences_in_one_file_are_each_read_ahead() {
     let (_cluster, fs, bytes) = uncached(48 * MIB, ByteSize::mib(128)).await;
     let reader = fs.open("/data/f").await.unwrap();
     for step in (0..2 * MIB).step_by(16 * KIB) {
@@ -205,7 +205,7 @@ async fn r12_interleaved_sequences_in_one_file_are_each_read_ahead() {
 }
 
 #[tokio::test]
-async fn r12_concurrent_reads_of_any_size_return_their_own_bytes() {
+async fn concurrent_reads_of_any_size_return_their_own_bytes() {
     let (_cluster, fs, bytes) = uncached(24 * MIB + 5, ByteSize::mib(16)).await;
     let reader = fs.open("/data/f").await.unwrap();
     for length in [50_001, MIB + 1, 17 * MIB] {
@@ -217,7 +217,7 @@ async fn r12_concurrent_reads_of_any_size_return_their_own_bytes() {
 }
 
 #[tokio::test]
-async fn r12_a_long_stream_splits_slow_requests_and_fetches_each_byte_once() {
+async fn a_long_stream_splits_slow_requests_and_fetches_each_byte_once() {
     let (cluster, _) = TestCluster::mounted().await;
     let bytes = pattern(20 * MIB);
     cluster.put("f", bytes.clone());
@@ -237,7 +237,7 @@ async fn r12_a_long_stream_splits_slow_requests_and_fetches_each_byte_once() {
 }
 
 #[tokio::test]
-async fn r13_one_uncached_pass_caches_everything_although_the_fill_buffer_is_full() {
+async fn one_uncached_pass_caches_everything_although_the_fill_buffer_is_full() {
     let (cluster, observer) = TestCluster::mounted().await;
     let sizes = [vec![20 * MIB], vec![300 * KIB; 40]].concat();
     for (number, size) in sizes.iter().enumerate() {

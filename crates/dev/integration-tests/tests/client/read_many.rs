@@ -89,7 +89,7 @@ async fn two_nodes() -> (TestCluster, TestServer) {
 }
 
 #[tokio::test]
-async fn r7_batch_takes_one_metadata_request_and_one_request_per_node() {
+async fn batch_takes_one_metadata_request_and_one_request_per_node() {
     let batches: u64 = test_size(2, 3);
     let (cluster, node) = two_nodes().await;
     let servers = [&cluster.servers[0], &node];
@@ -120,7 +120,7 @@ async fn r7_batch_takes_one_metadata_request_and_one_request_per_node() {
 }
 
 #[tokio::test]
-async fn r7_each_path_gets_the_result_of_a_single_read() {
+async fn each_path_gets_the_result_of_a_single_read() {
     let (cluster, fs) = TestCluster::mounted().await;
     let conf = PathConf {
         block_size: Some(BlockSize::MIN),
@@ -165,7 +165,7 @@ async fn r7_each_path_gets_the_result_of_a_single_read() {
 }
 
 #[tokio::test]
-async fn r3_r7_batch_sees_external_changes_after_the_sync_interval() {
+async fn batch_sees_external_changes_after_the_sync_interval() {
     let (cluster, fs) = TestCluster::mounted().await;
     let paths = cached_files(&cluster, &fs, 3).await;
     cluster.put("1/1", "changed");
@@ -181,7 +181,7 @@ async fn r3_r7_batch_sees_external_changes_after_the_sync_interval() {
 }
 
 #[tokio::test]
-async fn r1_r7_uncached_file_that_was_replaced_is_read_in_its_new_version() {
+async fn uncached_file_that_was_replaced_is_read_in_its_new_version() {
     let (cluster, fs) = TestCluster::mounted().await;
     let paths = cached_files(&cluster, &fs, 2).await;
     fs.free(&p(&paths[1])).await.unwrap();
@@ -196,7 +196,7 @@ async fn r1_r7_uncached_file_that_was_replaced_is_read_in_its_new_version() {
 }
 
 #[tokio::test]
-async fn r4_r7_batch_falls_back_to_the_store_when_a_node_is_down() {
+async fn batch_falls_back_to_the_store_when_a_node_is_down() {
     let (cluster, mut node) = two_nodes().await;
     let paths = cached_files(&cluster, &cluster.client().await, 64).await;
     let fs = client_with_fixed_view(&cluster).await;

@@ -17,7 +17,7 @@ use crate::client::clients::{FileSystemExt as _, KillableClient, SHORT_SESSION_T
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
+async fn handle_never_mixes_versions_when_its_object_is_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'a'; 3 * MIB]);
     let reader = fs
@@ -38,7 +38,7 @@ async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
 }
 
 #[tokio::test]
-async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
+async fn stream_fails_with_stale_when_its_object_is_replaced() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -76,7 +76,7 @@ async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
 }
 
 #[tokio::test]
-async fn r1_handle_reopens_once_if_its_first_read_is_stale() {
+async fn handle_reopens_once_if_its_first_read_is_stale() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", "first");
     let reader = fs
@@ -120,7 +120,7 @@ async fn read_until_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
+async fn an_open_after_a_close_sees_that_content_or_a_newer_one() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "0").await.unwrap();
     let acknowledged = Arc::new(AtomicU64::new(0));
@@ -149,7 +149,7 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
 }
 
 #[tokio::test]
-async fn r1_changing_the_block_size_does_not_affect_file_contents() {
+async fn changing_the_block_size_does_not_affect_file_contents() {
     let (cluster, fs) = TestCluster::mounted().await;
     let size = |kib: u64| PathConf {
         block_size: BlockSize::from_bytes(kib << 10),
@@ -192,7 +192,7 @@ async fn r1_changing_the_block_size_does_not_affect_file_contents() {
 }
 
 #[tokio::test]
-async fn m9_known_version_can_be_opened_without_the_metadata_service() {
+async fn known_version_can_be_opened_without_the_metadata_service() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "bytes").await.unwrap();
     let offline = KillableClient::connect(&cluster).await;

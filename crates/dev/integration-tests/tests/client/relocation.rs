@@ -62,7 +62,7 @@ async fn cache_start(fs: &Client, length: usize) {
 }
 
 #[tokio::test]
-async fn r8_a_handle_follows_renames_of_its_file_and_its_directories() {
+async fn a_handle_follows_renames_of_its_file_and_its_directories() {
     // The larger directory is moved in batches.
     for siblings in [0, batched_files()] {
         let (cluster, other) = mounted_for_moves().await;
@@ -92,7 +92,7 @@ async fn r8_a_handle_follows_renames_of_its_file_and_its_directories() {
 }
 
 #[tokio::test]
-async fn r8_a_handle_follows_a_rename_in_a_local_store() {
+async fn a_handle_follows_a_rename_in_a_local_store() {
     let (cluster, other) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());
@@ -109,7 +109,7 @@ async fn r8_a_handle_follows_a_rename_in_a_local_store() {
 }
 
 #[tokio::test]
-async fn r8_a_response_that_breaks_during_a_rename_continues_at_the_new_key() {
+async fn a_response_that_breaks_during_a_rename_continues_at_the_new_key() {
     let (cluster, other) = TestCluster::mounted().await;
     cluster.put("f", content(0));
     let fs = uncached_client(&cluster).await;
@@ -131,7 +131,7 @@ async fn r8_a_response_that_breaks_during_a_rename_continues_at_the_new_key() {
 }
 
 #[tokio::test]
-async fn r8_a_handle_follows_an_append_after_a_rename() {
+async fn a_handle_follows_an_append_after_a_rename() {
     let (cluster, other) = TestCluster::mounted().await;
     cluster.put("f", "first");
     let fs = uncached_client(&cluster).await;
@@ -147,7 +147,7 @@ async fn r8_a_handle_follows_an_append_after_a_rename() {
 }
 
 #[tokio::test]
-async fn r8_a_handle_keeps_its_version_in_a_versioned_bucket() {
+async fn a_handle_keeps_its_version_in_a_versioned_bucket() {
     let (cluster, other) = TestCluster::mounted().await;
     cluster.bucket().enable_versioning(BUCKET);
     let fs = uncached_client(&cluster).await;
@@ -191,7 +191,7 @@ async fn r8_a_handle_keeps_its_version_in_a_versioned_bucket() {
 }
 
 #[tokio::test]
-async fn r8_a_version_that_the_credentials_may_not_read_is_stale() {
+async fn a_version_that_the_credentials_may_not_read_is_stale() {
     let (cluster, _admin) = TestCluster::mounted().await;
     cluster.bucket().enable_versioning(BUCKET);
     cluster.put("f", content(0));
@@ -215,7 +215,7 @@ async fn r8_a_version_that_the_credentials_may_not_read_is_stale() {
 }
 
 #[tokio::test]
-async fn r8_every_stale_read_refreshes_the_entry() {
+async fn every_stale_read_refreshes_the_entry() {
     let (cluster, _admin) = TestCluster::mounted().await;
     cluster.put("f", "old");
     let fs = uncached_client(&cluster).await;
@@ -238,7 +238,7 @@ async fn r8_every_stale_read_refreshes_the_entry() {
 }
 
 #[tokio::test]
-async fn r9_revalidation_costs_a_request_only_for_a_partly_cached_file() {
+async fn revalidation_costs_a_request_only_for_a_partly_cached_file() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", content(0));
     let requests = async |length| {
@@ -260,7 +260,7 @@ async fn r9_revalidation_costs_a_request_only_for_a_partly_cached_file() {
 }
 
 #[tokio::test]
-async fn r9_a_partly_cached_file_that_was_replaced_is_read_at_its_new_version() {
+async fn a_partly_cached_file_that_was_replaced_is_read_at_its_new_version() {
     for is_versioned in [false, true] {
         let (cluster, fs) = TestCluster::mounted().await;
         if is_versioned {

@@ -46,7 +46,7 @@ async fn stat(fs: &Client, path: &str) {
 }
 
 #[tokio::test]
-async fn l3_only_a_recursive_delete_removes_a_new_directory_that_hides_a_file() {
+async fn only_a_recursive_delete_removes_a_new_directory_that_hides_a_file() {
     let (cluster, fs) = TestCluster::mounted().await;
     let hourly_sync = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::from_secs(3600))),
@@ -63,7 +63,7 @@ async fn l3_only_a_recursive_delete_removes_a_new_directory_that_hides_a_file() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r6_store_requests_per_operation_match_the_documentation() {
+async fn store_requests_per_operation_match_the_documentation() {
     let (cluster, fs) = TestCluster::mounted().await;
     let hourly_sync = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::from_secs(3600))),

@@ -167,7 +167,7 @@ async fn assert_files(fs: &Client, objects: &BTreeMap<String, String>) {
 }
 
 #[tokio::test]
-async fn p8_a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_store_alone() {
+async fn a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_store_alone() {
     for (from, to, count) in CHANGES {
         let mut scenario = Scenario::new(from, to, count).await;
         scenario.rewrite();
@@ -200,7 +200,7 @@ async fn p8_a_restore_holds_deletes_and_moves_and_discarding_them_leaves_the_sto
 }
 
 #[tokio::test]
-async fn p8_confirming_a_change_that_was_completed_spares_the_objects_written_since() {
+async fn confirming_a_change_that_was_completed_spares_the_objects_written_since() {
     for (from, to, count) in CHANGES {
         let mut scenario = Scenario::new(from, to, count).await;
         // A move that is taken over deletes single objects, and compares the time in a
@@ -222,7 +222,7 @@ async fn p8_confirming_a_change_that_was_completed_spares_the_objects_written_si
 }
 
 #[tokio::test]
-async fn p8_the_files_of_a_held_move_are_readable_from_either_key() {
+async fn the_files_of_a_held_move_are_readable_from_either_key() {
     for (from, to, count) in CHANGES {
         let Some(to) = to else { continue };
         let mut scenario = Scenario::new(from, Some(to), count).await;
@@ -247,7 +247,7 @@ async fn p8_the_files_of_a_held_move_are_readable_from_either_key() {
 }
 
 #[tokio::test]
-async fn p8_a_held_directory_swap_can_be_confirmed_or_discarded() {
+async fn a_held_directory_swap_can_be_confirmed_or_discarded() {
     for (decision, dirs) in [
         (HeldDecision::Confirm, ["old", "current"]),
         (HeldDecision::Discard, ["current", "new"]),
@@ -292,7 +292,7 @@ async fn p8_a_held_directory_swap_can_be_confirmed_or_discarded() {
 }
 
 #[tokio::test]
-async fn n9_a_client_from_before_a_restore_fails_before_it_accepts_data() {
+async fn a_client_from_before_a_restore_fails_before_it_accepts_data() {
     let mut scenario = Scenario::new("file", None, 0).await;
     let old = scenario.cluster.client().await;
     old.write_new("/data/kept", "x").await.unwrap();

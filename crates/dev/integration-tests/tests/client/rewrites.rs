@@ -37,7 +37,7 @@ fn keys(dir: &str, count: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head_for_each() {
+async fn the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head_for_each() {
     let files = test_size(9, 30);
     let rewritten = files / 3;
     for profile in PROFILES {
@@ -81,7 +81,7 @@ async fn p7_the_move_or_delete_of_a_tree_spares_rewritten_objects_without_a_head
 }
 
 #[tokio::test]
-async fn p7_the_move_or_delete_of_a_file_spares_a_rewritten_object() {
+async fn the_move_or_delete_of_a_file_spares_a_rewritten_object() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         // Only the time distinguishes these objects from their rewrites.
@@ -115,7 +115,7 @@ async fn p7_the_move_or_delete_of_a_file_spares_a_rewritten_object() {
 }
 
 #[tokio::test]
-async fn p7_an_object_that_was_rewritten_before_a_delete_or_move_is_removed() {
+async fn an_object_that_was_rewritten_before_a_delete_or_move_is_removed() {
     for (profile, delay) in PROFILES
         .into_iter()
         .zip([HEADER_PRECISION, LISTING_PRECISION])

@@ -56,7 +56,7 @@ fn child_builder() -> Option<Builder> {
 }
 
 #[test]
-fn f3_the_lease_is_renewed_while_the_runtime_of_the_caller_is_blocked() {
+fn the_lease_is_renewed_while_the_runtime_of_the_caller_is_blocked() {
     let (_servers, cluster, _) = start();
     let (renewed, renewals) = mpsc::channel();
     let config = cluster.client_config().session_ttl(SHORT_SESSION_TTL);
@@ -79,7 +79,7 @@ fn f3_the_lease_is_renewed_while_the_runtime_of_the_caller_is_blocked() {
 }
 
 #[test]
-fn f3_a_client_and_its_files_outlive_every_runtime_that_uses_them() {
+fn a_client_and_its_files_outlive_every_runtime_that_uses_them() {
     let (servers, cluster, _) = start();
     let idle = current_thread();
     let fs = idle.block_on(cluster.client());
@@ -98,7 +98,7 @@ fn f3_a_client_and_its_files_outlive_every_runtime_that_uses_them() {
 }
 
 #[test]
-fn f3_an_accepted_change_completes_while_the_runtime_of_the_caller_is_idle() {
+fn an_accepted_change_completes_while_the_runtime_of_the_caller_is_idle() {
     let (_servers, cluster, _) = start();
     let idle = current_thread();
     let fs = idle.block_on(cluster.client());
@@ -115,7 +115,7 @@ fn f3_an_accepted_change_completes_while_the_runtime_of_the_caller_is_idle() {
 }
 
 #[test]
-fn f3_a_writer_that_is_dropped_on_any_thread_releases_its_path() {
+fn a_writer_that_is_dropped_on_any_thread_releases_its_path() {
     let (servers, cluster, other) = start();
     let idle = current_thread();
     let fs = idle.block_on(cluster.client());
@@ -135,7 +135,7 @@ fn f3_a_writer_that_is_dropped_on_any_thread_releases_its_path() {
 }
 
 #[tokio::test]
-async fn f3_closing_a_client_aborts_its_open_writers() {
+async fn closing_a_client_aborts_its_open_writers() {
     let (cluster, fs) = TestCluster::mounted().await;
     let mut writer = start_upload(&fs, "/data/f").await;
     fs.close().await.unwrap();
@@ -147,8 +147,7 @@ async fn f3_closing_a_client_aborts_its_open_writers() {
 }
 
 #[test]
-fn f3_returning_an_error_from_main_releases_the_paths_of_open_writers() -> Result<(), &'static str>
-{
+fn returning_an_error_from_main_releases_the_paths_of_open_writers() -> Result<(), &'static str> {
     if let Some(builder) = child_builder() {
         return current_thread().block_on(async {
             let fs = builder.connect().await.unwrap();
@@ -162,7 +161,7 @@ fn f3_returning_an_error_from_main_releases_the_paths_of_open_writers() -> Resul
         });
     }
     let (servers, cluster, fs) = start();
-    let name = "f3_returning_an_error_from_main_releases_the_paths_of_open_writers";
+    let name = "returning_an_error_from_main_releases_the_paths_of_open_writers";
     let output = run_child(name, &cluster);
     assert!(output.contains("failed with open writers"), "{output}");
     // Nothing runs recovery here, so the child itself has aborted its writes.
@@ -173,11 +172,11 @@ fn f3_returning_an_error_from_main_releases_the_paths_of_open_writers() -> Resul
 }
 
 #[test]
-fn f3_the_threads_exit_when_the_last_client_is_closed_or_dropped() {
+fn the_threads_exit_when_the_last_client_is_closed_or_dropped() {
     let count_threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
     let Some(builder) = child_builder() else {
         let (_servers, cluster, _) = start();
-        let name = "f3_the_threads_exit_when_the_last_client_is_closed_or_dropped";
+        let name = "the_threads_exit_when_the_last_client_is_closed_or_dropped";
         let output = run_child(name, &cluster);
         return assert!(output.contains("1 passed"), "{output}");
     };
@@ -205,7 +204,7 @@ fn f3_the_threads_exit_when_the_last_client_is_closed_or_dropped() {
 }
 
 #[test]
-fn f3_a_client_that_is_dropped_inside_a_runtime_leaves_no_task_and_closes_its_session() {
+fn a_client_that_is_dropped_inside_a_runtime_leaves_no_task_and_closes_its_session() {
     let (servers, cluster, _) = start();
     let (closed, closes) = mpsc::channel();
     let runtime = Runtime::new().unwrap();

@@ -119,7 +119,7 @@ async fn forward(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_sixteen_readers_wait_for_a_busy_node_which_is_reported_as_saturated() {
+async fn sixteen_readers_wait_for_a_busy_node_which_is_reported_as_saturated() {
     let fixture = Fixture::start().await;
     let clients = join_all((0..16).map(|_| fixture.client())).await;
     fixture.set_link(BUSY_BYTES_PER_TICK);
@@ -146,7 +146,7 @@ async fn r5_sixteen_readers_wait_for_a_busy_node_which_is_reported_as_saturated(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_trickling_node_is_left_and_the_bypass_reaches_the_server_metrics() {
+async fn trickling_node_is_left_and_the_bypass_reaches_the_server_metrics() {
     let fixture = Fixture::start().await;
     let clients = [fixture.client().await];
     fixture.wait_for_cache_hit(&clients).await;
@@ -181,7 +181,7 @@ async fn fill_that_closing_cancels_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_flapping_node_is_left_while_silent_and_used_again_afterward() {
+async fn flapping_node_is_left_while_silent_and_used_again_afterward() {
     let fixture = Fixture::start().await;
     let clients = [fixture.client().await];
     for _ in 0..test_size(2, 3) {

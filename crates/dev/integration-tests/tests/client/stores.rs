@@ -29,7 +29,7 @@ fn profiles(deviating: &[Profile]) -> Vec<Profile> {
 }
 
 #[tokio::test]
-async fn l3_unsynced_directory_is_removed_with_all_its_objects() {
+async fn unsynced_directory_is_removed_with_all_its_objects() {
     let (cluster, fs) = TestCluster::mounted().await;
     for key in ["d/f", "d/sub/g", "d/sub/deep/h", "e/f"] {
         cluster.put(key, "bytes");
@@ -40,7 +40,7 @@ async fn l3_unsynced_directory_is_removed_with_all_its_objects() {
 }
 
 #[tokio::test]
-async fn l3_unsynced_directory_is_not_assumed_to_be_empty() {
+async fn unsynced_directory_is_not_assumed_to_be_empty() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "bytes");
     assert_fails(fs.rm("/data/d").await, ErrorKind::NotEmpty);
@@ -48,7 +48,7 @@ async fn l3_unsynced_directory_is_not_assumed_to_be_empty() {
 }
 
 #[tokio::test]
-async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
+async fn unsynced_directory_is_moved_with_all_its_objects() {
     for profile in profiles(&[Profile::MinioKms, Profile::SeaweedFs]) {
         let (cluster, fs) = mounted_as(profile).await;
         for key in ["d/f", "d/sub/g", "d/sub/"] {
@@ -64,7 +64,7 @@ async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
 }
 
 #[tokio::test]
-async fn u2_fresh_namespace_over_the_same_bucket_shows_the_same_files() {
+async fn fresh_namespace_over_the_same_bucket_shows_the_same_files() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/f", "one").await.unwrap();
     fs.write_new("/data/d/größe ü.txt", "two").await.unwrap();
@@ -83,7 +83,7 @@ async fn u2_fresh_namespace_over_the_same_bucket_shows_the_same_files() {
 }
 
 #[tokio::test]
-async fn u2_directory_without_a_marker_disappears_with_its_last_object() {
+async fn directory_without_a_marker_disappears_with_its_last_object() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/sub/f", "bytes");
     cluster.put("d/g", "bytes");
@@ -113,7 +113,7 @@ async fn rename_with_hook(
 }
 
 #[tokio::test]
-async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss() {
+async fn foreign_object_at_the_destination_undoes_the_move_without_data_loss() {
     for profile in profiles(&[Profile::Minio, Profile::Ceph, Profile::B2]) {
         for replace in [false, true] {
             let (cluster, fs) = mounted_as(profile).await;
@@ -142,7 +142,7 @@ async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss(
 }
 
 #[tokio::test]
-async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
+async fn object_written_while_the_copy_is_in_flight_is_not_overwritten() {
     let large = "x".repeat(300 << 10);
     let cases = PROFILES.map(|profile| [(profile, "moving"), (profile, large.as_str())]);
     // The cases run concurrently, because each waits for the deadline of a request.
@@ -173,7 +173,7 @@ async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
 }
 
 #[tokio::test]
-async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
+async fn source_replaced_or_deleted_before_the_copy_is_not_moved() {
     for profile in profiles(&[Profile::R2, Profile::NoPreconditions]) {
         for replaced in [true, false] {
             let (cluster, fs) = mounted_as(profile).await;
@@ -206,7 +206,7 @@ async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
 }
 
 #[tokio::test]
-async fn u4_directory_moves_even_if_its_marker_was_deleted_or_replaced() {
+async fn directory_moves_even_if_its_marker_was_deleted_or_replaced() {
     for profile in profiles(&[Profile::MinioKms, Profile::SeaweedFs]) {
         for replaced in [true, false] {
             let (cluster, fs) = mounted_as(profile).await;
@@ -236,7 +236,7 @@ fn background_move() -> RenameOptions {
 }
 
 #[tokio::test]
-async fn u4_background_move_returns_before_a_server_moves_the_objects() {
+async fn background_move_returns_before_a_server_moves_the_objects() {
     for count in [3, batched_files()] {
         let (cluster, fs) = mounted_for_moves().await;
         let keys = |dir: &str| {
@@ -264,7 +264,7 @@ async fn u4_background_move_returns_before_a_server_moves_the_objects() {
 }
 
 #[tokio::test]
-async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
+async fn failed_background_move_keeps_its_new_path_until_it_is_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.sync_all("/data").await;
@@ -305,7 +305,7 @@ async fn u4_failed_background_move_keeps_its_new_path_until_it_is_undone() {
 }
 
 #[tokio::test]
-async fn u4_undo_changes_only_the_rejected_moves_under_its_path() {
+async fn undo_changes_only_the_rejected_moves_under_its_path() {
     // The larger directory moves in batches.
     for count in [3, batched_files()] {
         let (cluster, fs) = mounted_for_moves().await;
@@ -329,7 +329,7 @@ async fn u4_undo_changes_only_the_rejected_moves_under_its_path() {
 }
 
 #[tokio::test]
-async fn u4_undo_waits_for_a_client_that_is_retrying_the_move() {
+async fn undo_waits_for_a_client_that_is_retrying_the_move() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
@@ -357,7 +357,7 @@ async fn u4_undo_waits_for_a_client_that_is_retrying_the_move() {
 }
 
 #[tokio::test]
-async fn u4_a_move_whose_destination_cannot_be_checked_can_be_undone() {
+async fn a_move_whose_destination_cannot_be_checked_can_be_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.rename_with(&p("/data/a"), &p("/data/b"), background_move())
@@ -371,7 +371,7 @@ async fn u4_a_move_whose_destination_cannot_be_checked_can_be_undone() {
 }
 
 #[tokio::test]
-async fn u4_a_move_onto_a_directory_that_only_the_store_has_is_undone() {
+async fn a_move_onto_a_directory_that_only_the_store_has_is_undone() {
     let (cluster, _) = TestCluster::mounted().await;
     let dir = tempfile::tempdir().unwrap();
     let obstacle = dir.path().join("b");
@@ -391,7 +391,7 @@ async fn u4_a_move_onto_a_directory_that_only_the_store_has_is_undone() {
 }
 
 #[tokio::test]
-async fn u4_a_move_succeeds_if_the_file_that_it_replaces_was_deleted_in_the_store() {
+async fn a_move_succeeds_if_the_file_that_it_replaces_was_deleted_in_the_store() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     fs.write_new("/data/b", "replaced").await.unwrap();
@@ -405,7 +405,7 @@ async fn u4_a_move_succeeds_if_the_file_that_it_replaces_was_deleted_in_the_stor
 }
 
 #[tokio::test]
-async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted() {
+async fn a_background_move_stays_pending_while_its_source_cannot_be_deleted() {
     for is_undone in [false, true] {
         let (cluster, fs) = TestCluster::mounted().await;
         fs.write_new("/data/a", "moving").await.unwrap();
@@ -438,7 +438,7 @@ async fn u4_a_background_move_stays_pending_while_its_source_cannot_be_deleted()
 }
 
 #[tokio::test]
-async fn u4_a_full_store_delays_a_move_until_it_is_undone() {
+async fn a_full_store_delays_a_move_until_it_is_undone() {
     let (cluster, fs) = TestCluster::mounted().await;
     let full =
         || cluster.fault(FaultRule::new(FaultAction::StorageFull).on(S3Operation::CopyObject));
@@ -470,7 +470,7 @@ async fn u4_a_full_store_delays_a_move_until_it_is_undone() {
 }
 
 #[tokio::test]
-async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settled() {
+async fn files_that_drop_out_of_an_acknowledged_move_are_pending_until_settled() {
     // The larger directory moves in batches.
     for count in [4, batched_files()] {
         let (cluster, fs) = mounted_for_moves().await;
@@ -510,7 +510,7 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
 }
 
 #[tokio::test]
-async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
+async fn every_file_that_drops_out_of_an_awaited_move_is_listed() {
     let (cluster, fs) = TestCluster::mounted().await;
     for key in ["d/a", "d/b", "d/c"] {
         cluster.put(key, "old");
@@ -531,7 +531,7 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
 }
 
 #[tokio::test]
-async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
+async fn settle_reports_a_lost_file_that_it_finds_itself() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     let moved = fs
@@ -551,7 +551,7 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
 }
 
 #[tokio::test]
-async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
+async fn a_source_that_was_replaced_after_the_copy_survives() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         fs.write_new("/data/a", "moving").await.unwrap();
@@ -571,7 +571,7 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
 }
 
 #[tokio::test]
-async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
+async fn a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
     let sample = [
         Profile::Aws,
         Profile::MinioKms,
@@ -593,7 +593,7 @@ async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
 }
 
 #[tokio::test]
-async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_changes() {
+async fn a_path_whose_key_would_be_too_long_is_rejected_before_anything_changes() {
     // The larger directory moves in batches.
     for count in [1, batched_files()] {
         let (cluster, fs) = mounted_for_moves().await;

@@ -57,7 +57,7 @@ async fn swapped_cluster(count: usize) -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn p6_a_swap_is_readable_before_any_object_has_moved() {
+async fn a_swap_is_readable_before_any_object_has_moved() {
     for count in sizes() {
         let (cluster, fs) = swapped_cluster(count).await;
         fs.sync_all("/data").await;
@@ -77,7 +77,7 @@ async fn p6_a_swap_is_readable_before_any_object_has_moved() {
 }
 
 #[tokio::test]
-async fn p6_the_next_version_can_be_written_while_a_move_is_queued() {
+async fn the_next_version_can_be_written_while_a_move_is_queued() {
     for count in sizes() {
         let (cluster, fs) = swapped_cluster(count).await;
         fs.write_new("/data/new/001", "three").await.unwrap();
@@ -96,7 +96,7 @@ async fn p6_the_next_version_can_be_written_while_a_move_is_queued() {
 }
 
 #[tokio::test]
-async fn p6_three_swaps_in_a_row_keep_every_version() {
+async fn three_swaps_in_a_row_keep_every_version() {
     for count in sizes() {
         let (cluster, fs) = mounted_for_moves().await;
         put_version(&cluster, "current", "0", count);
@@ -124,7 +124,7 @@ async fn p6_three_swaps_in_a_row_keep_every_version() {
 }
 
 #[tokio::test]
-async fn p6_three_swaps_of_large_files_with_slow_copies_leave_no_upload() {
+async fn three_swaps_of_large_files_with_slow_copies_leave_no_upload() {
     let (cluster, fs) = TestCluster::mounted().await;
     let size = |version: u64| (2 + version) * PART_BYTES;
     for (version, dir) in (0..).zip(["current", "new-1", "new-2", "new-3"]) {
@@ -146,7 +146,7 @@ async fn p6_three_swaps_of_large_files_with_slow_copies_leave_no_upload() {
 }
 
 #[tokio::test]
-async fn p6_a_queued_move_outlasts_the_timeout_for_pending_operations() {
+async fn a_queued_move_outlasts_the_timeout_for_pending_operations() {
     let (cluster, fs) = TestCluster::mounted().await;
     put_version(&cluster, "current", "one", 3);
     put_version(&cluster, "new", "two", 3);
@@ -165,7 +165,7 @@ async fn p6_a_queued_move_outlasts_the_timeout_for_pending_operations() {
 }
 
 #[tokio::test]
-async fn p6_both_moves_stay_readable_if_the_store_rejects_the_first() {
+async fn both_moves_stay_readable_if_the_store_rejects_the_first() {
     for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
         let (cluster, fs) = swapped_cluster(3).await;
         for operation in [denied, S3Operation::DeleteObject] {

@@ -289,7 +289,7 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_moves_are_taken_over_after_a_crash_at_any_request() {
+async fn moves_are_taken_over_after_a_crash_at_any_request() {
     let both = PROFILES.map(|profile| {
         die_at_every_request(profile, &[Operation::MoveFile, Operation::MoveTree], 16)
     });
@@ -297,7 +297,7 @@ async fn p4_moves_are_taken_over_after_a_crash_at_any_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_deletes_and_mkdirs_are_taken_over_after_a_crash_at_any_request() {
+async fn deletes_and_mkdirs_are_taken_over_after_a_crash_at_any_request() {
     let operations = [
         Operation::RemoveFile,
         Operation::RemoveTree,
@@ -308,7 +308,7 @@ async fn p4_deletes_and_mkdirs_are_taken_over_after_a_crash_at_any_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
+async fn writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
     let small = [Operation::Write, Operation::Replace, Operation::Link];
     let both = PROFILES.map(|profile| die_at_every_request(profile, &small, 6));
     futures::future::join_all(both).await;
@@ -316,7 +316,7 @@ async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_w8_late_commit_keeps_attributes_changed_after_the_data_became_visible() {
+async fn late_commit_keeps_attributes_changed_after_the_data_became_visible() {
     let change = |mode, owner: Option<&str>, millis: Option<i64>| AttributeChange {
         mode,
         owner: owner.map(str::to_owned),
@@ -360,7 +360,7 @@ async fn w3_w8_late_commit_keeps_attributes_changed_after_the_data_became_visibl
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit() {
+async fn file_is_readable_while_its_writer_stalls_between_upload_and_commit() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         // No block node has the old bytes.
@@ -406,7 +406,7 @@ async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit()
 }
 
 #[tokio::test]
-async fn p4_an_executor_that_was_superseded_does_nothing_more() {
+async fn an_executor_that_was_superseded_does_nothing_more() {
     for profile in PROFILES {
         let (cluster, fs) = mounted_as(profile).await;
         for name in ["a", "x"] {
@@ -463,7 +463,7 @@ fn fill(cluster: &TestCluster, dir: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
+async fn large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
     let (cluster, fs) = mounted_for_moves().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
@@ -493,7 +493,7 @@ async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() {
+async fn foreign_object_undoes_only_its_own_file_in_a_large_directory_move() {
     let (cluster, fs) = mounted_for_moves().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
@@ -524,7 +524,7 @@ async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() 
 /// Otherwise any user who can create a mount could make the server move or delete anything that it
 /// has access to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_server_recovers_local_stores_only_if_listed_in_allowed_stores() {
+async fn server_recovers_local_stores_only_if_listed_in_allowed_stores() {
     let unlisted = tempfile::tempdir().unwrap();
     let allowed = tempfile::tempdir().unwrap();
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());

@@ -26,7 +26,7 @@ pub(super) async fn default_retry_client(cluster: &TestCluster) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u6_a_load_and_an_upload_succeed_with_30_percent_of_requests_throttled() {
+async fn a_load_and_an_upload_succeed_with_30_percent_of_requests_throttled() {
     let files: u64 = test_size(60, 200);
     let (cluster, _) = TestCluster::mounted().await;
     let fs = default_retry_client(&cluster).await;
@@ -56,7 +56,7 @@ async fn u6_a_load_and_an_upload_succeed_with_30_percent_of_requests_throttled()
 }
 
 #[tokio::test]
-async fn u6_lookups_listings_and_reads_outlast_throttling() {
+async fn lookups_listings_and_reads_outlast_throttling() {
     use S3Operation::{GetObject, HeadObject, ListObjectsV2};
     let (cluster, _) = TestCluster::mounted().await;
     let fs = default_retry_client(&cluster).await;
@@ -70,7 +70,7 @@ async fn u6_lookups_listings_and_reads_outlast_throttling() {
 }
 
 #[tokio::test]
-async fn u6_retries_continue_under_a_new_deadline() {
+async fn retries_continue_under_a_new_deadline() {
     let (cluster, _) = TestCluster::mounted().await;
     let configure = |config: &mut ClientConfig| {
         config.session_ttl = SHORT_SESSION_TTL;
@@ -87,7 +87,7 @@ async fn u6_retries_continue_under_a_new_deadline() {
 }
 
 #[tokio::test]
-async fn u6_a_load_stops_when_its_store_keeps_failing() {
+async fn a_load_stops_when_its_store_keeps_failing() {
     let (cluster, fs) = TestCluster::mounted().await;
     (0..50).for_each(|number| cluster.put(&number.to_string(), "x"));
     cluster.fault(FaultRule::new(FaultAction::InternalError).on(S3Operation::GetObject));
@@ -99,7 +99,7 @@ async fn u6_a_load_stops_when_its_store_keeps_failing() {
 }
 
 #[tokio::test]
-async fn p5_a_retried_write_does_not_block_its_path_for_the_lease_of_a_closed_client() {
+async fn a_retried_write_does_not_block_its_path_for_the_lease_of_a_closed_client() {
     let (cluster, other) = TestCluster::mounted().await;
     let configure = |config: &mut ClientConfig| {
         config.session_ttl = 10 * HANG_TIMEOUT;
@@ -118,7 +118,7 @@ async fn p5_a_retried_write_does_not_block_its_path_for_the_lease_of_a_closed_cl
 }
 
 #[tokio::test]
-async fn w3_recovery_needs_no_permission_to_list_uploads() {
+async fn recovery_needs_no_permission_to_list_uploads() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::ListMultipartUploads));
     let hang = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart));
@@ -133,7 +133,7 @@ async fn w3_recovery_needs_no_permission_to_list_uploads() {
 }
 
 #[tokio::test]
-async fn u6_one_throttled_object_does_not_hold_back_the_rest_of_a_directory_move() {
+async fn one_throttled_object_does_not_hold_back_the_rest_of_a_directory_move() {
     let files = move_batch_entries() + 4;
     let (cluster, _) = mounted_for_moves().await;
     let fs = default_retry_client(&cluster).await;
@@ -158,7 +158,7 @@ async fn u6_one_throttled_object_does_not_hold_back_the_rest_of_a_directory_move
 }
 
 #[tokio::test]
-async fn u6_the_batches_of_a_directory_move_do_not_overlap_in_a_slow_store() {
+async fn the_batches_of_a_directory_move_do_not_overlap_in_a_slow_store() {
     let files = move_batch_entries() + 4;
     let (cluster, _) = mounted_for_moves().await;
     (0..files).for_each(|number| cluster.put(&format!("a/{number:03}"), "x"));

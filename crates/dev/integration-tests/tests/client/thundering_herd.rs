@@ -102,7 +102,7 @@ fn delay_gets(cluster: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_r6_eight_concurrent_cold_reads_of_a_file_cost_one_request() {
+async fn eight_concurrent_cold_reads_of_a_file_cost_one_request() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(1, 12 * MIB + 77);
     put(&cluster, bytes.clone()).await;
@@ -129,7 +129,7 @@ async fn r5_r6_eight_concurrent_cold_reads_of_a_file_cost_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_a_large_file_is_read_from_the_store_once() {
+async fn a_large_file_is_read_from_the_store_once() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(2, test_size(17, 24) * MIB);
     put(&cluster, bytes.clone()).await;
@@ -146,7 +146,7 @@ async fn r5_a_large_file_is_read_from_the_store_once() {
 /// node. The fetching client must wait for buffer space instead of leaving data uncached, because
 /// other readers are waiting for that data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
+async fn small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(9, test_size(17, 24) * MIB);
     put(&cluster, bytes.clone()).await;
@@ -167,7 +167,7 @@ async fn r5_small_fill_buffer_causes_no_extra_store_reads_while_others_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_r6_the_same_random_read_of_eight_clients_costs_min_fetch_once() {
+async fn the_same_random_read_of_eight_clients_costs_min_fetch_once() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(3, 6 * MIB);
     put(&cluster, bytes.clone()).await;
@@ -184,7 +184,7 @@ async fn r5_r6_the_same_random_read_of_eight_clients_costs_min_fetch_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_another_client_takes_over_when_the_lease_holder_is_killed() {
+async fn another_client_takes_over_when_the_lease_holder_is_killed() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(4, 9 * MIB);
     put(&cluster, bytes.clone()).await;
@@ -216,7 +216,7 @@ async fn r4_another_client_takes_over_when_the_lease_holder_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_a_client_whose_store_hangs_loses_its_lease_to_the_next() {
+async fn a_client_whose_store_hangs_loses_its_lease_to_the_next() {
     let cluster = cluster(|config| config.block.fill.lease = Duration::from_millis(300)).await;
     let bytes = pattern(5, MIB);
     put(&cluster, bytes.clone()).await;
@@ -234,7 +234,7 @@ async fn r4_a_client_whose_store_hangs_loses_its_lease_to_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r1_r4_readers_waiting_for_a_replaced_version_never_mix_versions() {
+async fn readers_waiting_for_a_replaced_version_never_mix_versions() {
     let cluster = cluster(|_| ()).await;
     put(&cluster, vec![b'a'; 5 * MIB]).await;
     let herd = herd(&cluster).await;
@@ -257,7 +257,7 @@ async fn r1_r4_readers_waiting_for_a_replaced_version_never_mix_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_node_without_capacity_does_not_delay_readers() {
+async fn node_without_capacity_does_not_delay_readers() {
     let no_space = |config: &mut ServerConfig| {
         config.block.memory.capacity = Some(ByteSize(0));
         config.block.disk.capacity = Some(ByteSize(0));
@@ -275,7 +275,7 @@ async fn r4_node_without_capacity_does_not_delay_readers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_reader_falls_back_to_the_store_after_fill_wait() {
+async fn reader_falls_back_to_the_store_after_fill_wait() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(8, 3 * MIB);
     put(&cluster, bytes.clone()).await;
@@ -337,7 +337,7 @@ impl Nodes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r5_r6_blocks_of_several_nodes_are_read_from_the_store_once() {
+async fn blocks_of_several_nodes_are_read_from_the_store_once() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(10, 15 * MIB + 1);
     put(&cluster, bytes.clone()).await;
@@ -353,7 +353,7 @@ async fn r5_r6_blocks_of_several_nodes_are_read_from_the_store_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_reads_stay_correct_while_all_nodes_stop_one_by_one() {
+async fn reads_stay_correct_while_all_nodes_stop_one_by_one() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(11, 15 * MIB + 1);
     put(&cluster, bytes.clone()).await;
@@ -454,7 +454,7 @@ impl ResponseOverrides for MisbehavingNode {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r4_readers_get_correct_bytes_from_a_node_that_mishandles_leases() {
+async fn readers_get_correct_bytes_from_a_node_that_mishandles_leases() {
     let cluster = cluster(|_| ()).await;
     let bytes = pattern(9, 9 * MIB + 5);
     put(&cluster, bytes.clone()).await;

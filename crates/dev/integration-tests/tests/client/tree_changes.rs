@@ -15,7 +15,7 @@ use futures::{FutureExt as _, TryStreamExt as _};
 use crate::client::clients::{FileSystemExt as _, PausingClient};
 
 #[tokio::test]
-async fn l3_mkdir_with_parents_recreates_a_directory_that_was_deleted_in_the_bucket() {
+async fn mkdir_with_parents_recreates_a_directory_that_was_deleted_in_the_bucket() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.create_dir_all("/data/d").await.unwrap();
     cluster.bucket().delete(BUCKET, "d/");
@@ -27,7 +27,7 @@ async fn l3_mkdir_with_parents_recreates_a_directory_that_was_deleted_in_the_buc
 }
 
 #[tokio::test]
-async fn t2_a_deleted_root_directory_is_unavailable_to_a_client_that_has_it_open() {
+async fn a_deleted_root_directory_is_unavailable_to_a_client_that_has_it_open() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());
@@ -41,7 +41,7 @@ async fn t2_a_deleted_root_directory_is_unavailable_to_a_client_that_has_it_open
 }
 
 #[tokio::test]
-async fn t2_a_recursive_sync_tolerates_a_deletion_before_any_of_its_requests() {
+async fn a_recursive_sync_tolerates_a_deletion_before_any_of_its_requests() {
     let (cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", store.path().display());
@@ -67,7 +67,7 @@ async fn t2_a_recursive_sync_tolerates_a_deletion_before_any_of_its_requests() {
 }
 
 #[tokio::test]
-async fn t2_a_recursive_listing_fails_if_its_top_directory_or_a_mount_disappears() {
+async fn a_recursive_listing_fails_if_its_top_directory_or_a_mount_disappears() {
     for (top, unmount) in [("/data/t", false), ("/data/t", true), ("/", true)] {
         let (cluster, fs) = TestCluster::mounted().await;
         for dir in 0..40 {
@@ -116,7 +116,7 @@ async fn mirror_around(
 }
 
 #[tokio::test]
-async fn t2_mirror_deletes_nothing_if_a_side_changes_during_the_run() {
+async fn mirror_deletes_nothing_if_a_side_changes_during_the_run() {
     for case in [
         "unmount",
         "rename a subdirectory",

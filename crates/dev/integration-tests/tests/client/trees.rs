@@ -77,7 +77,7 @@ async fn with_pages_of(page_size: usize) -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
+async fn syncing_a_tree_costs_one_request_per_thousand_keys() {
     let (dirs, files_per_dir): (u64, u64) = test_size((100, 11), (700, 4));
     let files = dirs * files_per_dir;
     let pages = files.div_ceil(1_000);
@@ -120,7 +120,7 @@ async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r3_subdirectories_of_a_synced_directory_are_synced_together() {
+async fn subdirectories_of_a_synced_directory_are_synced_together() {
     let dirs = test_size(80, 200);
     let (cluster, fs) = TestCluster::mounted().await;
     for dir in 0..dirs {
@@ -136,7 +136,7 @@ async fn r3_subdirectories_of_a_synced_directory_are_synced_together() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
+async fn objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
     let files: u64 = test_size(1_500, 3_500);
     let (cluster, fs) = TestCluster::mounted().await;
     for number in 0..files {
@@ -165,7 +165,7 @@ async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u3_delete_reports_every_key_that_it_leaves_behind() {
+async fn delete_reports_every_key_that_it_leaves_behind() {
     let long = format!("t/{}", "n".repeat(256));
     let below_long = format!("{long}/x");
     let unusual_keys = [
@@ -197,7 +197,7 @@ async fn u3_delete_reports_every_key_that_it_leaves_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
+async fn tree_matches_arbitrary_keys_after_external_changes() {
     const NAMES: [&str; 12] = [
         "a",
         "a-",
@@ -256,7 +256,7 @@ async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l4_paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
+async fn paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
     let (cluster, fs) = with_pages_of(10).await;
     for file in 0..400 {
         cluster.put(&format!("{file:03}"), "x");
@@ -281,7 +281,7 @@ async fn l4_paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l4_lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
+async fn lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
     let (cluster, fs) = with_pages_of(10).await;
     for file in 0..400 {
         cluster.put(&format!("{file:03}"), "x");

@@ -79,7 +79,7 @@ async fn cluster_with_tree(extra_files: usize) -> (TestCluster, Client) {
 }
 
 #[tokio::test]
-async fn u11_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
+async fn an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
     let (cluster, fs) = cluster_with_tree(0).await;
     deny_deletes(&cluster);
     assert_fails(fs.rm("/data/d/s/f").await, ErrorKind::PermissionDenied);
@@ -92,7 +92,7 @@ async fn u11_an_entry_keeps_its_permissions_if_its_delete_is_rejected() {
 }
 
 #[tokio::test]
-async fn u11_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
+async fn a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
     // The larger tree is deleted in two batches of up to four pages.
     let page = test_size(20, 1000);
     for extra_files in [0, 4 * page + 50] {
@@ -109,7 +109,7 @@ async fn u11_a_tree_keeps_its_permissions_if_its_delete_is_rejected() {
 }
 
 #[tokio::test]
-async fn u11_undo_restores_sources_that_cannot_be_deleted_as_private() {
+async fn undo_restores_sources_that_cannot_be_deleted_as_private() {
     // The larger directory is moved in several batches.
     for extra_files in [0, batched_files()] {
         let (cluster, fs) = cluster_with_tree(extra_files).await;
@@ -124,7 +124,7 @@ async fn u11_undo_restores_sources_that_cannot_be_deleted_as_private() {
 }
 
 #[tokio::test]
-async fn u11_a_file_that_leaves_a_large_move_returns_with_its_directories() {
+async fn a_file_that_leaves_a_large_move_returns_with_its_directories() {
     for is_deleted in [false, true] {
         let (cluster, fs) = cluster_with_tree(batched_files()).await;
         fs.create_dir_all("/data/public/s").await.unwrap();
@@ -141,7 +141,7 @@ async fn u11_a_file_that_leaves_a_large_move_returns_with_its_directories() {
 }
 
 #[tokio::test]
-async fn u11_undo_restores_a_destination_that_was_not_replaced_as_private() {
+async fn undo_restores_a_destination_that_was_not_replaced_as_private() {
     for cause in ["copy denied", "source deleted", "destination changed"] {
         let (cluster, fs) = cluster_with_tree(0).await;
         fs.write_new("/data/new", "public").await.unwrap();
@@ -163,7 +163,7 @@ async fn u11_undo_restores_a_destination_that_was_not_replaced_as_private() {
 }
 
 #[tokio::test]
-async fn u11_a_failed_call_syncs_its_own_paths_although_another_call_fails_first() {
+async fn a_failed_call_syncs_its_own_paths_although_another_call_fails_first() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| config.store_timeout = HANG_TIMEOUT)
@@ -197,7 +197,7 @@ async fn u11_a_failed_call_syncs_its_own_paths_although_another_call_fails_first
 }
 
 #[tokio::test]
-async fn u11_a_failed_rename_restores_the_file_that_it_would_have_replaced() {
+async fn a_failed_rename_restores_the_file_that_it_would_have_replaced() {
     let (cluster, fs) = cluster_with_tree(0).await;
     fs.write_new("/data/new", "public").await.unwrap();
     set_permissions(&fs, "ann", &[("new", 0o664)]).await;
@@ -211,7 +211,7 @@ async fn u11_a_failed_rename_restores_the_file_that_it_would_have_replaced() {
 }
 
 #[tokio::test]
-async fn u11_undo_restores_a_file_as_private_into_a_directory_that_was_created_again() {
+async fn undo_restores_a_file_as_private_into_a_directory_that_was_created_again() {
     for denied in [S3Operation::CopyObject, S3Operation::DeleteObjects] {
         let (cluster, fs) = cluster_with_tree(0).await;
         set_permissions(&fs, "ann", &[("d/s/f", 0o6640)]).await;
@@ -228,7 +228,7 @@ async fn u11_undo_restores_a_file_as_private_into_a_directory_that_was_created_a
 }
 
 #[tokio::test]
-async fn u11_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() {
+async fn undo_does_not_keep_permissions_that_were_granted_at_the_new_path() {
     for (extra_files, denied) in [
         (0, S3Operation::CopyObject),
         (0, S3Operation::DeleteObjects),
@@ -252,7 +252,7 @@ async fn u11_undo_does_not_keep_permissions_that_were_granted_at_the_new_path() 
 }
 
 #[tokio::test]
-async fn u11_a_source_returns_as_private_if_its_copy_has_been_deleted() {
+async fn a_source_returns_as_private_if_its_copy_has_been_deleted() {
     let (cluster, fs) = cluster_with_tree(0).await;
     cluster.fault(deny(S3Operation::DeleteObject).key_prefix("d/"));
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
@@ -263,7 +263,7 @@ async fn u11_a_source_returns_as_private_if_its_copy_has_been_deleted() {
 }
 
 #[tokio::test]
-async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
+async fn undo_completes_a_rename_whose_copy_is_already_in_the_store() {
     let (cluster, fs) = cluster_with_tree(0).await;
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
     let lost_response = FaultRule::new(FaultAction::ApplyThenReset);
@@ -284,7 +284,7 @@ async fn u4_undo_completes_a_rename_whose_copy_is_already_in_the_store() {
 }
 
 #[tokio::test]
-async fn u4_a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_its_new_path() {
+async fn a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_its_new_path() {
     let (cluster, fs) = cluster_with_tree(0).await;
     deny_deletes(&cluster);
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
@@ -295,7 +295,7 @@ async fn u4_a_source_that_cannot_be_deleted_does_not_block_the_first_write_to_it
 }
 
 #[tokio::test]
-async fn u11_undo_restores_an_entry_as_private_under_a_public_directory() {
+async fn undo_restores_an_entry_as_private_under_a_public_directory() {
     for (from, to, extra_files) in [
         ("/data/d/s/f", "/data/f", 0),
         ("/data/d/s", "/data/t", 0),
@@ -317,7 +317,7 @@ async fn u11_undo_restores_an_entry_as_private_under_a_public_directory() {
 }
 
 #[tokio::test]
-async fn u11_a_tree_returns_as_private_if_its_call_has_already_returned() {
+async fn a_tree_returns_as_private_if_its_call_has_already_returned() {
     let (cluster, fs) = cluster_with_tree(0).await;
     let outage = [S3Operation::DeleteObject, S3Operation::DeleteObjects]
         .map(|operation| cluster.fault(FaultRule::new(FaultAction::SlowDown).on(operation)));
@@ -333,7 +333,7 @@ async fn u11_a_tree_returns_as_private_if_its_call_has_already_returned() {
 }
 
 #[tokio::test]
-async fn u11_directories_that_are_too_far_above_an_entry_return_as_private() {
+async fn directories_that_are_too_far_above_an_entry_return_as_private() {
     let (cluster, fs) = TestCluster::mounted().await;
     let deep = vec!["d"; 65].join("/");
     cluster.put(&format!("{deep}/f"), "secret");
@@ -347,7 +347,7 @@ async fn u11_directories_that_are_too_far_above_an_entry_return_as_private() {
 }
 
 #[tokio::test]
-async fn u11_restored_directories_keep_their_owner_and_after_a_failed_call_their_mode() {
+async fn restored_directories_keep_their_owner_and_after_a_failed_call_their_mode() {
     for is_acknowledged in [false, true] {
         let (cluster, fs) = cluster_with_tree(0).await;
         for operation in [S3Operation::CopyObject, S3Operation::PutObject] {
@@ -367,7 +367,7 @@ async fn u11_restored_directories_keep_their_owner_and_after_a_failed_call_their
 }
 
 #[tokio::test]
-async fn u4_a_file_whose_source_is_gone_is_reported_as_lost_and_not_as_restored() {
+async fn a_file_whose_source_is_gone_is_reported_as_lost_and_not_as_restored() {
     for can_check_destination in [false, true] {
         let (cluster, fs) = TestCluster::mounted().await;
         fs.write_new("/data/a", "moving").await.unwrap();
@@ -386,7 +386,7 @@ async fn u4_a_file_whose_source_is_gone_is_reported_as_lost_and_not_as_restored(
 }
 
 #[tokio::test]
-async fn u4_a_delete_whose_object_is_gone_is_not_reported_as_restored() {
+async fn a_delete_whose_object_is_gone_is_not_reported_as_restored() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     rename_in_background(&fs, "/data/a", "/data/b").await;
@@ -398,7 +398,7 @@ async fn u4_a_delete_whose_object_is_gone_is_not_reported_as_restored() {
 }
 
 #[tokio::test]
-async fn u4_undo_cancels_a_marker_that_the_store_rejects() {
+async fn undo_cancels_a_marker_that_the_store_rejects() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/d/f", "bytes").await.unwrap();
     cluster.fault(deny(S3Operation::PutObject).key_prefix("d/new"));
@@ -414,7 +414,7 @@ async fn u4_undo_cancels_a_marker_that_the_store_rejects() {
 }
 
 #[tokio::test]
-async fn u4_undo_inside_an_unfinished_large_move_names_the_whole_directory() {
+async fn undo_inside_an_unfinished_large_move_names_the_whole_directory() {
     let (cluster, fs) = mounted_for_moves().await;
     (0..batched_files()).for_each(|number| cluster.put(&format!("d/{number:03}"), "moving"));
     rename_in_background(&fs, "/data/d", "/data/e").await;
@@ -425,7 +425,7 @@ async fn u4_undo_inside_an_unfinished_large_move_names_the_whole_directory() {
 }
 
 #[tokio::test]
-async fn u4_a_rename_whose_source_cannot_be_deleted_reports_that_both_names_exist() {
+async fn a_rename_whose_source_cannot_be_deleted_reports_that_both_names_exist() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write_new("/data/a", "moving").await.unwrap();
     deny_deletes(&cluster);

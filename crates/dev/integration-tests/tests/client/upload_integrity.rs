@@ -11,7 +11,7 @@ const UPLOADS: [(S3Operation, usize, u64); 2] = [
 ];
 
 #[tokio::test]
-async fn w7_only_the_request_with_a_flipped_bit_is_resent() {
+async fn only_the_request_with_a_flipped_bit_is_resent() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| config.read.cache = false)
@@ -35,7 +35,7 @@ async fn w7_only_the_request_with_a_flipped_bit_is_resent() {
 }
 
 #[tokio::test]
-async fn w7_a_link_that_always_corrupts_fails_the_write_and_stores_nothing() {
+async fn a_link_that_always_corrupts_fails_the_write_and_stores_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     for (operation, length, _) in UPLOADS {
         cluster.fault(FaultRule::new(FaultAction::CorruptUpload).on(operation));

@@ -186,7 +186,7 @@ async fn hub_commit_is_listed_once_for_all_clients() {
 }
 
 #[tokio::test]
-async fn r3_cached_hub_commit_needs_no_requests_even_after_a_restart() {
+async fn cached_hub_commit_needs_no_requests_even_after_a_restart() {
     let mut cluster = TestCluster::start().await;
     // Only a wiped server has an engine that survives a restart.
     cluster.stop_all().await;

@@ -31,7 +31,7 @@ fn overwrite() -> CreateOptions {
 }
 
 #[tokio::test]
-async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
+async fn file_is_invisible_before_its_commit_and_complete_afterward() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Make every operation sync with the bucket.
     let conf = PathConf {
@@ -67,7 +67,7 @@ async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
 }
 
 #[tokio::test]
-async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
+async fn old_version_is_visible_until_the_commit_and_handles_never_mix() {
     let (cluster, fs) = TestCluster::mounted().await;
     let old = "o".repeat(2 * MIB);
     fs.write_new("/data/f", &old).await.unwrap();
@@ -94,7 +94,7 @@ async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
 }
 
 #[tokio::test]
-async fn w2_second_writer_waits_for_a_claim_and_then_rechecks_the_path() {
+async fn second_writer_waits_for_a_claim_and_then_rechecks_the_path() {
     let (cluster, fs) = TestCluster::mounted().await;
     let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(100))
@@ -131,7 +131,7 @@ async fn w2_second_writer_waits_for_a_claim_and_then_rechecks_the_path() {
 }
 
 #[tokio::test]
-async fn w2_no_wait_create_fails_immediately_if_the_path_is_being_written() {
+async fn no_wait_create_fails_immediately_if_the_path_is_being_written() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
     let no_wait = || CreateOptions::new().no_wait(true);
@@ -157,7 +157,7 @@ async fn w2_no_wait_create_fails_immediately_if_the_path_is_being_written() {
 }
 
 #[tokio::test]
-async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
+async fn attributes_are_sent_with_the_command_that_creates_the_entry() {
     let (cluster, _) = TestCluster::mounted().await;
     let sent = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&sent);
@@ -193,7 +193,7 @@ async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
 }
 
 #[tokio::test]
-async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
+async fn object_written_externally_during_a_write_is_never_overwritten() {
     let (cluster, fs) = TestCluster::mounted().await;
     for size in [10, multipart_bytes()] {
         fs.write_new("/data/f", "seen at open").await.unwrap();
@@ -222,7 +222,7 @@ async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
 }
 
 #[tokio::test]
-async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
+async fn a_writer_that_is_dropped_or_aborted_leaves_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dropped in [true, false] {
         for size in [10, multipart_bytes()] {
@@ -245,7 +245,7 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
+async fn closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = cluster.client().await;
     let mut writer = writing
@@ -267,7 +267,7 @@ async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
 }
 
 #[tokio::test]
-async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
+async fn a_commit_dropped_while_parts_are_sent_leaves_nothing() {
     let (cluster, fs) = TestCluster::mounted().await;
     let rule = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart));
     let writing = cluster.client().await;
@@ -290,7 +290,7 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn w3_commit_completes_even_if_its_future_is_dropped() {
+async fn commit_completes_even_if_its_future_is_dropped() {
     let (cluster, fs) = TestCluster::mounted().await;
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_millis(50)));
     let rule = cluster.fault(slow.on(S3Operation::PutObject).key_prefix("f"));
@@ -307,7 +307,7 @@ async fn w3_commit_completes_even_if_its_future_is_dropped() {
 }
 
 #[tokio::test]
-async fn w6_writing_an_existing_file_replaces_all_of_its_contents() {
+async fn writing_an_existing_file_replaces_all_of_its_contents() {
     let (cluster, fs) = TestCluster::mounted().await;
     for contents in ["a long first version", "short", ""] {
         let mut writer = fs.create("/data/f").await.unwrap();
@@ -320,7 +320,7 @@ async fn w6_writing_an_existing_file_replaces_all_of_its_contents() {
 }
 
 #[tokio::test]
-async fn l3_l5_absence_check_for_a_file_does_not_permit_creating_a_directory() {
+async fn absence_check_for_a_file_does_not_permit_creating_a_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("taken", "theirs");
     let writer = fs
@@ -334,7 +334,7 @@ async fn l3_l5_absence_check_for_a_file_does_not_permit_creating_a_directory() {
 }
 
 #[tokio::test]
-async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
+async fn directory_with_an_open_write_is_synced_after_one_listing() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, sent) = counted_client(&cluster).await;
     // The file's object exists but is not published yet, so a listing has to skip it.
@@ -353,7 +353,7 @@ async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
 }
 
 #[tokio::test]
-async fn w2_cached_absence_does_not_overwrite_an_entry_created_since() {
+async fn cached_absence_does_not_overwrite_an_entry_created_since() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, _) = counted_client(&cluster).await;
     assert!(!fs.exists("/data/file").await.unwrap() && !fs.exists("/data/dir").await.unwrap());
@@ -372,7 +372,7 @@ async fn w2_cached_absence_does_not_overwrite_an_entry_created_since() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w5_writers_share_a_limit_on_bytes_in_flight() {
+async fn writers_share_a_limit_on_bytes_in_flight() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -408,7 +408,7 @@ async fn w5_writers_share_a_limit_on_bytes_in_flight() {
 }
 
 #[tokio::test]
-async fn p2_p10_busy_timeout_applies_only_to_writes_of_other_clients() {
+async fn busy_timeout_applies_only_to_writes_of_other_clients() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| config.busy_timeout = Some(Duration::from_millis(1)))
@@ -441,7 +441,7 @@ async fn p2_p10_busy_timeout_applies_only_to_writes_of_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w2_a_writer_is_not_taken_over_before_it_has_received_its_intent() {
+async fn a_writer_is_not_taken_over_before_it_has_received_its_intent() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write("/data/f", "old").await.unwrap();
     let recorded = Arc::new(tokio::sync::Notify::new());

@@ -54,7 +54,7 @@ async fn write(fs: Client, base: String, workload: Arc<Workload>) -> Vec<String>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n2_n3_killing_the_leader_under_load_loses_and_duplicates_nothing() {
+async fn killing_the_leader_under_load_loses_and_duplicates_nothing() {
     let mut cluster = start(3, 0).await;
     let workload = Arc::new(Workload::default());
     let mut writers = Vec::new();
@@ -85,7 +85,7 @@ async fn n2_n3_killing_the_leader_under_load_loses_and_duplicates_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n1_paused_leader_serves_no_stale_reads_after_it_resumes() {
+async fn paused_leader_serves_no_stale_reads_after_it_resumes() {
     let mut cluster = start(3, 0).await;
     let fs = client(&cluster).await;
     create_dir(&fs, "/before").await.unwrap();
@@ -113,7 +113,7 @@ async fn n1_paused_leader_serves_no_stale_reads_after_it_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n3_no_data_is_lost_when_all_servers_are_killed_together() {
+async fn no_data_is_lost_when_all_servers_are_killed_together() {
     let mut cluster = start(3, 1).await;
     let fs = client(&cluster).await;
     for number in 0..20 {

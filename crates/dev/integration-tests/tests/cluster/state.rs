@@ -83,7 +83,7 @@ async fn write(fs: Client, stop: Arc<AtomicBool>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n9_backup_under_load_restores_everything_acknowledged_before_it() {
+async fn backup_under_load_restores_everything_acknowledged_before_it() {
     let cluster = start(3, 0).await;
     let fs = client(&cluster).await;
     create_dir(&fs, "/before").await.unwrap();

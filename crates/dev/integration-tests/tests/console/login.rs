@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::console::http::{Login, Session, VIEWS, send};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v1_a_login_url_works_once_and_every_view_needs_both_secrets_of_its_session() {
+async fn a_login_url_works_once_and_every_view_needs_both_secrets_of_its_session() {
     let cluster = TestCluster::start().await;
     let login = Login::new(&cluster.admin()).await;
     let address = login.address;
@@ -59,7 +59,7 @@ async fn v1_a_login_url_works_once_and_every_view_needs_both_secrets_of_its_sess
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v1_login_urls_and_sessions_expire() {
+async fn login_urls_and_sessions_expire() {
     let lifetime = Duration::from_millis(1);
     let cluster = TestCluster::start_with(Profile::Aws, |config| {
         config.console.login_lifetime = lifetime;
@@ -79,7 +79,7 @@ async fn v1_login_urls_and_sessions_expire() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v2_a_session_loses_access_with_the_token_that_created_it() {
+async fn a_session_loses_access_with_the_token_that_created_it() {
     let mut cluster = TestCluster::start().await;
     let admin = cluster.admin();
     for (index, view) in VIEWS.into_iter().enumerate() {

@@ -34,7 +34,7 @@ async fn connect_tls(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v4_a_request_for_another_host_is_rejected() {
+async fn a_request_for_another_host_is_rejected() {
     let cluster = TestCluster::start_with(Profile::Aws, |config| {
         config.console.public_url = Some("https://proxy.example:8443/".to_owned());
         config.console.names = vec!["alias.example".to_owned()];
@@ -66,7 +66,7 @@ async fn v4_a_request_for_another_host_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "external-ipv4", ignore = "needs a routed IPv4 address")]
-async fn v4_plaintext_from_another_address_gets_only_a_redirect_and_the_metrics() {
+async fn plaintext_from_another_address_gets_only_a_redirect_and_the_metrics() {
     let interfaces = if_addrs::get_if_addrs().unwrap().into_iter();
     let mut addresses = interfaces.map(|interface| interface.ip());
     let source = addresses.find(|ip| ip.is_ipv4() && !ip.is_loopback());
@@ -100,7 +100,7 @@ async fn v4_plaintext_from_another_address_gets_only_a_redirect_and_the_metrics(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v4_certificate_files_are_reloaded_and_tls_sessions_have_a_secure_cookie() {
+async fn certificate_files_are_reloaded_and_tls_sessions_have_a_secure_cookie() {
     let dir = tempfile::tempdir().unwrap();
     let cert_file = dir.path().join("web.crt");
     let key_file = dir.path().join("web.key");

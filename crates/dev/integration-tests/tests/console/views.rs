@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::console::http::{Session, VIEWS, column, send};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
+async fn a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
     let cluster = TestCluster::start().await;
     let root = cluster.client().await;
     for name in ["open", "hidden"] {
@@ -66,7 +66,7 @@ async fn v2_a_user_sees_only_granted_mounts_and_no_cluster_wide_view() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v3_the_console_changes_nothing_and_serves_no_content_or_credential() {
+async fn the_console_changes_nothing_and_serves_no_content_or_credential() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/file", "confidential").await.unwrap();
     fs.symlink("confidential", "/data/link").await.unwrap();
@@ -161,7 +161,7 @@ async fn the_views_show_what_is_cached_pinned_and_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v5_a_page_of_a_large_directory_reads_a_bounded_number_of_entries() {
+async fn a_page_of_a_large_directory_reads_a_bounded_number_of_entries() {
     let (cluster, _fs) = TestCluster::mounted().await;
     for number in 0..12_000 {
         cluster.put(&format!("large/{number:05}"), "x");
@@ -183,7 +183,7 @@ async fn v5_a_page_of_a_large_directory_reads_a_bounded_number_of_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v5_a_late_page_is_complete_and_does_not_load_the_entries_before_it() {
+async fn a_late_page_is_complete_and_does_not_load_the_entries_before_it() {
     let (cluster, fs) = TestCluster::mounted().await;
     for name in ["a", "b", "b.txt", "c/file", "c.txt", "d"] {
         cluster.put(&format!("dir/{name}"), "x");
@@ -207,7 +207,7 @@ async fn v5_a_late_page_is_complete_and_does_not_load_the_entries_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v5_a_user_can_log_in_and_see_why_the_cluster_is_unavailable() {
+async fn a_user_can_log_in_and_see_why_the_cluster_is_unavailable() {
     let mut cluster = TestCluster::bootstrapped(2).await;
     let token = cluster.add_user("ann", true, &[]).await;
     let config = cluster.config_as(&token);

@@ -143,7 +143,7 @@ async fn cluster_on_private_network() -> TestCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n1_n2_a_client_that_reaches_only_a_follower_works_across_leader_changes() {
+async fn a_client_that_reaches_only_a_follower_works_across_leader_changes() {
     let mut cluster = cluster_on_private_network().await;
     let only = |index: usize| vec![cluster.servers[index].address()];
     let writer = cluster
@@ -202,7 +202,7 @@ async fn operators_and_block_nodes_need_to_reach_only_a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n2_a_mutation_that_is_retried_through_every_server_is_applied_once() {
+async fn a_mutation_that_is_retried_through_every_server_is_applied_once() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let send = async |index: usize, context: &RequestContext, command: &Command| {
         let address = cluster.servers[index].address();

@@ -12,7 +12,7 @@ use crate::metadata_group::client::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n3_acknowledged_changes_survive_the_loss_of_the_leader() {
+async fn acknowledged_changes_survive_the_loss_of_the_leader() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let mut client = Client::for_cluster(&cluster);
     client.mkdir("/first").await;

@@ -65,7 +65,7 @@ fn replace(mount: &Mount, text: &str, mode: u32) {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m4_new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_replaces() {
+fn new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_replaces() {
     with_two_hosts(|cluster, here, other| {
         let mut private = File::create(other.path("d/f")).unwrap();
         private
@@ -84,7 +84,7 @@ fn m4_new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_repl
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m4_descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
+fn descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "public", 0o666);
         let mut older = open_as_user(here, APPEND).unwrap();
@@ -103,7 +103,7 @@ fn m4_descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
+fn log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "public", 0o644);
         let mut log = open_log(here.path("d/f")).unwrap();
@@ -127,7 +127,7 @@ fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
+fn append_follows_a_new_file_that_a_supplementary_group_may_write() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "old", 0o666);
         let mut log = open_as_user(here, APPEND).unwrap();
@@ -140,7 +140,7 @@ fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
+fn creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
         replace(other, "root's", 0o644);
@@ -153,7 +153,7 @@ fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m2_former_owner_cannot_chmod_through_an_old_descriptor() {
+fn former_owner_cannot_chmod_through_an_old_descriptor() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
@@ -176,7 +176,7 @@ fn stored_permissions(mount: &Mount) -> String {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_write_by_a_former_owner_does_not_restore_the_old_mode() {
+fn write_by_a_former_owner_does_not_restore_the_old_mode() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
@@ -191,7 +191,7 @@ fn m17_write_by_a_former_owner_does_not_restore_the_old_mode() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
+fn change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, APPEND | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
@@ -208,7 +208,7 @@ fn m17_change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its_owner() {
+fn chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its_owner() {
     with_two_hosts(|_, here, other| {
         replace(other, "old", 0o600);
         let file = File::create(here.path("d/f")).unwrap();
@@ -221,7 +221,7 @@ fn m17_chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
+fn owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
@@ -233,7 +233,7 @@ fn m17_owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_setuid_applies_only_to_the_contents_that_it_was_set_for() {
+fn setuid_applies_only_to_the_contents_that_it_was_set_for() {
     with_two_hosts(|_, here, other| {
         let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
@@ -252,7 +252,7 @@ fn m17_setuid_applies_only_to_the_contents_that_it_was_set_for() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted() {
+fn creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted() {
     with_two_hosts(|_, here, other| {
         let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
         as_user(|| file.set_modified(UNIX_EPOCH)).unwrap();
@@ -264,7 +264,7 @@ fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted()
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
+fn owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
     with_two_hosts(|_, here, other| {
         here.shell("cd d; ln -s x link; mkdir dir; chown -h 77 link dir; touch -hd @1000 link dir");
         let shown = other.shell("stat -c '%u %Y' d/link d/dir");
@@ -274,7 +274,7 @@ fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m17_wider_mode_never_applies_to_the_previous_contents() {
+fn wider_mode_never_applies_to_the_previous_contents() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "secret", 0o600);
         let mut file = File::create(here.path("d/f")).unwrap();
@@ -291,7 +291,7 @@ fn m17_wider_mode_never_applies_to_the_previous_contents() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m3_narrower_mode_applies_without_publishing_the_file() {
+fn narrower_mode_applies_without_publishing_the_file() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "old", 0o644);
         let file = File::create(here.path("d/f")).unwrap();

@@ -28,7 +28,7 @@ fn wait_for_next_timestamp() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_directory_mtime_advances_when_its_entries_change() {
+fn directory_mtime_advances_when_its_entries_change() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -56,7 +56,7 @@ fn m16_directory_mtime_advances_when_its_entries_change() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_ctime_advances_with_every_change_even_if_mtime_is_restored() {
+fn ctime_advances_with_every_change_even_if_mtime_is_restored() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -84,7 +84,7 @@ fn m16_ctime_advances_with_every_change_even_if_mtime_is_restored() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_directory_emptied_through_the_mount_survives_a_sync() {
+fn directory_emptied_through_the_mount_survives_a_sync() {
     isolated(|| {
         let cluster = Cluster::start();
         for key in ["unlinked/a", "renamed/a", "tree/x/a", "tree/y/b"] {
@@ -113,7 +113,7 @@ fn take_entries(dir: &mut Dir, count: usize) -> Vec<(String, i64)> {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
+fn directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
         let names: Vec<_> = (0..300).map(|index| format!("{index:04}")).collect();
@@ -146,7 +146,7 @@ fn m16_directory_offsets_stay_valid_when_earlier_entries_are_deleted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_m29_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
+fn symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 200_000);
@@ -171,7 +171,7 @@ fn m16_m29_symlink_in_a_newly_mounted_bucket_is_never_read_as_a_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_object_headers_survive_append_and_rename_and_new_files_get_a_content_type() {
+fn object_headers_survive_append_and_rename_and_new_files_get_a_content_type() {
     isolated(|| {
         let cluster = Cluster::start();
         let endpoint = cluster.s3.endpoint();
@@ -218,7 +218,7 @@ fn m16_object_headers_survive_append_and_rename_and_new_files_get_a_content_type
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_new_contents_lose_the_content_encoding_unless_they_are_gzip() {
+fn new_contents_lose_the_content_encoding_unless_they_are_gzip() {
     isolated(|| {
         let cluster = Cluster::start();
         let bucket = cluster.s3.backdoor();
@@ -248,7 +248,7 @@ fn m16_new_contents_lose_the_content_encoding_unless_they_are_gzip() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn u13_a_change_of_one_hard_link_is_not_a_conflict_for_another() {
+fn a_change_of_one_hard_link_is_not_a_conflict_for_another() {
     isolated(|| {
         let cluster = Cluster::start();
         let store = cluster.path("store");
@@ -292,7 +292,7 @@ fn with_shared_mount(test: impl FnOnce(&Cluster, &Path)) {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m16_private_file_is_never_readable_by_another_user() {
+fn private_file_is_never_readable_by_another_user() {
     isolated_as_root(|| {
         with_shared_mount(|cluster, dir| {
             let mut options = File::options();
@@ -321,7 +321,7 @@ fn m16_private_file_is_never_readable_by_another_user() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m2_m16_chmod_on_another_host_applies_to_a_file_that_is_open_for_writing() {
+fn chmod_on_another_host_applies_to_a_file_that_is_open_for_writing() {
     isolated_as_root(|| {
         with_shared_mount(|cluster, dir| {
             let path = dir.join("log");

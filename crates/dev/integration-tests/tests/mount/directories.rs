@@ -21,7 +21,7 @@ fn list(dir: &File) -> Vec<String> {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_appends_survive_concurrent_renames_of_their_directory() {
+fn appends_survive_concurrent_renames_of_their_directory() {
     isolated(|| {
         let renames: usize = test_size(8, 30);
         let cluster = Cluster::start();
@@ -61,7 +61,7 @@ fn m11_appends_survive_concurrent_renames_of_their_directory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_directory_moved_by_another_host_can_be_moved_again() {
+fn directory_moved_by_another_host_can_be_moved_again() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -75,7 +75,7 @@ fn m11_directory_moved_by_another_host_can_be_moved_again() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_close_publishes_into_the_directory_that_another_host_moved() {
+fn close_publishes_into_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -92,7 +92,7 @@ fn m11_close_publishes_into_the_directory_that_another_host_moved() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
+fn unlinkat_applies_to_the_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -109,7 +109,7 @@ fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_directory_moved_into_its_own_former_path_stays_usable() {
+fn directory_moved_into_its_own_former_path_stays_usable() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("d/f", "x");
@@ -132,7 +132,7 @@ fn m11_directory_moved_into_its_own_former_path_stays_usable() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m5_m11_close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
+fn close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -149,7 +149,7 @@ fn m5_m11_close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_directory_with_an_unpublished_file_is_not_empty() {
+fn directory_with_an_unpublished_file_is_not_empty() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -164,7 +164,7 @@ fn m3_directory_with_an_unpublished_file_is_not_empty() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
+fn locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -187,7 +187,7 @@ fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_under_the_other() {
+fn name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_under_the_other() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
@@ -214,7 +214,7 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
+fn file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -243,7 +243,7 @@ fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() 
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one() {
+fn a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one() {
     isolated(|| {
         let cluster = Cluster::start();
         // The kernel then keeps the old entries however slow this test is.
@@ -289,7 +289,7 @@ fn m11_a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_a_change_through_a_descriptor_does_not_hide_the_rotation_from_one_by_path() {
+fn a_change_through_a_descriptor_does_not_hide_the_rotation_from_one_by_path() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);

@@ -15,7 +15,7 @@ use crate::syscalls::close;
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m10_identical_objects_under_two_names_are_two_files() {
+fn identical_objects_under_two_names_are_two_files() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -45,7 +45,7 @@ fn m10_identical_objects_under_two_names_are_two_files() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m10_inode_number_survives_rename_append_and_remount() {
+fn inode_number_survives_rename_append_and_remount() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("imported", "a");
@@ -70,7 +70,7 @@ fn m10_inode_number_survives_rename_append_and_remount() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m10_listings_report_the_same_inode_numbers_as_stat() {
+fn listings_report_the_same_inode_numbers_as_stat() {
     isolated(|| {
         let cluster = Cluster::start();
         // The kernel switches from READDIRPLUS to READDIR in a long listing.
@@ -96,7 +96,7 @@ fn m10_listings_report_the_same_inode_numbers_as_stat() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m10_file_rewritten_by_another_host_is_a_new_inode() {
+fn file_rewritten_by_another_host_is_a_new_inode() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -113,7 +113,7 @@ fn m10_file_rewritten_by_another_host_is_a_new_inode() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m9_m10_cached_names_follow_a_rename() {
+fn cached_names_follow_a_rename() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "mkdir", "/data/static", "/data/plain"]);
@@ -135,7 +135,7 @@ fn m9_m10_cached_names_follow_a_rename() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m6_close_of_a_replaced_file_never_overwrites_its_replacement() {
+fn close_of_a_replaced_file_never_overwrites_its_replacement() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -167,7 +167,7 @@ fn m6_close_of_a_replaced_file_never_overwrites_its_replacement() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
+fn uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -198,7 +198,7 @@ fn m6_uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn r3_object_changed_in_the_bucket_after_a_listing_is_usable() {
+fn object_changed_in_the_bucket_after_a_listing_is_usable() {
     isolated(|| {
         let cluster = Cluster::start();
         let sizes = [("small", 10), ("large", 5 * MIB), ("log", 3), ("gone", 3)];

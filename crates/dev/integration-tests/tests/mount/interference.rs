@@ -25,7 +25,7 @@ fn mode(mount: &Mount, name: &str) -> u32 {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_rename_moves_the_directory_that_has_the_name_now() {
+fn rename_moves_the_directory_that_has_the_name_now() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
@@ -42,7 +42,7 @@ fn m11_rename_moves_the_directory_that_has_the_name_now() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn r8_a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
+fn a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -71,7 +71,7 @@ fn r8_a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
+fn remote_append_keeps_the_inode_and_fails_an_older_edit() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -91,7 +91,7 @@ fn m8_m10_remote_append_keeps_the_inode_and_fails_an_older_edit() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
+fn writer_follows_a_local_rename_after_another_host_moved_its_directory() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -110,7 +110,7 @@ fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_m16_file_keeps_a_chmod_when_another_host_rotates_it() {
+fn file_keeps_a_chmod_when_another_host_rotates_it() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -130,13 +130,13 @@ fn m4_m16_file_keeps_a_chmod_when_another_host_rotates_it() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m4_new_file_does_not_adopt_a_file_that_its_user_may_not_open() {
+fn new_file_does_not_adopt_a_file_that_its_user_may_not_open() {
     assert_private_file_is_protected(OFlags::empty());
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m4_new_file_does_not_replace_a_file_that_its_user_may_not_open() {
+fn new_file_does_not_replace_a_file_that_its_user_may_not_open() {
     assert_private_file_is_protected(OFlags::TRUNC);
 }
 
@@ -173,7 +173,7 @@ fn assert_private_file_is_protected(extra_flags: OFlags) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_exclusive_file_stays_reserved_when_its_directory_is_renamed() {
+fn exclusive_file_stays_reserved_when_its_directory_is_renamed() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -214,7 +214,7 @@ fn close_in_doubt(
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
+fn append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -234,7 +234,7 @@ fn m12_append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_private_file_that_recovery_publishes_over_a_public_one_stays_private() {
+fn private_file_that_recovery_publishes_over_a_public_one_stays_private() {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -251,7 +251,7 @@ fn m16_private_file_that_recovery_publishes_over_a_public_one_stays_private() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
+fn offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
     isolated(|| {
         let cluster = Cluster::start();
         let name = |index: usize| format!("{index:04}{}", "x".repeat(200));
@@ -280,7 +280,7 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
+fn scattered_writes_are_charged_by_the_blocks_that_they_use() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("cache_size=4MiB");
@@ -292,7 +292,7 @@ fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
+fn chmod_while_parts_are_released_never_corrupts_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("cache_size=12MiB");
@@ -314,7 +314,7 @@ fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_edit_fails_after_the_file_of_another_host_was_adopted() {
+fn edit_fails_after_the_file_of_another_host_was_adopted() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -330,7 +330,7 @@ fn m4_edit_fails_after_the_file_of_another_host_was_adopted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m13_write_that_rebases_delayed_appends_does_not_deadlock() {
+fn write_that_rebases_delayed_appends_does_not_deadlock() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", "first ");
@@ -350,7 +350,7 @@ fn m13_write_that_rebases_delayed_appends_does_not_deadlock() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m13_delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
+fn delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", "0");
@@ -370,7 +370,7 @@ fn m13_delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_failed_write_to_an_open_log_does_not_block_other_processes() {
+fn failed_write_to_an_open_log_does_not_block_other_processes() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("log", "1\n");
@@ -392,7 +392,7 @@ fn m15_failed_write_to_an_open_log_does_not_block_other_processes() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
+fn large_file_streams_after_a_bucket_write_or_a_delayed_append() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
@@ -414,7 +414,7 @@ fn m15_large_file_streams_after_a_bucket_write_or_a_delayed_append() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m13_every_close_that_succeeds_before_sigterm_ends_the_mount_is_published() {
+fn every_close_that_succeeds_before_sigterm_ends_the_mount_is_published() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);

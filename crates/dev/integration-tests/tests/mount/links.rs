@@ -15,7 +15,7 @@ use crate::syscalls::close;
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_link_publishes_its_source_and_creates_an_independent_copy_in_the_store() {
+fn link_publishes_its_source_and_creates_an_independent_copy_in_the_store() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -45,7 +45,7 @@ fn m23_link_publishes_its_source_and_creates_an_independent_copy_in_the_store() 
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m23_link_keeps_the_owner_mode_and_mtime_but_not_setuid() {
+fn link_keeps_the_owner_mode_and_mtime_but_not_setuid() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let attributes = cluster.mount("mount").shell(
@@ -58,7 +58,7 @@ fn m23_link_keeps_the_owner_mode_and_mtime_but_not_setuid() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_exactly_one_of_several_hosts_links_to_a_name() {
+fn exactly_one_of_several_hosts_links_to_a_name() {
     isolated(|| {
         let cluster = Cluster::start();
         let hosts = ["a", "b", "c"].map(|name| (name, cluster.mount(name)));
@@ -97,7 +97,7 @@ fn m23_exactly_one_of_several_hosts_links_to_a_name() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_link_checks_both_names_in_the_store_and_survives_a_lost_response() {
+fn link_checks_both_names_in_the_store_and_survives_a_lost_response() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
@@ -123,7 +123,7 @@ fn m23_link_checks_both_names_in_the_store_and_survives_a_lost_response() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m11_m23_link_follows_a_directory_that_another_host_has_moved() {
+fn link_follows_a_directory_that_another_host_has_moved() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -141,7 +141,7 @@ fn m11_m23_link_follows_a_directory_that_another_host_has_moved() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_link_rejects_large_files_read_only_files_and_other_mounts() {
+fn link_rejects_large_files_read_only_files_and_other_mounts() {
     isolated(|| {
         let cluster = Cluster::start();
         let store = cluster.path("store");
@@ -170,7 +170,7 @@ fn m23_link_rejects_large_files_read_only_files_and_other_mounts() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_git_clones_a_repository_whose_first_file_is_writable() {
+fn git_clones_a_repository_whose_first_file_is_writable() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -191,7 +191,7 @@ fn m23_git_clones_a_repository_whose_first_file_is_writable() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m23_writer_gets_an_error_if_link_and_unlink_leave_its_data_without_a_name() {
+fn writer_gets_an_error_if_link_and_unlink_leave_its_data_without_a_name() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");

@@ -77,7 +77,7 @@ fn restart_leader(cluster: &Cluster, group: &mut LocalCluster) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_shared_and_exclusive_locks_apply_across_hosts() {
+fn shared_and_exclusive_locks_apply_across_hosts() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -112,7 +112,7 @@ fn m8_shared_and_exclusive_locks_apply_across_hosts() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_byte_ranges_are_arbitrated_within_a_mount() {
+fn byte_ranges_are_arbitrated_within_a_mount() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -141,7 +141,7 @@ fn m8_byte_ranges_are_arbitrated_within_a_mount() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_transactions_of_a_database_send_no_request_until_another_host_wants_its_lock() {
+fn transactions_of_a_database_send_no_request_until_another_host_wants_its_lock() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -168,7 +168,7 @@ fn m8_transactions_of_a_database_send_no_request_until_another_host_wants_its_lo
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_lock_survives_a_rewrite_and_a_rename() {
+fn lock_survives_a_rewrite_and_a_rename() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -189,7 +189,7 @@ fn m8_lock_survives_a_rewrite_and_a_rename() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_locking_an_outdated_descriptor_shows_the_current_contents() {
+fn locking_an_outdated_descriptor_shows_the_current_contents() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -223,7 +223,7 @@ fn m8_locking_an_outdated_descriptor_shows_the_current_contents() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_next_holder_sees_what_the_previous_one_changed_despite_caches() {
+fn next_holder_sees_what_the_previous_one_changed_despite_caches() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h", "append.delay=1h"]);
@@ -247,7 +247,7 @@ fn m8_next_holder_sees_what_the_previous_one_changed_despite_caches() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_lock_file_that_is_deleted_and_created_again_is_another_file() {
+fn lock_file_that_is_deleted_and_created_again_is_another_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -277,7 +277,7 @@ fn m8_lock_file_that_is_deleted_and_created_again_is_another_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_killed_holder_releases_its_lock_after_its_files_are_published() {
+fn killed_holder_releases_its_lock_after_its_files_are_published() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -297,7 +297,7 @@ fn m8_killed_holder_releases_its_lock_after_its_files_are_published() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_m27_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() {
+fn killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -362,7 +362,7 @@ fn m8_m27_killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() 
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_many_locks_are_held_together_and_all_released() {
+fn many_locks_are_held_together_and_all_released() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -388,7 +388,7 @@ fn m8_many_locks_are_held_together_and_all_released() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_four_hosts_lose_no_increment_through_leader_failures() {
+fn four_hosts_lose_no_increment_through_leader_failures() {
     isolated(|| {
         let per_host: u64 = parameter("ARUSTIO_MOUNT_INCREMENTS", test_size(24_u64, 60)) / 4;
         let mut cluster = Cluster::start();
@@ -423,7 +423,7 @@ fn m8_four_hosts_lose_no_increment_through_leader_failures() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_unlock_publishes_a_closed_file_that_has_another_writer() {
+fn unlock_publishes_a_closed_file_that_has_another_writer() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -442,7 +442,7 @@ fn m8_unlock_publishes_a_closed_file_that_has_another_writer() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_lock_through_an_outdated_descriptor_covers_the_reopened_file() {
+fn lock_through_an_outdated_descriptor_covers_the_reopened_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -464,7 +464,7 @@ fn m8_lock_through_an_outdated_descriptor_covers_the_reopened_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_truncation_replaces_the_holders_newer_data_only_if_its_lock_is_granted() {
+fn truncation_replaces_the_holders_newer_data_only_if_its_lock_is_granted() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -491,7 +491,7 @@ fn m8_truncation_replaces_the_holders_newer_data_only_if_its_lock_is_granted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
+fn waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -520,7 +520,7 @@ fn m8_waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_waiters_truncation_does_not_apply_to_another_descriptors_lock() {
+fn waiters_truncation_does_not_apply_to_another_descriptors_lock() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -543,7 +543,7 @@ fn m8_waiters_truncation_does_not_apply_to_another_descriptors_lock() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_next_holder_follows_a_replaced_symbolic_link() {
+fn next_holder_follows_a_replaced_symbolic_link() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
@@ -559,7 +559,7 @@ fn m8_next_holder_follows_a_replaced_symbolic_link() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_lock_is_kept_until_delayed_appends_are_published() {
+fn lock_is_kept_until_delayed_appends_are_published() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=1h"]);
@@ -586,7 +586,7 @@ fn m8_lock_is_kept_until_delayed_appends_are_published() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_m27_locks_of_a_read_only_mount_are_local() {
+fn locks_of_a_read_only_mount_are_local() {
     isolated(|| {
         let cluster = Cluster::start();
         let writer = cluster.mount("writer");
@@ -607,7 +607,7 @@ fn m8_m27_locks_of_a_read_only_mount_are_local() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m22_a_handled_signal_interrupts_a_wait_for_a_lock() {
+fn a_handled_signal_interrupts_a_wait_for_a_lock() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");

@@ -15,7 +15,7 @@ use crate::syscalls::close;
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
+fn concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
     isolated(|| {
         let cluster = Cluster::start();
         let mounts = ["x", "y"].map(|host| (host, cluster.mount(host)));
@@ -38,7 +38,7 @@ fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m7_m12_open_log_is_still_published_after_another_host_appends() {
+fn open_log_is_still_published_after_another_host_appends() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -57,7 +57,7 @@ fn m7_m12_open_log_is_still_published_after_another_host_appends() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
+fn append_recreates_a_log_that_another_host_rotated_or_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -80,7 +80,7 @@ fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_append_whose_response_is_lost_appears_once() {
+fn append_whose_response_is_lost_appears_once() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -95,7 +95,7 @@ fn m12_append_whose_response_is_lost_appears_once() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_tail_on_another_host_prints_each_line_once() {
+fn tail_on_another_host_prints_each_line_once() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -136,7 +136,7 @@ fn m12_tail_on_another_host_prints_each_line_once() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m12_repeated_append_to_a_small_file_costs_one_request() {
+fn repeated_append_to_a_small_file_costs_one_request() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
@@ -271,7 +271,7 @@ fn an_append_whose_close_has_failed_does_not_join_a_successors_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m7_rejected_background_publish_fails_the_next_write() {
+fn rejected_background_publish_fails_the_next_write() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -287,7 +287,7 @@ fn m7_rejected_background_publish_fails_the_next_write() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m13_append_delay_batches_reopened_appends_until_unmount() {
+fn append_delay_batches_reopened_appends_until_unmount() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
@@ -308,7 +308,7 @@ fn m13_append_delay_batches_reopened_appends_until_unmount() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m13_delayed_append_is_published_by_fsync_or_after_the_delay() {
+fn delayed_append_is_published_by_fsync_or_after_the_delay() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "mkdir", "/data/long", "/data/short"]);

@@ -208,7 +208,7 @@ fn with_link_to_a_mount() -> Fixture {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
+fn an_unmount_behind_a_followed_link_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
         let change = || fixture.unmount("mounted");
@@ -219,7 +219,7 @@ fn t2_an_unmount_behind_a_followed_link_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
+fn a_mount_added_in_a_file_store_target_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         let change = || fixture.bind("disk/d", "target/d");
@@ -230,7 +230,7 @@ fn t2_a_mount_added_in_a_file_store_target_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_a_mount_in_the_target_is_rejected() {
+fn a_mount_in_the_target_is_rejected() {
     isolated_as_root(|| {
         for access in [Access::FileStore, Access::Local] {
             let fixture = Fixture::new();
@@ -242,7 +242,7 @@ fn t1_a_mount_in_the_target_is_rejected() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_a_mount_in_the_source_is_rejected() {
+fn a_mount_in_the_source_is_rejected() {
     isolated_as_root(|| {
         for access in [Access::FileStore, Access::Local] {
             let fixture = Fixture::new();
@@ -254,7 +254,7 @@ fn t1_a_mount_in_the_source_is_rejected() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_remounted_local_target_prevents_deletion() {
+fn a_remounted_local_target_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         fs::create_dir(fixture.path("other")).unwrap();
@@ -269,7 +269,7 @@ fn t2_a_remounted_local_target_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_unrelated_mount_does_not_prevent_deletion() {
+fn an_unrelated_mount_does_not_prevent_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         let change = || fixture.bind("disk", "unrelated");
@@ -292,7 +292,7 @@ fn replace_mount(fixture: &Fixture, mount_point: &str) {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
+fn a_replaced_mount_with_the_same_device_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         fixture.create("disk/z");
@@ -306,7 +306,7 @@ fn t2_a_replaced_mount_with_the_same_device_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
+fn a_replaced_mount_behind_a_followed_link_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
         let change = || replace_mount(&fixture, "mounted");
@@ -317,7 +317,7 @@ fn t2_a_replaced_mount_behind_a_followed_link_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_link_that_is_redirected_prevents_deletion() {
+fn a_link_that_is_redirected_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = with_link_to_a_mount();
         fs::create_dir(fixture.path("other")).unwrap();
@@ -331,7 +331,7 @@ fn t2_a_link_that_is_redirected_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_mount_on_an_excluded_directory_does_not_prevent_deletion() {
+fn a_mount_on_an_excluded_directory_does_not_prevent_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         fixture.create("other/file");
@@ -345,7 +345,7 @@ fn t2_a_mount_on_an_excluded_directory_does_not_prevent_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
+fn an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         let cluster = Cluster::start();
@@ -363,7 +363,7 @@ fn t2_an_unmount_in_a_file_store_behind_a_link_to_fuse_prevents_deletion() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t2_a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
+fn a_replaced_store_behind_a_link_to_fuse_prevents_deletion() {
     isolated_as_root(|| {
         let fixture = Fixture::new();
         let cluster = Cluster::start();

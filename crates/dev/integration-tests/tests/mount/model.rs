@@ -35,43 +35,43 @@ const LARGE_BYTES: usize = (1 << 20) + 8192;
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory() {
+fn one_mount_behaves_like_a_local_directory() {
     isolated(|| run_configs(portable_configs(), one_mount_ops(), one_mount::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
+fn two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
     isolated(|| run_configs(portable_configs(), two_mounts_ops(), two_mounts::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m1_p7_p8_no_data_is_lost_across_interfaces_kills_and_restores() {
+fn no_data_is_lost_across_interfaces_kills_and_restores() {
     isolated(|| run_configs("default", test_size(101, 100_000), interfaces::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory_with_passthrough() {
+fn one_mount_behaves_like_a_local_directory_with_passthrough() {
     isolated(|| run_configs("passthrough", one_mount_ops(), one_mount::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_with_passthrough() {
+fn two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_with_passthrough() {
     isolated(|| run_configs("passthrough", two_mounts_ops(), two_mounts::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory_in_a_pid_namespace() {
+fn one_mount_behaves_like_a_local_directory_in_a_pid_namespace() {
     isolated_as_root(|| run_configs("pid-namespace", one_mount_ops(), one_mount::run));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_in_a_pid_namespace() {
+fn two_mounts_and_a_bucket_writer_lose_no_acknowledged_write_in_a_pid_namespace() {
     isolated_as_root(|| run_configs("pid-namespace", two_mounts_ops(), two_mounts::run));
 }
 

@@ -57,7 +57,7 @@ fn health_reason(cluster: &Cluster, code: &str) -> Option<String> {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
+fn fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
     isolated(|| {
         let cluster = Cluster::start();
         for key in ["out/0.tmp", "out/day/1.tmp"] {
@@ -79,7 +79,7 @@ fn m18_fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_fsync_waits_for_every_batch_of_a_large_directory() {
+fn fsync_waits_for_every_batch_of_a_large_directory() {
     isolated(|| {
         let cluster = Cluster::start();
         let keys = |dir: &str| Vec::from_iter((100..400).map(|n| format!("{dir}/{n}")));
@@ -94,7 +94,7 @@ fn m18_fsync_waits_for_every_batch_of_a_large_directory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
+fn fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("current/f", "first");
@@ -111,7 +111,7 @@ fn m18_fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
+fn a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("d/tmp", "weights");
@@ -136,7 +136,7 @@ fn m18_a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
+fn a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("tmp", "weights");
@@ -156,7 +156,7 @@ fn m18_a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_fsync_fails_once_if_a_file_was_lost_during_its_move() {
+fn fsync_fails_once_if_a_file_was_lost_during_its_move() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("tmp", "weights");
@@ -172,7 +172,7 @@ fn m18_fsync_fails_once_if_a_file_was_lost_during_its_move() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_fsync_fails_once_if_an_operator_has_undone_the_move() {
+fn fsync_fails_once_if_an_operator_has_undone_the_move() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("tmp", "weights");
@@ -190,7 +190,7 @@ fn m18_fsync_fails_once_if_an_operator_has_undone_the_move() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m18_unmounting_and_sigterm_wait_for_all_moves() {
+fn unmounting_and_sigterm_wait_for_all_moves() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("d/tmp", "weights");
@@ -218,7 +218,7 @@ fn m18_unmounting_and_sigterm_wait_for_all_moves() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn o3_a_failed_publish_degrades_health_until_it_succeeds_or_its_staging_file_is_deleted() {
+fn a_failed_publish_degrades_health_until_it_succeeds_or_its_staging_file_is_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");

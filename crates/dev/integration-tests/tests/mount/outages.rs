@@ -68,19 +68,19 @@ fn assert_calls_outlast(action: FaultAction, large_mib: usize) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_calls_outlast_a_store_that_responds_503() {
+fn calls_outlast_a_store_that_responds_503() {
     isolated(|| assert_calls_outlast(FaultAction::SlowDown, 17));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_calls_outlast_a_store_that_resets_every_connection() {
+fn calls_outlast_a_store_that_resets_every_connection() {
     isolated(|| assert_calls_outlast(FaultAction::Reset, test_size(10, 17)));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
+fn new_log_keeps_its_name_while_its_background_publish_is_retried() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -101,7 +101,7 @@ fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
+fn close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("report", "old");
@@ -130,7 +130,7 @@ fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
+fn upload_that_the_store_lost_restarts_from_the_staging_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -147,7 +147,7 @@ fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
+fn rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
     isolated(|| {
         let cluster = Cluster::start();
         let options = MountOptions {
@@ -236,7 +236,7 @@ fn a_call_waits_beyond_the_timeout_for_the_claim_of_a_dead_writer() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_file() {
+fn mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -273,7 +273,7 @@ fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_f
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
+fn new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
     isolated(|| {
         for exists in [true, false] {
             let cluster = Cluster::start();
@@ -313,7 +313,7 @@ fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn p4_p11_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
+fn new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
     isolated(|| {
         let cluster = Cluster::start();
         // The lease outlasts the test.
@@ -329,7 +329,7 @@ fn p4_p11_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() 
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_lookup_of_an_unknown_name_spends_the_timeout_once() {
+fn lookup_of_an_unknown_name_spends_the_timeout_once() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("dir/known", "x");

@@ -85,7 +85,7 @@ fn a_large_file_still_uses_the_page_cache_after_its_inode_was_evicted() {
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
+fn passthrough_reader_of_a_read_only_mount_sees_appends() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("log", random_bytes(0, 2 * MIB));
@@ -110,7 +110,7 @@ fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m8_read_only_store_uses_passthrough_on_a_writable_mount() {
+fn read_only_store_uses_passthrough_on_a_writable_mount() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", random_bytes(0, 2 * MIB));
@@ -123,7 +123,7 @@ fn m8_read_only_store_uses_passthrough_on_a_writable_mount() {
 
 #[test]
 #[cfg_attr(lacks = "passthrough", ignore = "needs FUSE passthrough")]
-fn m8_m28_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
+fn forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 2 * MIB);
@@ -141,7 +141,7 @@ fn m8_m28_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() 
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_m10_reader_of_a_cached_file_shares_its_inode_with_a_later_writer() {
+fn reader_of_a_cached_file_shares_its_inode_with_a_later_writer() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");

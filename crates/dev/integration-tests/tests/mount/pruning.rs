@@ -18,7 +18,7 @@ fn consume(cluster: &Cluster, key: &str) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m20_a_file_is_stored_although_its_directories_have_run_out_of_keys() {
+fn a_file_is_stored_although_its_directories_have_run_out_of_keys() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -57,7 +57,7 @@ fn m20_a_file_is_stored_although_its_directories_have_run_out_of_keys() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m20_a_file_is_stored_although_its_real_directory_was_pruned() {
+fn a_file_is_stored_although_its_real_directory_was_pruned() {
     isolated(|| {
         let cluster = Cluster::start();
         let store = cluster.path("store");
@@ -85,7 +85,7 @@ fn m20_a_file_is_stored_although_its_real_directory_was_pruned() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m20_a_mounted_directory_without_keys_is_empty_and_accepts_files() {
+fn a_mounted_directory_without_keys_is_empty_and_accepts_files() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("queue/in/old", "old");
@@ -104,7 +104,7 @@ fn m20_a_mounted_directory_without_keys_is_empty_and_accepts_files() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m20_a_bind_mount_outlives_the_keys_of_its_directory() {
+fn a_bind_mount_outlives_the_keys_of_its_directory() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put("in/first", "first");

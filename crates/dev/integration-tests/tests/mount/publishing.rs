@@ -21,7 +21,7 @@ use crate::syscalls::{close, truncate};
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
+fn create_without_truncate_keeps_what_another_host_stored_since_open() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -50,7 +50,7 @@ fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
+fn create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
@@ -66,7 +66,7 @@ fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
+fn truncating_open_replaces_any_version_while_an_older_handle_is_open() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -84,7 +84,7 @@ fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
+fn close_publishes_while_a_file_is_open_on_another_mount() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -139,7 +139,7 @@ fn start_child(_: &Path) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_m26_only_the_last_close_of_a_process_publishes() {
+fn only_the_last_close_of_a_process_publishes() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -180,13 +180,13 @@ fn assert_shutdown_keeps_both_versions(shut_down: impl FnOnce(&Mount)) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_m5_sigterm_neither_publishes_nor_deletes_an_unclosed_file() {
+fn sigterm_neither_publishes_nor_deletes_an_unclosed_file() {
     isolated(|| assert_shutdown_keeps_both_versions(|mount| mount.signal(Signal::TERM)));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m3_m5_forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
+fn forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
     isolated_as_root(|| {
         assert_shutdown_keeps_both_versions(|mount| {
             // This aborts the connection, even though the open file makes it return EBUSY.
@@ -197,7 +197,7 @@ fn m3_m5_forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
+fn truncate_by_name_is_published_while_a_reader_has_the_file_open() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -214,7 +214,7 @@ fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_rename_publishes_unpublished_writes_first() {
+fn rename_publishes_unpublished_writes_first() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -232,7 +232,7 @@ fn m3_rename_publishes_unpublished_writes_first() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn r4_writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
+fn writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = b"good".repeat(500_000);
@@ -250,7 +250,7 @@ fn r4_writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_failed_unlink_does_not_discard_writes() {
+fn failed_unlink_does_not_discard_writes() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", "old");
@@ -268,7 +268,7 @@ fn m3_failed_unlink_does_not_discard_writes() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn p6_a_directory_swap_does_not_wait_for_the_objects_to_move() {
+fn a_directory_swap_does_not_wait_for_the_objects_to_move() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("current/model", "one");
@@ -301,7 +301,7 @@ fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
+fn a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_with_rejected_move(&cluster);
@@ -318,7 +318,7 @@ fn u4_a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
+fn settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_with_rejected_move(&cluster);
@@ -337,7 +337,7 @@ fn u4_settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn u5_open_for_writing_fails_where_no_file_can_be_stored() {
+fn open_for_writing_fails_where_no_file_can_be_stored() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("old", "old");
@@ -359,7 +359,7 @@ fn u5_open_for_writing_fails_where_no_file_can_be_stored() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m1_an_open_just_after_a_listing_sees_what_another_host_has_appended() {
+fn an_open_just_after_a_listing_sees_what_another_host_has_appended() {
     isolated(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
@@ -391,7 +391,7 @@ fn m1_an_open_just_after_a_listing_sees_what_another_host_has_appended() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m3_a_synchronous_write_is_stored_when_it_returns() {
+fn a_synchronous_write_is_stored_when_it_returns() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -424,7 +424,7 @@ fn m3_a_synchronous_write_is_stored_when_it_returns() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_a_size_that_no_store_accepts_is_rejected() {
+fn a_size_that_no_store_accepts_is_rejected() {
     const PETABYTE: u64 = 1 << 50;
     isolated(|| {
         let cluster = Cluster::start();

@@ -83,7 +83,7 @@ fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m15_sequential_file_can_be_larger_than_the_local_disk() {
+fn sequential_file_can_be_larger_than_the_local_disk() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let _disk = SmallDisk::for_mount(&cluster, "mount", disk_mib());
@@ -98,7 +98,7 @@ fn m15_sequential_file_can_be_larger_than_the_local_disk() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
+fn rewriting_a_released_part_fails_and_keeps_the_old_version() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("checkpoint", "old");
@@ -113,7 +113,7 @@ fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_open_for_writing_downloads_nothing() {
+fn open_for_writing_downloads_nothing() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("checkpoint", vec![0; 20 * MIB]);
@@ -144,7 +144,7 @@ fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m15_full_staging_disk_fails_write_and_close() {
+fn full_staging_disk_fails_write_and_close() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let _disk = SmallDisk::for_mount(&cluster, "mount", 8);
@@ -154,7 +154,7 @@ fn m15_full_staging_disk_fails_write_and_close() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_exceeding_cache_size_fails_write_and_close() {
+fn exceeding_cache_size_fails_write_and_close() {
     isolated(|| {
         let cluster = Cluster::start();
         assert_full_disk_keeps_the_old_version(&cluster, &mount_with_cache_size(&cluster, 8));
@@ -163,7 +163,7 @@ fn m15_exceeding_cache_size_fails_write_and_close() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_mount_keeps_working_after_its_cache_directory_is_deleted() {
+fn mount_keeps_working_after_its_cache_directory_is_deleted() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -185,7 +185,7 @@ fn m15_mount_keeps_working_after_its_cache_directory_is_deleted() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_thousands_of_partly_read_files_use_bounded_memory_and_block_no_writer() {
+fn thousands_of_partly_read_files_use_bounded_memory_and_block_no_writer() {
     isolated(|| {
         let count = parameter("ARUSTIO_MOUNT_OPEN_FILES", 1000);
         let cluster = Cluster::start();
@@ -248,19 +248,19 @@ fn assert_walk_uses_bounded_memory(names_ttl: bool) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_walking_a_large_tree_uses_bounded_memory() {
+fn walking_a_large_tree_uses_bounded_memory() {
     isolated(|| assert_walk_uses_bounded_memory(false));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m9_m15_walking_a_large_tree_under_names_ttl_uses_bounded_memory() {
+fn walking_a_large_tree_under_names_ttl_uses_bounded_memory() {
     isolated(|| assert_walk_uses_bounded_memory(true));
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_idle_files_that_are_being_written_use_bounded_memory() {
+fn idle_files_that_are_being_written_use_bounded_memory() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -280,7 +280,7 @@ fn m15_idle_files_that_are_being_written_use_bounded_memory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_published_bytes_are_dropped_when_space_runs_out() {
+fn published_bytes_are_dropped_when_space_runs_out() {
     isolated(|| {
         let cluster = Cluster::start();
         let options = MountOptions {
@@ -302,7 +302,7 @@ fn m15_published_bytes_are_dropped_when_space_runs_out() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
+fn overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put("f", "data");
@@ -321,7 +321,7 @@ fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
+fn file_outgrows_the_cache_after_fsync_and_a_rename() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "write.type=through"]);
@@ -344,7 +344,7 @@ fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
+fn overwrite_takes_space_from_a_file_that_is_being_streamed() {
     isolated(|| {
         let cluster = Cluster::start();
         let mut content = random_bytes(0, 3 * MIB);
@@ -371,7 +371,7 @@ fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
+fn overwrite_that_cannot_fit_releases_nothing_of_other_files() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("edited", random_bytes(0, 7 * MIB));
@@ -396,7 +396,7 @@ fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
+fn mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         for dir in ["source", "store/to/a b"] {
@@ -432,7 +432,7 @@ fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_an_empty_operating_system_mount_in_the_source_is_rejected() {
+fn an_empty_operating_system_mount_in_the_source_is_rejected() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         fs::create_dir_all(cluster.path("source")).unwrap();
@@ -460,7 +460,7 @@ fn t1_an_empty_operating_system_mount_in_the_source_is_rejected() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
+fn mirror_rejects_overlap_through_fuse_and_bind_mounts() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("o/sub/b", "x");
@@ -510,7 +510,7 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
+fn mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("old/sub/b", "x");
@@ -604,7 +604,7 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
+fn mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
     isolated(|| {
         let cluster = Cluster::start();
         fs::create_dir_all(cluster.path("source/skip")).unwrap();
@@ -627,7 +627,7 @@ fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_an_empty_mount_behind_a_symbolic_link_is_rejected() {
+fn an_empty_mount_behind_a_symbolic_link_is_rejected() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("link/disk/b", "x");
@@ -649,7 +649,7 @@ fn t1_an_empty_mount_behind_a_symbolic_link_is_rejected() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
+fn mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put_and_sync("d/a", "x");
@@ -682,7 +682,7 @@ fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn t1_t2_mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_mount() {
+fn mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_mount() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         for dir in ["store", "linking", "copy/link/disk", "plain"] {

@@ -16,7 +16,7 @@ use crate::syscalls::{close, fill_after_close};
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m21_a_terminated_mount_fails_writes_until_it_is_mounted_again() {
+fn a_terminated_mount_fails_writes_until_it_is_mounted_again() {
     isolated(|| {
         let cluster = Cluster::start();
         let mut old = cluster.mount("mount");
@@ -48,7 +48,7 @@ fn m21_a_terminated_mount_fails_writes_until_it_is_mounted_again() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m21_no_write_reaches_the_local_directory_while_a_mount_is_replaced() {
+fn no_write_reaches_the_local_directory_while_a_mount_is_replaced() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let mut mounts = vec![cluster.mount("mount")];
@@ -81,7 +81,7 @@ fn m21_no_write_reaches_the_local_directory_while_a_mount_is_replaced() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m21_ctrl_c_unmounts_and_so_does_sigterm_on_request() {
+fn ctrl_c_unmounts_and_so_does_sigterm_on_request() {
     isolated(|| {
         let cluster = Cluster::start();
         for (signal, option) in [(Signal::INT, "rw"), (Signal::TERM, "unmount_on_stop")] {
@@ -99,7 +99,7 @@ fn m21_ctrl_c_unmounts_and_so_does_sigterm_on_request() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m21_a_stopping_mount_finishes_the_upload_of_an_unmapped_file() {
+fn a_stopping_mount_finishes_the_upload_of_an_unmapped_file() {
     isolated(|| {
         let cluster = Cluster::start();
         let mut mount = cluster.mount("mount");

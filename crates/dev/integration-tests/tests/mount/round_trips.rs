@@ -35,7 +35,7 @@ fn count_queries(cluster: &Cluster, work: impl FnOnce()) -> u64 {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m1_reading_a_small_file_costs_one_query_and_one_get() {
+fn reading_a_small_file_costs_one_query_and_one_get() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_files(&cluster, 2 * FILES);
@@ -53,7 +53,7 @@ fn m1_reading_a_small_file_costs_one_query_and_one_get() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn l3_removing_a_directory_does_not_cost_a_listing_per_file() {
+fn removing_a_directory_does_not_cost_a_listing_per_file() {
     const COUNT: u64 = 100;
     isolated(|| {
         let cluster = Cluster::start();
@@ -72,7 +72,7 @@ fn l3_removing_a_directory_does_not_cost_a_listing_per_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn r12_reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
+fn reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
     const COUNT: u64 = 10;
     isolated(|| {
         let cluster = Cluster::start();
@@ -93,7 +93,7 @@ fn r12_reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_overlapping_creates_cost_one_query_each() {
+fn overlapping_creates_cost_one_query_each() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_files(&cluster, 1);
@@ -122,7 +122,7 @@ fn m16_overlapping_creates_cost_one_query_each() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m2_a_listing_costs_a_query_per_page_and_does_not_undo_changes_to_prepared_entries() {
+fn a_listing_costs_a_query_per_page_and_does_not_undo_changes_to_prepared_entries() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_files(&cluster, 1_200);

@@ -61,7 +61,7 @@ fn assert_ended_by<const N: usize>(signal: Signal, children: [Child; N]) {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m22_waiting_callers_can_be_killed_and_their_changes_complete() {
+fn waiting_callers_can_be_killed_and_their_changes_complete() {
     isolated(|| {
         let cluster = Cluster::start();
         for dir in ["open", "close", "mkdir", "edit", "list"] {
@@ -94,7 +94,7 @@ fn m22_waiting_callers_can_be_killed_and_their_changes_complete() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m22_only_a_normal_exit_waits_until_its_open_files_are_published() {
+fn only_a_normal_exit_waits_until_its_open_files_are_published() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_without_timeout(&cluster);
@@ -117,7 +117,7 @@ fn m22_only_a_normal_exit_waits_until_its_open_files_are_published() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m22_a_signal_every_millisecond_interrupts_no_call_of_a_copy() {
+fn a_signal_every_millisecond_interrupts_no_call_of_a_copy() {
     isolated(|| {
         let cluster = Cluster::start();
         let content = random_bytes(0, 2 * MIB);
@@ -150,7 +150,7 @@ fn m22_a_signal_every_millisecond_interrupts_no_call_of_a_copy() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m14_close_times_out_while_its_request_hangs_and_another_store_works() {
+fn close_times_out_while_its_request_hangs_and_another_store_works() {
     isolated(|| {
         let cluster = Cluster::start();
         let local = cluster.path("store");
@@ -190,7 +190,7 @@ fn m14_close_times_out_while_its_request_hangs_and_another_store_works() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m8_m22_unlock_does_not_wait_for_a_killed_call_that_predates_the_lock() {
+fn unlock_does_not_wait_for_a_killed_call_that_predates_the_lock() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_without_timeout(&cluster);

@@ -41,7 +41,7 @@ fn requests(cluster: &Cluster, operation: S3Operation) -> u64 {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
+fn a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
@@ -60,7 +60,7 @@ fn m16_a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
+fn the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
@@ -77,7 +77,7 @@ fn m16_the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_m29_a_link_that_the_sample_missed_is_followed() {
+fn a_link_that_the_sample_missed_is_followed() {
     isolated(|| {
         let cluster = Cluster::start();
         for dir in ["read", "append", "truncate", "stat", "mirror"] {
@@ -109,7 +109,7 @@ fn m16_m29_a_link_that_the_sample_missed_is_followed() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m16_shuffled_cold_reads_cost_one_request_per_file() {
+fn shuffled_cold_reads_cost_one_request_per_file() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "flat");

@@ -39,7 +39,7 @@ fn start() -> Cluster {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_the_change() {
+fn destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_the_change() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
@@ -68,7 +68,7 @@ fn m19_destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_th
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_a_file_that_was_read_again_or_written_through_arustio_is_destroyed_as_before() {
+fn a_file_that_was_read_again_or_written_through_arustio_is_destroyed_as_before() {
     isolated(|| {
         let cluster = start();
         let here = cluster.mount("here");
@@ -97,7 +97,7 @@ fn m19_a_file_that_was_read_again_or_written_through_arustio_is_destroyed_as_bef
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
+fn sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
@@ -122,7 +122,7 @@ fn m19_sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
+fn a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
@@ -151,7 +151,7 @@ fn m19_a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_a_read_adds_no_store_request_to_a_delete() {
+fn a_read_adds_no_store_request_to_a_delete() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
@@ -171,7 +171,7 @@ fn m19_a_read_adds_no_store_request_to_a_delete() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
+fn an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
     isolated(|| {
         let cluster = start();
         let here = cluster.mount("here");
@@ -196,7 +196,7 @@ fn m19_an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn m19_a_stale_read_outlasts_any_number_of_directory_renames() {
+fn a_stale_read_outlasts_any_number_of_directory_renames() {
     isolated(|| {
         let cluster = start();
         let mount = cluster.mount("mount");

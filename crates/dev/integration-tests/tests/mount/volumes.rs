@@ -64,7 +64,7 @@ fn run_as(uid: u32, dir: PathBuf, script: &str) -> CommandOutput {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m24_any_user_can_write_in_a_directory_that_has_the_mode_of_a_writable_root() {
+fn any_user_can_write_in_a_directory_that_has_the_mode_of_a_writable_root() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let mount = mount_volume(&cluster, "mount", "uid=1000");
@@ -83,7 +83,7 @@ fn m24_any_user_can_write_in_a_directory_that_has_the_mode_of_a_writable_root() 
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m24_members_of_the_shared_group_change_each_others_files_unless_those_are_private() {
+fn members_of_the_shared_group_change_each_others_files_unless_those_are_private() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         cluster.put("uploaded/f", "uploaded\n");
@@ -118,7 +118,7 @@ fn m24_members_of_the_shared_group_change_each_others_files_unless_those_are_pri
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m24_chmod_does_not_store_the_bits_that_are_only_shown() {
+fn chmod_does_not_store_the_bits_that_are_only_shown() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let mount = mount_volume(&cluster, "mount", &format!("shared_group={GROUP}"));
@@ -136,7 +136,7 @@ fn m24_chmod_does_not_store_the_bits_that_are_only_shown() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m24_append_follows_a_new_file_of_another_member_of_the_shared_group() {
+fn append_follows_a_new_file_of_another_member_of_the_shared_group() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let mount = mount_volume(&cluster, "mount", &format!("shared_group={GROUP}"));
@@ -157,7 +157,7 @@ fn m24_append_follows_a_new_file_of_another_member_of_the_shared_group() {
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
-fn m25_a_bind_mount_of_a_replaced_entry_keeps_its_attributes_and_can_be_created_again() {
+fn a_bind_mount_of_a_replaced_entry_keeps_its_attributes_and_can_be_created_again() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
@@ -203,7 +203,7 @@ fn m25_a_bind_mount_of_a_replaced_entry_keeps_its_attributes_and_can_be_created_
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn a6_a_mount_whose_grant_is_revoked_stores_nothing_and_recovers_with_a_new_grant() {
+fn a_mount_whose_grant_is_revoked_stores_nothing_and_recovers_with_a_new_grant() {
     isolated(|| {
         let cluster = Cluster::start();
         let added = cluster.cli(&["--json", "admin", "user", "add", "pod"]);

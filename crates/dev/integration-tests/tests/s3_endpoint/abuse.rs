@@ -9,7 +9,7 @@ use crate::s3_endpoint::http::{Connection, Request};
 use crate::s3_endpoint::objects::{STREAMED_BYTES, pattern, without_buffers};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s4_a_large_xml_response_counts_against_the_read_buffer() {
+async fn a_large_xml_response_counts_against_the_read_buffer() {
     let fixture = Fixture::start_with(|config| config.s3.read_buffer = ByteSize::mib(1)).await;
     // The response repeats each key, with six bytes for each quote.
     let object = format!("<Object><Key>{}</Key></Object>", "\"".repeat(300));
@@ -22,7 +22,7 @@ async fn s4_a_large_xml_response_counts_against_the_read_buffer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s4_a_request_without_a_valid_key_closes_an_authenticated_connection() {
+async fn a_request_without_a_valid_key_closes_an_authenticated_connection() {
     let fixture = Fixture::start().await;
     let mut connection = Connection::open(fixture.address()).await;
     let signed = connection.send(&fixture.request("GET", "/")).await;
@@ -35,7 +35,7 @@ async fn s4_a_request_without_a_valid_key_closes_an_authenticated_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s4_a_request_that_is_receiving_its_body_fails_after_its_key_is_revoked() {
+async fn a_request_that_is_receiving_its_body_fails_after_its_key_is_revoked() {
     let fixture = Fixture::start().await;
     let put = fixture.request("PUT", "/bucket/a").body("data");
     let mut connection = put.header("expect", "100-continue").start().await;
@@ -50,7 +50,7 @@ async fn s4_a_request_that_is_receiving_its_body_fails_after_its_key_is_revoked(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s4_a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
+async fn a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
     let fixture = Fixture::start().await;
     let key = fixture.user_key("eve", &[("/", Access::Read)]).await;
     fixture.cluster.revoke("eve", "/").await;
@@ -63,7 +63,7 @@ async fn s4_a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s1_an_unsigned_if_range_cannot_widen_a_signed_range() {
+async fn an_unsigned_if_range_cannot_widen_a_signed_range() {
     let fixture = Fixture::start().await;
     fixture.put("/bucket/a", "secret").await.success();
     let mut get = fixture
@@ -83,7 +83,7 @@ async fn s1_an_unsigned_if_range_cannot_widen_a_signed_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s2_a_checksum_in_a_presigned_url_is_verified() {
+async fn a_checksum_in_a_presigned_url_is_verified() {
     let fixture = Fixture::start().await;
     let put = |checksum: &str, body: &'static str| {
         let mut put = fixture.request("PUT", "/bucket/a").body(body);
@@ -99,7 +99,7 @@ async fn s2_a_checksum_in_a_presigned_url_is_verified() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_metadata_that_a_store_interprets_is_escaped_on_every_path() {
+async fn metadata_that_a_store_interprets_is_escaped_on_every_path() {
     let s3 = without_buffers().await;
     for key in [
         "snowball-auto-extract",
@@ -129,7 +129,7 @@ async fn s8_metadata_that_a_store_interprets_is_escaped_on_every_path() {
 
 /// Covers the fixes of s3s 0.15 to 0.17 that have no other test (ADR 0108).
 #[tokio::test(flavor = "multi_thread")]
-async fn s1_requests_that_only_later_versions_of_s3s_reject_are_rejected() {
+async fn requests_that_only_later_versions_of_s3s_reject_are_rejected() {
     let s3 = Fixture::start().await;
     let put = || s3.request("PUT", "/bucket/a");
     let add = |line: &str| {
@@ -198,7 +198,7 @@ async fn s1_requests_that_only_later_versions_of_s3s_reject_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a13_stalled_bodies_fill_only_the_upload_buffer_of_their_user() {
+async fn stalled_bodies_fill_only_the_upload_buffer_of_their_user() {
     let fixture = Fixture::start_with(|config| config.s3.upload_buffer = ByteSize::mib(1)).await;
     let eve = fixture.user_key("eve", &[("/", Access::Write)]).await;
     let ann = fixture.user_key("ann", &[("/", Access::Write)]).await;

@@ -122,7 +122,7 @@ fn tagging(s3: &Fixture, path: &str, count: usize) -> Request {
 }
 
 #[tokio::test]
-async fn s11_every_write_passes_its_attributes_to_the_store_and_reads_report_them() {
+async fn every_write_passes_its_attributes_to_the_store_and_reads_report_them() {
     for profile in [Profile::Aws, Profile::Minio] {
         let s3 = start(profile, &[], |_| ()).await;
         let headers = [&ATTRIBUTES[..], &[("x-amz-tagging", "a=b+c&d=")]].concat();
@@ -154,7 +154,7 @@ async fn s11_every_write_passes_its_attributes_to_the_store_and_reads_report_the
 }
 
 #[tokio::test]
-async fn s11_the_default_encryption_of_a_bucket_is_reported() {
+async fn the_default_encryption_of_a_bucket_is_reported() {
     for profile in [Profile::Aws, Profile::Minio] {
         let encrypt =
             |it: &TestCluster| assert!(it.bucket().set_default_kms_key(BUCKET, "default"));
@@ -171,7 +171,7 @@ async fn s11_the_default_encryption_of_a_bucket_is_reported() {
 }
 
 #[tokio::test]
-async fn s11_a_request_cannot_weaken_the_encryption_of_the_mount() {
+async fn a_request_cannot_weaken_the_encryption_of_the_mount() {
     let s3 = start(Profile::Aws, &[("sse_kms_key_id", "mount")], |_| ()).await;
     for weaker in [&[(SSE, "AES256")][..], &ATTRIBUTES] {
         for way in ["put", "large put", "copy"] {
@@ -188,7 +188,7 @@ async fn s11_a_request_cannot_weaken_the_encryption_of_the_mount() {
 }
 
 #[tokio::test]
-async fn s11_bad_attributes_get_the_error_of_s3_and_store_nothing() {
+async fn bad_attributes_get_the_error_of_s3_and_store_nothing() {
     let s3 = plain().await;
     let many = String::from_iter((0..11).map(|n| format!("k{n}=v&")));
     for (headers, code) in [
@@ -215,7 +215,7 @@ async fn s11_bad_attributes_get_the_error_of_s3_and_store_nothing() {
 }
 
 #[tokio::test]
-async fn s11_a_checksum_is_stored_and_a_warm_read_returns_it_without_a_request() {
+async fn a_checksum_is_stored_and_a_warm_read_returns_it_without_a_request() {
     let s3 = plain().await;
     for (way, checksum) in [("large put", STREAMED_PUT_CRC32), ("put", DIGITS_CRC32)] {
         let written = write(&s3, way, &[(CRC32, checksum)]).await.success();
@@ -238,7 +238,7 @@ async fn s11_a_checksum_is_stored_and_a_warm_read_returns_it_without_a_request()
 }
 
 #[tokio::test]
-async fn s11_the_checksums_of_parts_are_stored_and_verified_at_the_completion() {
+async fn the_checksums_of_parts_are_stored_and_verified_at_the_completion() {
     let s3 = plain().await;
     let element = |checksum| format!("<ChecksumCRC32>{checksum}</ChecksumCRC32>");
     let composite = [("x-amz-checksum-algorithm", "CRC32")];
@@ -263,7 +263,7 @@ async fn s11_the_checksums_of_parts_are_stored_and_verified_at_the_completion() 
 }
 
 #[tokio::test]
-async fn s11_the_attributes_of_another_programs_object_follow_the_store() {
+async fn the_attributes_of_another_programs_object_follow_the_store() {
     let s3 = plain().await;
     let put = |key, class: &str, data: Vec<u8>, checksum: &str| {
         let storage = [(CLASS, class), (CRC32, checksum), (SSE, "AES256")];
@@ -305,7 +305,7 @@ async fn s11_the_attributes_of_another_programs_object_follow_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s11_only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
+async fn only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
     for access in [Access::Read, Access::Write] {
         let s3 = plain().await;
         set_sync_interval(&s3, SyncInterval::Every(Duration::from_secs(3_600))).await;
@@ -347,7 +347,7 @@ async fn s11_only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
 }
 
 #[tokio::test]
-async fn s11_a_rename_keeps_the_kms_key_and_class_and_a_copy_does_not() {
+async fn a_rename_keeps_the_kms_key_and_class_and_a_copy_does_not() {
     let s3 = plain().await;
     write(&s3, "put", &ATTRIBUTES).await.success();
     let copy = s3.request("PUT", "/data/copy");
@@ -364,7 +364,7 @@ async fn s11_a_rename_keeps_the_kms_key_and_class_and_a_copy_does_not() {
 }
 
 #[tokio::test]
-async fn u9_an_edit_keeps_the_kms_key_and_class() {
+async fn an_edit_keeps_the_kms_key_and_class() {
     let s3 = plain().await;
     write(&s3, "put", &ATTRIBUTES).await.success();
     // The first edit reads the key from the store, and the others from the client's cache.
@@ -381,7 +381,7 @@ async fn u9_an_edit_keeps_the_kms_key_and_class() {
 }
 
 #[tokio::test]
-async fn s11_tags_cannot_be_changed_in_a_read_only_mount() {
+async fn tags_cannot_be_changed_in_a_read_only_mount() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     s3.cluster.bucket().put(BUCKET, "key", DIGITS);
     let request = s3.cluster.mount_request("/data", "s3://test-bucket");
@@ -395,7 +395,7 @@ async fn s11_tags_cannot_be_changed_in_a_read_only_mount() {
 }
 
 #[tokio::test]
-async fn s11_s22_only_a_writer_changes_tags_and_the_object_stays() {
+async fn only_a_writer_changes_tags_and_the_object_stays() {
     let s3 = plain().await;
     let writer = s3.user_key("writer", &[("/data", Access::Write)]).await;
     let reader = s3.user_key("reader", &[("/data", Access::Read)]).await;
@@ -433,7 +433,7 @@ async fn s11_s22_only_a_writer_changes_tags_and_the_object_stays() {
 }
 
 #[tokio::test]
-async fn s11_a_marker_keeps_its_metadata() {
+async fn a_marker_keeps_its_metadata() {
     const MODE: &str = "x-amz-meta-mode";
     for profile in [Profile::Aws, Profile::Minio] {
         let s3 = start(profile, &[], |_| ()).await;
@@ -460,7 +460,7 @@ async fn s11_a_marker_keeps_its_metadata() {
 }
 
 #[tokio::test]
-async fn s11_a_marker_whose_attributes_are_rejected_is_not_stored() {
+async fn a_marker_whose_attributes_are_rejected_is_not_stored() {
     let s3 = start(Profile::Aws, &[("sse", "aws:kms")], |_| ()).await;
     for (headers, status, code) in [
         (&[(SSE, "AES256")][..], 403, "AccessDenied"),
@@ -480,7 +480,7 @@ async fn s11_a_marker_whose_attributes_are_rejected_is_not_stored() {
 }
 
 #[tokio::test]
-async fn s11_large_uploads_work_with_object_lock() {
+async fn large_uploads_work_with_object_lock() {
     let lock = |it: &TestCluster| assert!(it.bucket().report_default_retention(BUCKET));
     let s3 = start(Profile::Aws, &[], lock).await;
     assert!(s3.cluster.bucket().list(BUCKET, "").is_empty());
@@ -491,7 +491,7 @@ async fn s11_large_uploads_work_with_object_lock() {
 }
 
 #[tokio::test]
-async fn s11_a_directory_rejects_what_it_cannot_hold_and_the_namespace_holds_checksums() {
+async fn a_directory_rejects_what_it_cannot_hold_and_the_namespace_holds_checksums() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     let dir = tempfile::tempdir().unwrap();
     let uri = format!("file://{}", dir.path().display());
@@ -532,7 +532,7 @@ async fn s11_a_directory_rejects_what_it_cannot_hold_and_the_namespace_holds_che
 }
 
 #[tokio::test]
-async fn s11_an_upload_works_if_the_store_lacks_its_checksum_algorithm() {
+async fn an_upload_works_if_the_store_lacks_its_checksum_algorithm() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     s3.cluster
         .mount(&s3.fs, "/data", "s3://test-bucket")

@@ -106,7 +106,7 @@ async fn without_a_root_mount_the_buckets_are_the_granted_mounts() {
 }
 
 #[tokio::test]
-async fn s5_in_a_local_store_only_empty_directories_are_keys() {
+async fn in_a_local_store_only_empty_directories_are_keys() {
     let fixture = Fixture::without_mounts(|_| ()).await;
     let store = TempDir::new().unwrap();
     let uri = format!("file://{}", store.path().display());

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use crate::s3_endpoint::fixture::Fixture;
 
 #[tokio::test]
-async fn s7_concurrent_retries_of_a_conditional_completion_all_succeed() {
+async fn concurrent_retries_of_a_conditional_completion_all_succeed() {
     let fixture = Fixture::start().await;
     let path = "/bucket/key";
     for round in 0..test_size(3, 10) {

@@ -90,7 +90,7 @@ async fn send_all(requests: impl Iterator<Item = Request>, concurrency: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() {
+async fn a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() {
     let key = |n: u64| format!("table/year={}/part={n}/file", n % 3);
     let s3 = with_unlisted((0..RUN).map(key)).await;
     for n in shuffled() {
@@ -109,7 +109,7 @@ async fn s15_a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
+async fn a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
     let s3 = with_unlisted(["a/b/other".to_owned(), "a/next".to_owned()]).await;
     s3.request("HEAD", "/bucket/a/next").send().await.success();
     Requests::take(&s3);
@@ -132,7 +132,7 @@ async fn s15_a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_cold_read_of_a_large_object_moves_its_bytes_once() {
+async fn a_cold_read_of_a_large_object_moves_its_bytes_once() {
     let s3 = with_unlisted([]).await;
     let data = pattern(17 * MIB);
     s3.cluster.put("bucket/large.bin", data.clone());
@@ -143,7 +143,7 @@ async fn s15_a_cold_read_of_a_large_object_moves_its_bytes_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_range_of_an_unlisted_key_costs_one_get() {
+async fn a_range_of_an_unlisted_key_costs_one_get() {
     let s3 = with_unlisted([]).await;
     let data = pattern(MIB + 100);
     let size = data.len();
@@ -187,7 +187,7 @@ async fn s15_a_range_of_an_unlisted_key_costs_one_get() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
+async fn conditional_reads_of_unlisted_keys_cost_one_request_each() {
     let s3 = with_unlisted((0..2 * RUN).map(|n| n.to_string())).await;
     for (first, etag, status) in [(0, "\"other\"", 200), (RUN, "*", 304)] {
         for n in first..first + RUN {
@@ -201,7 +201,7 @@ async fn s15_conditional_reads_of_unlisted_keys_cost_one_request_each() {
 }
 
 #[tokio::test]
-async fn s9_s15_a_cached_footer_whose_metadata_has_expired_is_checked_once() {
+async fn a_cached_footer_whose_metadata_has_expired_is_checked_once() {
     let s3 = with_unlisted([]).await;
     s3.cluster.put("bucket/table", pattern(4 * MIB));
     let read_footer = async || {
@@ -220,7 +220,7 @@ async fn s9_s15_a_cached_footer_whose_metadata_has_expired_is_checked_once() {
 }
 
 #[tokio::test]
-async fn s9_a_read_does_not_get_the_response_that_an_earlier_request_has_left_unread() {
+async fn a_read_does_not_get_the_response_that_an_earlier_request_has_left_unread() {
     let s3 = with_unlisted(["key".to_owned()]).await;
     let get = s3
         .request("GET", "/bucket/key")
@@ -231,7 +231,7 @@ async fn s9_a_read_does_not_get_the_response_that_an_earlier_request_has_left_un
 }
 
 #[tokio::test]
-async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
+async fn a_lookup_by_key_hides_no_directory_or_marker() {
     let keys = ["file", "file/1", "empty/1", "p/q/f"];
     let s3 = with_unlisted(keys.map(str::to_owned)).await;
     s3.cluster.put("bucket/empty", "");
@@ -249,7 +249,7 @@ async fn s15_a_lookup_by_key_hides_no_directory_or_marker() {
 }
 
 #[tokio::test]
-async fn s15_a_copy_of_an_unlisted_key_adds_two_heads_and_one_list() {
+async fn a_copy_of_an_unlisted_key_adds_two_heads_and_one_list() {
     let s3 = with_unlisted(["a/b/c/source".to_owned()]).await;
     let copy = s3.request("PUT", "/bucket/copy");
     let copy = copy.header("x-amz-copy-source", "/bucket/a/b/c/source");
@@ -269,7 +269,7 @@ pub(crate) async fn eventually_cached(s3: &Fixture, path: &str) {
 }
 
 #[tokio::test]
-async fn s15_a_run_of_missing_keys_ends_in_one_listing() {
+async fn a_run_of_missing_keys_ends_in_one_listing() {
     let s3 = with_unlisted([]).await;
     for n in shuffled() {
         s3.get(&format!("/bucket/{n}"))
@@ -281,7 +281,7 @@ async fn s15_a_run_of_missing_keys_ends_in_one_listing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_run_of_new_keys_stops_listing() {
+async fn a_run_of_new_keys_stops_listing() {
     let layouts: [fn(u64) -> String; 4] = [
         |n| format!("flat/{n}"),
         |n| format!("new/{n}/deep/file"),
@@ -335,7 +335,7 @@ async fn with_pages(pages: u32) -> (Fixture, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_a_run_of_reads_by_a_reader_stops_sending_heads() {
+async fn a_run_of_reads_by_a_reader_stops_sending_heads() {
     let key = |n: u64| format!("table/part={n}/file");
     let s3 = with_unlisted((0..RUN).map(key)).await;
     let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
@@ -351,7 +351,7 @@ async fn s15_a_run_of_reads_by_a_reader_stops_sending_heads() {
 }
 
 #[tokio::test]
-async fn s15_a_write_probes_its_key_and_its_unknown_parents() {
+async fn a_write_probes_its_key_and_its_unknown_parents() {
     for (key, first_probes) in [
         ("new", 1),
         ("x/y/z/new", 1),
@@ -384,7 +384,7 @@ async fn s15_a_write_probes_its_key_and_its_unknown_parents() {
 }
 
 #[tokio::test]
-async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
+async fn a_put_finds_what_the_namespace_lacks() {
     let s3 = with_unlisted(["dir/file".to_owned(), "file".to_owned()]).await;
     s3.put("/bucket/dir", "data")
         .await
@@ -422,7 +422,7 @@ async fn w2_l3_a_put_finds_what_the_namespace_lacks() {
 }
 
 #[tokio::test]
-async fn l3_the_library_writes_a_new_tree_with_one_head_for_each_file() {
+async fn the_library_writes_a_new_tree_with_one_head_for_each_file() {
     let s3 = with_unlisted([]).await;
     let files = test_size(10, RUN);
     for n in 0..files {

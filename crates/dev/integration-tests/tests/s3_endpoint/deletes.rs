@@ -48,7 +48,7 @@ async fn send_batch(fixture: &Fixture, bucket: &str, objects: Vec<String>) -> Re
 }
 
 #[tokio::test]
-async fn s5_a_marker_is_a_key_that_is_independent_of_the_keys_under_it() {
+async fn a_marker_is_a_key_that_is_independent_of_the_keys_under_it() {
     let fixture = Fixture::start().await;
     for path in ["/bucket/d/f", "/bucket/d/", "/bucket/p/q/"] {
         fixture.put(path, "").await.success();
@@ -83,7 +83,7 @@ async fn s5_a_marker_is_a_key_that_is_independent_of_the_keys_under_it() {
 }
 
 #[tokio::test]
-async fn s5_s17_a_prefix_disappears_with_its_last_key_but_a_bucket_does_not() {
+async fn a_prefix_disappears_with_its_last_key_but_a_bucket_does_not() {
     let fixture = Fixture::start().await;
     let keys = ["a/", "a/b/", "a/b/c/f", "a/b/g", "a/h", "x/y/1", "x/z/2"].map(str::to_owned);
     for key in &keys {
@@ -145,7 +145,7 @@ async fn a_key_that_is_not_deleted_is_reported_as_an_error() {
 }
 
 #[tokio::test]
-async fn s5_deleting_a_key_that_a_directory_hides_is_an_error() {
+async fn deleting_a_key_that_a_directory_hides_is_an_error() {
     let fixture = Fixture::start().await;
     for key in ["bucket/a", "bucket/a/x", "bucket/b/"] {
         fixture.cluster.put(key, "data");
@@ -165,7 +165,7 @@ async fn s5_deleting_a_key_that_a_directory_hides_is_an_error() {
 }
 
 #[tokio::test]
-async fn s5_a_retried_delete_succeeds_only_once_the_store_has_deleted_the_object() {
+async fn a_retried_delete_succeeds_only_once_the_store_has_deleted_the_object() {
     let fixture = Fixture::start().await;
     for key in ["bucket/file", "bucket/marker/"] {
         let path = format!("/{key}");
@@ -219,7 +219,7 @@ async fn a_delete_that_waits_for_an_overwrite_or_an_append_removes_the_new_versi
 }
 
 #[tokio::test]
-async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
+async fn concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
     let fixture = &Fixture::start().await;
     let key = &fixture.user_key("writer", &[("/", Access::Write)]).await;
     let worker = |name: &'static str| async move {
@@ -241,7 +241,7 @@ async fn s5_concurrent_deletes_never_make_a_put_under_the_same_prefix_fail() {
 }
 
 #[tokio::test]
-async fn p9_a_delete_adds_two_heads_and_one_list_and_does_not_sync_the_directory() {
+async fn a_delete_adds_two_heads_and_one_list_and_does_not_sync_the_directory() {
     let fixture = Fixture::start().await;
     set_sync_interval(&fixture, SyncInterval::Never).await;
     let keys = Vec::from_iter((0..303).map(|number| format!("dir/f{number:03}")));
@@ -277,7 +277,7 @@ async fn p9_a_delete_adds_two_heads_and_one_list_and_does_not_sync_the_directory
 }
 
 #[tokio::test]
-async fn s13_a_conditional_delete_compares_the_etag_that_the_store_has_now() {
+async fn a_conditional_delete_compares_the_etag_that_the_store_has_now() {
     let fixture = Fixture::start().await;
     let put = async |key: &str, body: &'static str| {
         let response = fixture.put(&format!("/bucket/{key}"), body).await.success();
@@ -317,7 +317,7 @@ async fn s13_a_conditional_delete_compares_the_etag_that_the_store_has_now() {
 }
 
 #[tokio::test]
-async fn s13_a_conditional_delete_that_waits_for_an_append_spares_the_new_version() {
+async fn a_conditional_delete_that_waits_for_an_append_spares_the_new_version() {
     let fixture = Fixture::start().await;
     let path = p("/bucket/f");
     let written = fixture.put(path.as_str(), "old").await.success();
@@ -343,7 +343,7 @@ async fn s13_a_conditional_delete_that_waits_for_an_append_spares_the_new_versio
 }
 
 #[tokio::test]
-async fn p9_a_batch_reports_denied_missing_invalid_and_busy_keys_separately() {
+async fn a_batch_reports_denied_missing_invalid_and_busy_keys_separately() {
     let fixture = Fixture::start_with(|config| {
         let client = config.s3.client.get_or_insert_default();
         client.busy_timeout = Some(std::time::Duration::ZERO);
@@ -397,7 +397,7 @@ async fn deleting_a_marker_in_a_local_store_succeeds_while_its_directory_is_prun
 }
 
 #[tokio::test]
-async fn f1_a_delete_whose_client_has_disconnected_spares_a_later_write() {
+async fn a_delete_whose_client_has_disconnected_spares_a_later_write() {
     let fixture = Fixture::start().await;
     fixture.put("/bucket/f", "old").await.success();
     let fs = fixture.cluster.client().await;

@@ -208,7 +208,7 @@ fn random_listing(rng: &mut StdRng, keys: &[String]) -> Listing {
 }
 
 #[tokio::test]
-async fn s5_random_listings_equal_those_of_a_sorted_set() {
+async fn random_listings_equal_those_of_a_sorted_set() {
     let cold_buckets = test_size(4, 8);
     let fixture = Fixture::start().await;
     let reader = fixture.user_key("reader", &[("/", Access::Read)]).await;
@@ -266,7 +266,7 @@ async fn s5_random_listings_equal_those_of_a_sorted_set() {
 }
 
 #[tokio::test]
-async fn s5_paging_through_a_cold_directory_lists_the_store_a_constant_number_of_times() {
+async fn paging_through_a_cold_directory_lists_the_store_a_constant_number_of_times() {
     let fixture = Fixture::without_mounts(|_| ()).await;
     let keys = BTreeSet::from_iter((0..5000).map(|number| format!("f{number:04}")));
     let day = Duration::from_secs(86_400);
@@ -302,7 +302,7 @@ async fn s5_paging_through_a_cold_directory_lists_the_store_a_constant_number_of
 
 /// Hadoop and s3fs list one or two keys to find out whether a prefix exists.
 #[tokio::test]
-async fn s5_a_first_page_does_not_read_ahead_in_the_store() {
+async fn a_first_page_does_not_read_ahead_in_the_store() {
     let fixture = Fixture::start().await;
     for number in 0..6000 {
         fixture.cluster.put(&format!("large/d/f{number:04}"), "");
@@ -330,7 +330,7 @@ async fn s5_a_first_page_does_not_read_ahead_in_the_store() {
 }
 
 #[tokio::test]
-async fn s5_the_marker_of_a_large_cold_directory_is_its_first_key() {
+async fn the_marker_of_a_large_cold_directory_is_its_first_key() {
     let fixture = Fixture::start().await;
     fixture.cluster.put("cold/dir/", "");
     for number in 0..2500 {
@@ -342,7 +342,7 @@ async fn s5_the_marker_of_a_large_cold_directory_is_its_first_key() {
 }
 
 #[tokio::test]
-async fn s5_a_nested_mount_is_listed_only_with_a_grant_on_it() {
+async fn a_nested_mount_is_listed_only_with_a_grant_on_it() {
     let fixture = Fixture::without_mounts(|_| ()).await;
     for key in [
         "outer/a",
@@ -453,7 +453,7 @@ async fn list_level(s3: &Fixture, prefix: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn s17_a_versioned_minio_bucket_has_no_prefixes_of_deleted_objects() {
+async fn a_versioned_minio_bucket_has_no_prefixes_of_deleted_objects() {
     let keys = ["t/", "t/a-b", "t/a/1", "t/a/2", "t/empty/"].map(str::to_owned);
     let deleted = ["t/0/part=0/file", "t/b/", "t/z/file"];
     let s3 = minio_with(true, &keys, &deleted).await;
@@ -462,7 +462,7 @@ async fn s17_a_versioned_minio_bucket_has_no_prefixes_of_deleted_objects() {
 }
 
 #[tokio::test]
-async fn s17_omitting_deleted_prefixes_adds_at_most_one_list_and_only_with_versioning() {
+async fn omitting_deleted_prefixes_adds_at_most_one_list_and_only_with_versioning() {
     let large = |dir| (0..1_100).map(move |n| format!("{dir}/{n:04}"));
     let others = ["a-file", "b0", "z/1"].map(str::to_owned);
     let keys = Vec::from_iter(large("b").chain(large("c")).chain(others));

@@ -59,7 +59,7 @@ fn presigned(mut request: Request, seconds: u64) -> Request {
 }
 
 #[tokio::test]
-async fn s1_a_request_needs_a_valid_and_current_signature() {
+async fn a_request_needs_a_valid_and_current_signature() {
     let s3 = Fixture::start().await;
     s3.put(KEY, "data").await.success();
     let get = |change: &dyn Fn(&mut Request)| {
@@ -91,7 +91,7 @@ async fn s1_a_request_needs_a_valid_and_current_signature() {
 }
 
 #[tokio::test]
-async fn s1_only_signature_version_4_for_s3_is_accepted() {
+async fn only_signature_version_4_for_s3_is_accepted() {
     let s3 = Fixture::start().await;
     let anonymous = |method| Request::new(s3.address(), method, "/bucket");
     let v2_header = anonymous("GET").header("authorization", &format!("AWS {}:c2ln", s3.key.id));
@@ -116,7 +116,7 @@ async fn s1_only_signature_version_4_for_s3_is_accepted() {
 }
 
 #[tokio::test]
-async fn s1_the_holder_of_a_presigned_url_cannot_add_headers() {
+async fn the_holder_of_a_presigned_url_cannot_add_headers() {
     let s3 = Fixture::start().await;
     s3.put("/bucket/secret", "secret").await.success();
     let url = presigned(s3.request("PUT", KEY), 3600);
@@ -138,7 +138,7 @@ async fn s1_the_holder_of_a_presigned_url_cannot_add_headers() {
 }
 
 #[tokio::test]
-async fn s1_a_copy_needs_grants_on_its_source_and_its_destination() {
+async fn a_copy_needs_grants_on_its_source_and_its_destination() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     for name in ["own", "shared", "private"] {
         let path = format!("/{name}");
@@ -243,7 +243,7 @@ async fn malformed_requests_get_an_error_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn s2_a_body_that_does_not_match_its_checksum_is_not_stored() {
+async fn a_body_that_does_not_match_its_checksum_is_not_stored() {
     let s3 = without_buffers().await;
     s3.put(KEY, "old").await.success();
     for length in [10, STREAMED_BYTES] {
@@ -270,7 +270,7 @@ async fn s2_a_body_that_does_not_match_its_checksum_is_not_stored() {
 }
 
 #[tokio::test]
-async fn s2_an_aws_chunked_body_is_stored_only_if_it_is_complete() {
+async fn an_aws_chunked_body_is_stored_only_if_it_is_complete() {
     let s3 = without_buffers().await;
     for length in [10, STREAMED_BYTES] {
         let data = "x".repeat(length);
@@ -309,7 +309,7 @@ async fn s2_an_aws_chunked_body_is_stored_only_if_it_is_complete() {
 }
 
 #[tokio::test]
-async fn s2_a_client_that_disconnects_stores_nothing() {
+async fn a_client_that_disconnects_stores_nothing() {
     let s3 = without_buffers().await;
     let data = pattern(1 << 20);
     let mut connection = s3.request("PUT", KEY).body(data.clone()).start().await;
@@ -334,7 +334,7 @@ async fn a_stalled_body_times_out() {
 }
 
 #[tokio::test]
-async fn s3_one_of_the_conditional_writes_through_two_endpoints_wins() {
+async fn one_of_the_conditional_writes_through_two_endpoints_wins() {
     let s3 = without_buffers().await;
     let second = s3.second_endpoint().await;
     let addresses = [s3.address(), s3_address(&second)];
@@ -364,7 +364,7 @@ async fn s3_one_of_the_conditional_writes_through_two_endpoints_wins() {
 }
 
 #[tokio::test]
-async fn s3_conditions_apply_to_what_the_store_has_now() {
+async fn conditions_apply_to_what_the_store_has_now() {
     let s3 = Fixture::start().await;
     let put = |name, value: &str| {
         s3.request("PUT", KEY)
@@ -387,7 +387,7 @@ async fn s3_conditions_apply_to_what_the_store_has_now() {
 }
 
 #[tokio::test]
-async fn s3_concurrent_unconditional_writes_all_succeed() {
+async fn concurrent_unconditional_writes_all_succeed() {
     let s3 = Fixture::start().await;
     let responses = join_all((0..8).map(|writer| s3.put(KEY, writer.to_string()))).await;
     let responses = Vec::from_iter(responses.into_iter().map(Response::success));
@@ -397,7 +397,7 @@ async fn s3_concurrent_unconditional_writes_all_succeed() {
 }
 
 #[tokio::test]
-async fn s4_slow_clients_block_neither_the_key_nor_the_buffers() {
+async fn slow_clients_block_neither_the_key_nor_the_buffers() {
     let s3 = Fixture::start_with(|config| {
         config.s3.upload_buffer = ByteSize::mib(4);
         config.s3.read_buffer = ByteSize::mib(4);
@@ -597,7 +597,7 @@ async fn a_copy_keeps_or_replaces_the_headers() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_revalidates_its_source_and_keeps_its_tags_in_the_store() {
+async fn a_copy_revalidates_its_source_and_keeps_its_tags_in_the_store() {
     let s3 = Fixture::start().await;
     let bucket = s3.cluster.bucket();
     let tagged = ObjectAttributes {
@@ -636,7 +636,7 @@ async fn u12_a_copy_revalidates_its_source_and_keeps_its_tags_in_the_store() {
 }
 
 #[tokio::test]
-async fn u12_a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_grown() {
+async fn a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_grown() {
     let s3 = Fixture::start().await;
     s3.put(KEY, "short").await.success();
     s3.request("HEAD", KEY).send().await.success();
@@ -660,7 +660,7 @@ async fn u12_a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_g
 
 /// Sends the requests with which the AWS CLI copies a large object.
 #[tokio::test]
-async fn u12_a_copy_in_parts_keeps_tags_and_never_truncates_a_replaced_source() {
+async fn a_copy_in_parts_keeps_tags_and_never_truncates_a_replaced_source() {
     let s3 = Fixture::start().await;
     let bucket = s3.cluster.bucket();
     let tagged = ObjectAttributes {

@@ -62,7 +62,7 @@ async fn has_recorded_headers(s3: &Fixture, path: &str) -> bool {
 }
 
 #[tokio::test]
-async fn s8_a_cold_get_costs_one_request_and_records_the_headers_for_all_clients() {
+async fn a_cold_get_costs_one_request_and_records_the_headers_for_all_clients() {
     let s3 = listed(&["a", "b"]).await;
     let reader = s3.user_key("reader", &[("/", Access::Read)]).await;
     for (path, first, second) in [
@@ -85,7 +85,7 @@ async fn s8_a_cold_get_costs_one_request_and_records_the_headers_for_all_clients
 }
 
 #[tokio::test]
-async fn s8_an_object_that_another_client_has_cached_costs_no_request() {
+async fn an_object_that_another_client_has_cached_costs_no_request() {
     let s3 = listed(&["read", "loaded/1/a", "loaded/1/b", "loaded/2/a"]).await;
     let fs = s3.cluster.client().await;
     fs.read("/bucket/read").await.unwrap();
@@ -105,7 +105,7 @@ async fn s8_an_object_that_another_client_has_cached_costs_no_request() {
 }
 
 #[tokio::test]
-async fn s8_a_cold_get_of_the_object_store_costs_one_request_and_only_a_writer_records_it() {
+async fn a_cold_get_of_the_object_store_costs_one_request_and_only_a_writer_records_it() {
     let s3 = listed(&["reader", "writer"]).await;
     for (name, access) in [("reader", Access::Read), ("writer", Access::Write)] {
         let token = s3.cluster.add_user(name, false, &[]).await;
@@ -128,7 +128,7 @@ async fn s8_a_cold_get_of_the_object_store_costs_one_request_and_only_a_writer_r
 }
 
 #[tokio::test]
-async fn s6_r11_the_endpoint_ignores_names_ttl() {
+async fn the_endpoint_ignores_names_ttl() {
     let s3 = listed(&["f"]).await;
     assert_eq!(s3.get("/bucket/f").await.body, "old");
     s3.fs.write("/bucket/f", "new").await.unwrap();

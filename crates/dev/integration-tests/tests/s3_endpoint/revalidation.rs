@@ -60,7 +60,7 @@ impl<'a> User<'a> {
 }
 
 #[tokio::test]
-async fn s9_the_first_request_of_a_client_finds_a_replacement() {
+async fn the_first_request_of_a_client_finds_a_replacement() {
     for is_versioned in [false, true] {
         let s3 = Fixture::start().await;
         if is_versioned {
@@ -97,7 +97,7 @@ async fn s9_the_first_request_of_a_client_finds_a_replacement() {
 }
 
 #[tokio::test]
-async fn s9_a_later_range_fails_instead_of_switching_to_another_version() {
+async fn a_later_range_fails_instead_of_switching_to_another_version() {
     let s3 = Fixture::start().await;
     for (name, user) in User::both(&s3).await {
         user.put(name, b'a', SIZE);
@@ -110,7 +110,7 @@ async fn s9_a_later_range_fails_instead_of_switching_to_another_version() {
 }
 
 #[tokio::test]
-async fn s9_only_an_object_that_is_not_fully_cached_costs_a_request() {
+async fn only_an_object_that_is_not_fully_cached_costs_a_request() {
     let s3 = Fixture::start().await;
     let stats = s3.cluster.s3.stats();
     let requests = || stats.snapshot_and_reset().total().requests;
@@ -143,7 +143,7 @@ async fn s9_only_an_object_that_is_not_fully_cached_costs_a_request() {
 }
 
 #[tokio::test]
-async fn s9_a_head_that_fetches_the_headers_sends_no_second_request() {
+async fn a_head_that_fetches_the_headers_sends_no_second_request() {
     let s3 = Fixture::start().await;
     let users = User::both(&s3).await;
     for (name, user) in &users {
@@ -159,7 +159,7 @@ async fn s9_a_head_that_fetches_the_headers_sends_no_second_request() {
 }
 
 #[tokio::test]
-async fn s10_a_delete_fails_once_after_a_stale_download() {
+async fn a_delete_fails_once_after_a_stale_download() {
     let s3 = Fixture::start().await;
     let [(_, user), _] = User::both(&s3).await;
     let delete = async |name: &str| {
@@ -188,7 +188,7 @@ async fn s10_a_delete_fails_once_after_a_stale_download() {
 }
 
 #[tokio::test]
-async fn u12_a_copy_in_parts_rejects_the_size_from_an_outdated_listing() {
+async fn a_copy_in_parts_rejects_the_size_from_an_outdated_listing() {
     let s3 = Fixture::start().await;
     let [(_, user), _] = User::both(&s3).await;
     user.put("source", b'a', 6_000_000);

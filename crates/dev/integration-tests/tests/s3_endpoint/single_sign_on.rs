@@ -50,7 +50,7 @@ async fn send(s3: &Fixture, key: &Key, method: &str) -> Response {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_a_temporary_key_has_the_grants_of_its_token_at_every_endpoint() {
+async fn a_temporary_key_has_the_grants_of_its_token_at_every_endpoint() {
     let (issuer, s3) = start().await;
     // A stored administrator with the same name must make no difference.
     s3.cluster.add_user("ann", true, &[]).await;

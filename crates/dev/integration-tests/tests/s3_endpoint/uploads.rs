@@ -90,7 +90,7 @@ async fn an_upload_continues_at_another_endpoint_after_one_has_stopped() {
 }
 
 #[tokio::test]
-async fn s7_a_second_completion_with_other_parts_fails() {
+async fn a_second_completion_with_other_parts_fails() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, KEY).await;
     let a = upload.add(1, "a").await;
@@ -106,7 +106,7 @@ async fn s7_a_second_completion_with_other_parts_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_a_part_fails_if_its_key_is_revoked_during_the_transfer() {
+async fn a_part_fails_if_its_key_is_revoked_during_the_transfer() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, KEY).await;
     let part = upload.part(1).body("data");
@@ -158,7 +158,7 @@ async fn a_rejected_completion_leaves_the_upload_usable() {
 }
 
 #[tokio::test]
-async fn s2_a_part_that_fails_its_checksum_does_not_replace_the_earlier_one() {
+async fn a_part_that_fails_its_checksum_does_not_replace_the_earlier_one() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, KEY).await;
     let etag = upload.add(1, "good").await;
@@ -172,7 +172,7 @@ async fn s2_a_part_that_fails_its_checksum_does_not_replace_the_earlier_one() {
 }
 
 #[tokio::test]
-async fn s1_an_upload_exists_only_for_its_user_and_until_it_is_aborted() {
+async fn an_upload_exists_only_for_its_user_and_until_it_is_aborted() {
     let s3 = Fixture::start().await;
     let other = s3.user_key("mallory", &[("/", Access::Write)]).await;
     let upload = Upload::create(&s3, KEY).await;
@@ -244,7 +244,7 @@ async fn uploads_are_listed_by_prefix_and_delimiter_in_pages() {
 }
 
 #[tokio::test]
-async fn w7_a_part_that_is_corrupted_behind_the_endpoint_is_sent_again() {
+async fn a_part_that_is_corrupted_behind_the_endpoint_is_sent_again() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, KEY).await;
     let corrupt = FaultRule::new(FaultAction::CorruptUpload);
@@ -257,7 +257,7 @@ async fn w7_a_part_that_is_corrupted_behind_the_endpoint_is_sent_again() {
 }
 
 #[tokio::test]
-async fn w7_a_streamed_body_that_is_corrupted_behind_the_endpoint_is_not_published() {
+async fn a_streamed_body_that_is_corrupted_behind_the_endpoint_is_not_published() {
     let s3 = without_buffers().await;
     let corrupt = FaultRule::new(FaultAction::CorruptUpload);
     s3.cluster

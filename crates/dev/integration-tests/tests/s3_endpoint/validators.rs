@@ -45,7 +45,7 @@ async fn on_a_directory() -> (Fixture, TempDir) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s14_a_put_has_the_md5_of_its_body_at_any_size_and_load_and_in_any_store() {
+async fn a_put_has_the_md5_of_its_body_at_any_size_and_load_and_in_any_store() {
     let (local, _store) = on_a_directory().await;
     for (s3, sizes) in [
         (Fixture::start().await, [0, 9 << 20]),
@@ -80,7 +80,7 @@ async fn s14_a_put_has_the_md5_of_its_body_at_any_size_and_load_and_in_any_store
 }
 
 #[tokio::test]
-async fn s14_a_version_from_another_writer_does_not_inherit_the_md5() {
+async fn a_version_from_another_writer_does_not_inherit_the_md5() {
     let (s3, store) = on_a_directory().await;
     s3.put("/bucket/direct", "old").await.success();
     s3.put("/bucket/library", "old").await.success();
@@ -93,7 +93,7 @@ async fn s14_a_version_from_another_writer_does_not_inherit_the_md5() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s14_an_etag_does_not_change_when_a_move_ends() {
+async fn an_etag_does_not_change_when_a_move_ends() {
     let s3 = Fixture::start().await;
     let upload = Upload::create(&s3, "/bucket/tmp").await;
     let part = upload.add(1, "data").await;
@@ -125,7 +125,7 @@ async fn s14_an_etag_does_not_change_when_a_move_ends() {
 }
 
 #[tokio::test]
-async fn s14_last_modified_ignores_an_older_mtime() {
+async fn last_modified_ignores_an_older_mtime() {
     let s3 = Fixture::start().await;
     let validators = async || {
         let listed = s3.get("/bucket").await.elements("LastModified").remove(0);
@@ -155,7 +155,7 @@ async fn s14_last_modified_ignores_an_older_mtime() {
 }
 
 #[tokio::test]
-async fn s14_last_modified_shows_a_change_whatever_the_mtime_in_the_store() {
+async fn last_modified_shows_a_change_whatever_the_mtime_in_the_store() {
     let (s3, store) = on_a_directory().await;
     let write = async |data: &str, mtime: SystemTime| {
         let path = store.path().join("key");

@@ -23,7 +23,7 @@ async fn write_file(s3: &Fixture, path: &str) -> arustio_client::Result<()> {
 }
 
 #[tokio::test]
-async fn l3_a_write_finds_the_unlisted_file_or_directory_in_the_way() {
+async fn a_write_finds_the_unlisted_file_or_directory_in_the_way() {
     for (old, new) in [
         ("top", "top/a/new"),
         ("a/file", "a/file/b/new"),
@@ -42,7 +42,7 @@ async fn l3_a_write_finds_the_unlisted_file_or_directory_in_the_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s15_an_upload_lists_its_parts_at_most_once() {
+async fn an_upload_lists_its_parts_at_most_once() {
     let s3 = with_unlisted([]).await;
     let listings = || {
         let stats = s3.cluster.s3.stats().snapshot_and_reset();
@@ -57,7 +57,7 @@ async fn s15_an_upload_lists_its_parts_at_most_once() {
 }
 
 #[tokio::test]
-async fn s11_a_marker_with_metadata_is_one_put() {
+async fn a_marker_with_metadata_is_one_put() {
     let s3 = with_unlisted([]).await;
     for mode in ["16877", "16832"] {
         let put = s3.request("PUT", "/bucket/d/");

@@ -41,7 +41,7 @@ async fn a_rotated_token_keeps_its_expiry_unless_a_lifetime_is_given() {
 
 /// Each operation is the first one after a downgrade, and needs a sync.
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
+async fn a_running_client_follows_its_grant_from_write_to_read_and_back() {
     let (cluster, _admin) = TestCluster::mounted().await;
     let token = user(&cluster, "ann", "/data", Access::Write).await;
     let fs = cluster.connect_as(&token).await;
@@ -90,7 +90,7 @@ async fn a11_a_running_client_follows_its_grant_from_write_to_read_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_an_update_changes_the_access_of_a_running_client_and_is_audited() {
+async fn an_update_changes_the_access_of_a_running_client_and_is_audited() {
     let (cluster, _root) = TestCluster::mounted().await;
     let token = cluster.add_user("ann", false, &["old"]).await;
     cluster.grant("ann", "/data", Access::Read).await;
@@ -125,7 +125,7 @@ async fn a6_an_update_changes_the_access_of_a_running_client_and_is_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_a_user_cannot_have_the_name_of_a_built_in_identity() {
+async fn a_user_cannot_have_the_name_of_a_built_in_identity() {
     let cluster = TestCluster::start().await;
     for name in ["system", "anonymous", "block-node", "s3-server"] {
         let added = cluster.admin().add_user(&NewUser::new(name)).await;

@@ -40,7 +40,7 @@ fn summary(record: &Value) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without_secrets() {
+async fn mutations_admin_actions_credentials_and_denials_are_recorded_without_secrets() {
     let (mut cluster, root) = TestCluster::mounted().await;
     root.create_dir("/private").await.unwrap();
     let token = cluster.add_user("ann", false, &["ml"]).await;
@@ -86,7 +86,7 @@ async fn a8_mutations_admin_actions_credentials_and_denials_are_recorded_without
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_every_command_of_a_forwarded_batch_is_recorded_with_the_original_peer() {
+async fn every_command_of_a_forwarded_batch_is_recorded_with_the_original_peer() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let token = cluster.add_user("ann", false, &[]).await;
     let follower = cluster.follower().await;
@@ -137,7 +137,7 @@ async fn a8_every_command_of_a_forwarded_batch_is_recorded_with_the_original_pee
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records() {
+async fn failed_requests_of_an_anonymous_peer_do_not_displace_other_records() {
     let configure = |config: &mut arustio_server::ServerConfig| {
         config.audit.file_size = ByteSize::kib(256);
         config.audit.rotated_files = 1;
@@ -168,7 +168,7 @@ async fn a8_failed_requests_of_an_anonymous_peer_do_not_displace_other_records()
 }
 
 #[tokio::test]
-async fn a8_a_mount_with_audit_opens_records_cached_reads_without_raft_writes() {
+async fn a_mount_with_audit_opens_records_cached_reads_without_raft_writes() {
     let files: usize = test_size(24, 64);
     let (mut cluster, root) = TestCluster::mounted().await;
     let paths: Vec<_> = (0..files).map(|number| format!("/data/{number}")).collect();
@@ -263,7 +263,7 @@ async fn a8_a_mount_with_audit_opens_records_cached_reads_without_raft_writes() 
 }
 
 #[tokio::test]
-async fn a8_the_audit_log_can_also_go_to_standard_output() {
+async fn the_audit_log_can_also_go_to_standard_output() {
     let mut machine = Machine::new();
     let flags = format!("--init --advertise {}", machine.host);
     let mut command = machine.command(SERVER, &flags);

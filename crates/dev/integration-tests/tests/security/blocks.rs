@@ -148,7 +148,7 @@ async fn wait_for_cache_hit(file: &dyn FileReader) {
 }
 
 #[tokio::test]
-async fn a9_every_frame_operation_needs_its_grant_on_the_mount_of_the_content_id() {
+async fn every_frame_operation_needs_its_grant_on_the_mount_of_the_content_id() {
     let fixture = Fixture::start(|_| ()).await;
     let mut callers = vec![
         ("stranger", fixture.user("stranger", &[]).await, None),
@@ -204,7 +204,7 @@ async fn a9_every_frame_operation_needs_its_grant_on_the_mount_of_the_content_id
 }
 
 #[tokio::test]
-async fn q7_the_loader_of_another_node_can_read_blocks_but_not_change_them() {
+async fn the_loader_of_another_node_can_read_blocks_but_not_change_them() {
     let fixture = Fixture::start(|_| ()).await;
     let tls = join_as_block_node(&fixture.cluster, 77).await;
     let client = RawClient::new(&fixture.server().address(), &tls.block_node_credentials());
@@ -255,7 +255,7 @@ async fn q7_the_loader_of_another_node_can_read_blocks_but_not_change_them() {
 }
 
 #[tokio::test]
-async fn a9_a_writer_cannot_change_the_blocks_of_a_read_only_mount() {
+async fn a_writer_cannot_change_the_blocks_of_a_read_only_mount() {
     let fixture = Fixture::start(|_| ()).await;
     let mount = mount_read_only(&fixture.cluster, "/models").await;
     let grants = [("/models", Access::Write), ("/b", Access::Write)];
@@ -306,7 +306,7 @@ fn the_probes_cover_every_frame_operation() {
 }
 
 #[tokio::test]
-async fn a9_a_connection_without_a_valid_token_can_do_nothing() {
+async fn a_connection_without_a_valid_token_can_do_nothing() {
     let fixture = Fixture::start(short_tokens).await;
     let foreign = Fixture::start(|_| ()).await;
     let root = fixture.cluster.add_user("root", true, &[]).await;
@@ -361,7 +361,7 @@ async fn a9_a_connection_without_a_valid_token_can_do_nothing() {
 }
 
 #[tokio::test]
-async fn a10_a_revoked_grant_ends_on_a_connection_that_stays_open() {
+async fn a_revoked_grant_ends_on_a_connection_that_stays_open() {
     let fixture = Fixture::start(short_tokens).await;
     let alice = fixture
         .user("alice", &[("/a", Access::Write), ("/b", Access::Write)])
@@ -402,7 +402,7 @@ async fn a10_a_revoked_grant_ends_on_a_connection_that_stays_open() {
 }
 
 #[tokio::test]
-async fn a10_a_removed_user_can_send_no_frame_once_the_token_has_expired() {
+async fn a_removed_user_can_send_no_frame_once_the_token_has_expired() {
     let fixture = Fixture::start(short_tokens).await;
     let alice = fixture.user("alice", &[("/a", Access::Write)]).await;
     let mut admin = fixture.connect_as_admin().await;
@@ -429,7 +429,7 @@ async fn a10_a_removed_user_can_send_no_frame_once_the_token_has_expired() {
 }
 
 #[tokio::test]
-async fn a8_a_block_only_node_enforces_grants_and_records_its_denials() {
+async fn a_block_only_node_enforces_grants_and_records_its_denials() {
     let fixture = Fixture::start(|config| config.server.role = vec![Role::Metadata]).await;
     let cluster = &fixture.cluster;
     let admin = cluster.admin();
@@ -490,7 +490,7 @@ fn listen_as(uid: u32, path: &std::path::Path) -> std::io::Result<UnixListener> 
 
 #[tokio::test]
 #[cfg_attr(lacks = "root", ignore = "needs root")]
-async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_registers() {
+async fn a_block_node_cannot_get_a_local_token_through_a_socket_that_it_registers() {
     const INSTANCE: u128 = 77;
     const OTHER_USER: u32 = 54_321;
     let dir = tempfile::tempdir().unwrap();
@@ -547,7 +547,7 @@ async fn a2_a_block_node_cannot_get_a_local_token_through_a_socket_that_it_regis
 }
 
 #[tokio::test]
-async fn a9_a_readers_descriptor_is_not_writable() {
+async fn a_readers_descriptor_is_not_writable() {
     let fixture = Fixture::start(|_| ()).await;
     let reader = fixture.user("reader", &[("/a", Access::Read)]).await;
     let target = fixture
@@ -654,7 +654,7 @@ async fn an_impostor_on_a_loopback_port_gets_no_token_and_reads_use_the_store() 
 }
 
 #[tokio::test]
-async fn q1_only_an_administrator_can_free_pinned_data() {
+async fn only_an_administrator_can_free_pinned_data() {
     let fixture = Fixture::start(|config| {
         config.metadata.nodes.heartbeat = Duration::from_millis(50);
     })
@@ -678,7 +678,7 @@ async fn q1_only_an_administrator_can_free_pinned_data() {
 }
 
 #[tokio::test]
-async fn a9_a_plain_reader_uses_the_cache_but_never_tries_to_change_it() {
+async fn a_plain_reader_uses_the_cache_but_never_tries_to_change_it() {
     let fixture = Fixture::start(|_| ()).await;
     let token = fixture.user("reader", &[("/a", Access::Read)]).await;
     let fs = fixture.cluster.connect_as(&token).await;
@@ -736,7 +736,7 @@ async fn a_large_file_is_filled_and_read_over_tls() {
 }
 
 #[tokio::test]
-async fn a10_an_open_file_survives_renewals_and_leaves_the_cache_after_a_revocation() {
+async fn an_open_file_survives_renewals_and_leaves_the_cache_after_a_revocation() {
     let fixture = Fixture::start(short_tokens).await;
     let token = fixture.user("alice", &[("/a", Access::Write)]).await;
     load(&fixture.admin).await.unwrap();
@@ -765,7 +765,7 @@ async fn a10_an_open_file_survives_renewals_and_leaves_the_cache_after_a_revocat
 }
 
 #[tokio::test]
-async fn a10_clients_keep_using_the_cache_after_a_leader_change_and_a_node_restart() {
+async fn clients_keep_using_the_cache_after_a_leader_change_and_a_node_restart() {
     let mut cluster = TestCluster::group(3, |config| config.server.role.push(Role::Block)).await;
     cluster.start_all().await;
     let mut fixture = Fixture::mount(cluster).await;
@@ -790,7 +790,7 @@ async fn a10_clients_keep_using_the_cache_after_a_leader_change_and_a_node_resta
 }
 
 #[tokio::test]
-async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
+async fn connection_limit_is_named_over_tls_and_in_the_health() {
     let fixture = Fixture::start(|config| config.frames.connections = Some(1)).await;
     let _only = fixture.connect_as_admin().await;
     let token = fixture
@@ -812,7 +812,7 @@ async fn o3_connection_limit_is_named_over_tls_and_in_the_health() {
 }
 
 #[tokio::test]
-async fn a13_stalled_writes_fill_only_the_buffer_of_their_user() {
+async fn stalled_writes_fill_only_the_buffer_of_their_user() {
     let buffer = arustio_types::ByteSize::kib(64);
     let fixture = Fixture::start(|config| {
         config.frames.transfer_buffer = buffer;

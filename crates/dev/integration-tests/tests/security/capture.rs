@@ -128,9 +128,8 @@ async fn check_that_plaintext_is_detected(s3: &S3Server) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "netns", ignore = "needs user namespaces and `ip`")]
-async fn a1_a_full_run_sends_no_content_path_token_or_secret_in_plaintext() {
-    let name =
-        "security::capture::a1_a_full_run_sends_no_content_path_token_or_secret_in_plaintext";
+async fn a_full_run_sends_no_content_path_token_or_secret_in_plaintext() {
+    let name = "security::capture::a_full_run_sends_no_content_path_token_or_secret_in_plaintext";
     if !is_in_network_namespace(name).await {
         return;
     }

@@ -71,7 +71,7 @@ async fn flood_with_commands(channel: Channel) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a8_a_user_cannot_displace_the_audit_records_of_a_higher_privilege() {
+async fn a_user_cannot_displace_the_audit_records_of_a_higher_privilege() {
     for access in [None, Some(Access::Read), Some(Access::Write)] {
         let (mut cluster, root) = TestCluster::mounted_with(Profile::Aws, |config| {
             (config.audit.file_size, config.audit.rotated_files) = (ByteSize::kib(256), 1);
@@ -208,7 +208,7 @@ async fn an_anonymous_peer_cannot_hold_many_requests_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a13_a_user_at_the_request_limit_retries_and_others_are_served() {
+async fn a_user_at_the_request_limit_retries_and_others_are_served() {
     let (cluster, _root) = TestCluster::mounted().await;
     let eve = user(&cluster, "eve", "/data", Access::Write).await;
     let ann = user(&cluster, "ann", "/data", Access::Write).await;
@@ -228,7 +228,7 @@ async fn a13_a_user_at_the_request_limit_retries_and_others_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a13_all_users_without_grants_share_one_limit() {
+async fn all_users_without_grants_share_one_limit() {
     let cluster = TestCluster::start().await;
     let first = cluster.add_user("first", false, &[]).await;
     let second = cluster.add_user("second", false, &[]).await;

@@ -53,7 +53,7 @@ fn assert_kind<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a5_a_writer_of_one_nested_mount_can_use_it_and_sees_nothing_else() {
+async fn a_writer_of_one_nested_mount_can_use_it_and_sees_nothing_else() {
     let (cluster, root, token) = nested_mounts().await;
     // The nested mount hides this object, so a sync must not wait for it to appear.
     cluster.put("team/secret/shadowed", "x");
@@ -111,7 +111,7 @@ async fn a5_a_writer_of_one_nested_mount_can_use_it_and_sees_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_a_revocation_stops_a_running_client_which_can_still_use_its_other_mounts() {
+async fn a_revocation_stops_a_running_client_which_can_still_use_its_other_mounts() {
     let (cluster, root, token) = nested_mounts().await;
     cluster.grant("ann", "/other", Access::Write).await;
     let fs = cluster.connect_as(&token).await;
@@ -191,7 +191,7 @@ impl RawClient {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_sync_locks_and_secrets_belong_to_their_mount() {
+async fn sync_locks_and_secrets_belong_to_their_mount() {
     let (cluster, root, _) = nested_mounts().await;
     root.create_dir("/org/team/d").await.unwrap();
     let mounts = root.mounts().await.unwrap();

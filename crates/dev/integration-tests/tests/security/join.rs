@@ -58,7 +58,7 @@ impl Machine {
 }
 
 #[tokio::test]
-async fn a3_one_command_per_machine_builds_a_cluster_that_restarts_without_flags() {
+async fn one_command_per_machine_builds_a_cluster_that_restarts_without_flags() {
     let (mut one, token) = Machine::init().await;
     let [mut two, mut cache, mut three, mut spare] = [(); 4].map(|()| Machine::new());
     two.start(&two.join_flags(&one, &token)).await;
@@ -120,7 +120,7 @@ async fn a3_one_command_per_machine_builds_a_cluster_that_restarts_without_flags
 }
 
 #[tokio::test]
-async fn a3_a_bad_token_is_rejected_with_its_reason_and_changes_nothing() {
+async fn a_bad_token_is_rejected_with_its_reason_and_changes_nothing() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let before = SystemClock.now();
     let (one, token) = Machine::init().await;
@@ -167,7 +167,7 @@ async fn a3_a_bad_token_is_rejected_with_its_reason_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a3_servers_that_die_while_joining_do_no_harm_and_can_retry() {
+async fn servers_that_die_while_joining_do_no_harm_and_can_retry() {
     let (mut one, token) = Machine::init().await;
     let [mut two, mut three] = [(); 2].map(|()| Machine::new());
     for (instance, machine, id) in [(20, &two, 2), (30, &three, 3), (20, &two, 2)] {
@@ -212,7 +212,7 @@ async fn a_server_that_waits_to_join_is_healthy_but_not_ready() {
 }
 
 #[tokio::test]
-async fn a3_a_block_node_joins_with_an_offline_token_and_renews_its_certificate() {
+async fn a_block_node_joins_with_an_offline_token_and_renews_its_certificate() {
     let [mut one, mut cache] = [(); 2].map(|()| Machine::new());
     one.run(SERVER, "--make-key shared.key").await.unwrap();
     let token = one
@@ -264,7 +264,7 @@ async fn a3_a_block_node_joins_with_an_offline_token_and_renews_its_certificate(
 }
 
 #[tokio::test]
-async fn a3_a_block_certificate_acts_for_one_node_and_only_until_it_is_removed() {
+async fn a_block_certificate_acts_for_one_node_and_only_until_it_is_removed() {
     const OWN: u128 = 77;
     let (one, token) = Machine::init().await;
     let key = LeafKey::generate().unwrap();

@@ -150,7 +150,7 @@ async fn start_cluster(issuers: Vec<IssuerConfig>) -> (TestCluster, ClientConfig
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
+async fn an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     cluster.add_user("ann", true, &[]).await;
@@ -182,7 +182,7 @@ async fn a7_an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_a_blocked_oidc_user_is_rejected_despite_the_grant_of_its_group() {
+async fn a_blocked_oidc_user_is_rejected_despite_the_grant_of_its_group() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     cluster.grant("group:oidc:ml", "/data", Access::Write).await;
@@ -211,7 +211,7 @@ async fn a7_a_blocked_oidc_user_is_rejected_despite_the_grant_of_its_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_a_jwt_with_500_groups_gets_the_grant_of_its_last_group() {
+async fn a_jwt_with_500_groups_gets_the_grant_of_its_last_group() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     let groups: Vec<_> = (0..500).map(|index| format!("{index:064}")).collect();
@@ -239,7 +239,7 @@ async fn console_request(address: &str, method: &str, view: &str, headers: &str)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn v2_an_oidc_user_logs_in_to_the_console_with_the_grants_of_its_oidc_names() {
+async fn an_oidc_user_logs_in_to_the_console_with_the_grants_of_its_oidc_names() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     cluster.add_user("ann", true, &[]).await;
@@ -274,7 +274,7 @@ async fn v2_an_oidc_user_logs_in_to_the_console_with_the_grants_of_its_oidc_name
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_an_oidc_user_gets_no_s3_key_of_a_stored_user_with_its_name() {
+async fn an_oidc_user_gets_no_s3_key_of_a_stored_user_with_its_name() {
     let issuer = Issuer::start().await;
     let (cluster, config) = start_cluster(vec![issuer.config()]).await;
     let stored = cluster.add_user("ann", false, &[]).await;
@@ -291,7 +291,7 @@ async fn s6_an_oidc_user_gets_no_s3_key_of_a_stored_user_with_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_each_kind_of_bad_jwt_gets_its_own_error() {
+async fn each_kind_of_bad_jwt_gets_its_own_error() {
     let issuer = Issuer::start().await;
     let (_cluster, config) = start_cluster(vec![issuer.config()]).await;
     let skewed = issuer.token(

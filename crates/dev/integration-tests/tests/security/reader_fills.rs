@@ -49,7 +49,7 @@ fn use_long_fill_leases(config: &mut ServerConfig) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_a_miss_takes_one_get_from_the_loader_and_the_second_epoch_none() {
+async fn a_miss_takes_one_get_from_the_loader_and_the_second_epoch_none() {
     let cluster = TestCluster::start_with(Profile::Aws, use_long_fill_leases).await;
     let contents = |size: u64| Vec::from_iter((0..size).map(|at| (at / 251) as u8));
     let sizes = Vec::from_iter((1..40).chain([256 << 10, 300_000, 5_000_000]));
@@ -76,7 +76,7 @@ async fn a9_a_miss_takes_one_get_from_the_loader_and_the_second_epoch_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_after_a_readers_miss_or_load_no_client_needs_a_head() {
+async fn after_a_readers_miss_or_load_no_client_needs_a_head() {
     let (cluster, admin) = TestCluster::mounted_with(Profile::Aws, use_long_fill_leases).await;
     let conf = PathConf {
         sync_interval: Some(SyncInterval::Never),
@@ -130,7 +130,7 @@ async fn s8_after_a_readers_miss_or_load_no_client_needs_a_head() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r8_a_small_read_is_widened_by_the_loader_and_keeps_its_version() {
+async fn a_small_read_is_widened_by_the_loader_and_keeps_its_version() {
     let (cluster, admin) = TestCluster::mounted_with(Profile::Aws, use_long_fill_leases).await;
     cluster.bucket().enable_versioning(BUCKET);
     cluster.put("f", vec![7; 3 << 20]);
@@ -147,7 +147,7 @@ async fn r8_a_small_read_is_widened_by_the_loader_and_keeps_its_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_a_reader_reads_uncached_if_the_loader_fails_and_health_reports_it() {
+async fn a_reader_reads_uncached_if_the_loader_fails_and_health_reports_it() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.put("f", "data");
     let fs = reader(&cluster).await;
@@ -179,7 +179,7 @@ async fn a9_a_reader_reads_uncached_if_the_loader_fails_and_health_reports_it() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_an_unreadable_file_affects_neither_a_readers_other_misses_nor_its_load() {
+async fn an_unreadable_file_affects_neither_a_readers_other_misses_nor_its_load() {
     let (cluster, _admin) = TestCluster::mounted().await;
     (0..60).for_each(|number| cluster.put(&number.to_string(), "data"));
     cluster.fault(
@@ -210,7 +210,7 @@ async fn a9_an_unreadable_file_affects_neither_a_readers_other_misses_nor_its_lo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a9_a_writer_supplies_no_metadata_or_settings_of_a_read_only_mount() {
+async fn a_writer_supplies_no_metadata_or_settings_of_a_read_only_mount() {
     let cluster = TestCluster::start().await;
     cluster.put("models/f", "genuine");
     mount_read_only(&cluster, "/m").await;

@@ -119,7 +119,7 @@ async fn set_interval(admin: &Client, interval: SyncInterval) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_reader_finds_and_reads_objects_that_were_put_into_the_bucket() {
+async fn a_reader_finds_and_reads_objects_that_were_put_into_the_bucket() {
     let cluster = TestCluster::start().await;
     let admin = cluster.client().await;
     cluster
@@ -170,7 +170,7 @@ async fn a11_a_reader_finds_and_reads_objects_that_were_put_into_the_bucket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_reader_sees_external_changes_as_a_writer_would() {
+async fn a_reader_sees_external_changes_as_a_writer_would() {
     let (cluster, admin) = TestCluster::mounted().await;
     set_interval(&admin, SyncInterval::Never).await;
     cluster.put("f", "first");
@@ -203,7 +203,7 @@ async fn a11_a_reader_sees_external_changes_as_a_writer_would() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r8_a_reader_follows_a_rename_and_keeps_its_version() {
+async fn a_reader_follows_a_rename_and_keeps_its_version() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.bucket().enable_versioning(BUCKET);
     cluster.put("a/f", "0123456789");
@@ -218,7 +218,7 @@ async fn r8_a_reader_follows_a_rename_and_keeps_its_version() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_an_earlier_version_is_signed_only_with_its_id_and_etag_in_the_same_mount() {
+async fn an_earlier_version_is_signed_only_with_its_id_and_etag_in_the_same_mount() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.bucket().enable_versioning(BUCKET);
     cluster.put("dir/f", "old");
@@ -278,7 +278,7 @@ async fn a_recursive_listing_by_a_reader_takes_few_store_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_the_server_signs_and_refreshes_only_files_that_the_caller_may_read() {
+async fn the_server_signs_and_refreshes_only_files_that_the_caller_may_read() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.put("f", "visible");
     let hidden_etag = cluster
@@ -364,7 +364,7 @@ async fn a11_the_server_signs_and_refreshes_only_files_that_the_caller_may_read(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_url_reads_one_version_of_one_object_until_it_expires() {
+async fn a_url_reads_one_version_of_one_object_until_it_expires() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.put("f", "same");
     cluster.put("g", "same");
@@ -402,7 +402,7 @@ async fn a11_a_url_reads_one_version_of_one_object_until_it_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_rejected_url_is_renewed_even_after_the_file_was_renamed() {
+async fn a_rejected_url_is_renewed_even_after_the_file_was_renamed() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.put("file", "0123456789");
     cluster.put("dir/file", "0123456789");
@@ -477,7 +477,7 @@ async fn a_readers_load_and_read_many_fill_the_cache_through_the_loader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_presigned_reads_follow_the_endpoint_map() {
+async fn presigned_reads_follow_the_endpoint_map() {
     let (cluster, _admin) = TestCluster::mounted().await;
     cluster.put("f", "through the proxy");
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -517,7 +517,7 @@ async fn a11_presigned_reads_follow_the_endpoint_map() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_one_reader_cannot_take_all_refreshes() {
+async fn one_reader_cannot_take_all_refreshes() {
     let (cluster, admin) = TestCluster::mounted().await;
     cluster.put("fast/f", "");
     let slow = S3Server::builder()
@@ -569,7 +569,7 @@ async fn a11_one_reader_cannot_take_all_refreshes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_allowed() {
+async fn a_mount_without_credentials_has_readers_only_if_it_is_public_or_allowed() {
     let allowed = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
@@ -635,7 +635,7 @@ async fn a11_a_mount_without_credentials_has_readers_only_if_it_is_public_or_all
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s8_a_server_fetches_headers_for_a_reader_with_one_head() {
+async fn a_server_fetches_headers_for_a_reader_with_one_head() {
     let (cluster, admin) = TestCluster::mounted().await;
     let fs = reader(&cluster).await;
     let put = |key: &str, color: &str| {

@@ -80,7 +80,7 @@ async fn send_step(channel: Channel, to: &TestServer, step: Step) -> Result<(), 
 }
 
 #[tokio::test]
-async fn a4_a_rotation_disturbs_no_client_and_survives_restarts() {
+async fn a_rotation_disturbs_no_client_and_survives_restarts() {
     let (mut cluster, admin) = cluster_with_mount().await;
     let key_file = cluster.servers[0].config.cluster.key_file.clone().unwrap();
     let first_key = fs::read_to_string(&key_file).unwrap();
@@ -130,7 +130,7 @@ async fn a4_a_rotation_disturbs_no_client_and_survives_restarts() {
 }
 
 #[tokio::test]
-async fn a4_the_retired_key_can_neither_act_as_a_member_nor_validate_a_token() {
+async fn the_retired_key_can_neither_act_as_a_member_nor_validate_a_token() {
     let (mut cluster, admin) = cluster_with_mount().await;
     let token = async || {
         admin
@@ -170,7 +170,7 @@ async fn a4_the_retired_key_can_neither_act_as_a_member_nor_validate_a_token() {
 }
 
 #[tokio::test]
-async fn a4_a_rotation_fails_while_a_member_is_down_and_an_interrupted_one_can_be_repeated() {
+async fn a_rotation_fails_while_a_member_is_down_and_an_interrupted_one_can_be_repeated() {
     let (mut cluster, admin) = cluster_with_mount().await;
     let down = cluster.follower().await;
     cluster.servers[down].stop().await;

@@ -51,7 +51,7 @@ const BEGIN_SYNC: &str = "meta.v1.MetadataService/AcquireSyncLock";
 const END_SYNC: &str = "meta.v1.MetadataService/ReleaseSyncLock";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_every_rpc_is_authorized_for_every_kind_of_caller() {
+async fn every_rpc_is_authorized_for_every_kind_of_caller() {
     let matrix = Matrix::start().await;
     let root = matrix.cluster.client().await;
     let file = root.metadata("/a/file").await.unwrap();

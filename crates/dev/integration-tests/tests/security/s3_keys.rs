@@ -69,7 +69,7 @@ async fn error_kind(client: &RawClient, rpc: &str) -> Option<ErrorKind> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_a_reader_gets_fill_rights_only_through_the_endpoint() {
+async fn a_reader_gets_fill_rights_only_through_the_endpoint() {
     let (cluster, endpoint) = TestCluster::mounted().await;
     cluster.put("file", "contents");
     let reader = user(&cluster, "reader").await;
@@ -111,7 +111,7 @@ async fn s6_a_reader_gets_fill_rights_only_through_the_endpoint() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
+async fn the_s3_keys_of_administrators_administer_nothing_on_any_server() {
     let cluster = TestCluster::bootstrapped(3).await;
     let endpoint = cluster.client().await;
     cluster
@@ -156,7 +156,7 @@ async fn s6_the_s3_keys_of_administrators_administer_nothing_on_any_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_revoking_an_s3_key_or_removing_its_user_takes_effect_on_every_server() {
+async fn revoking_an_s3_key_or_removing_its_user_takes_effect_on_every_server() {
     let cluster = TestCluster::bootstrapped(3).await;
     let endpoint = cluster.client().await;
     let ann = reader_of_new_mount(&cluster, "ann").await;
@@ -192,7 +192,7 @@ async fn s6_revoking_an_s3_key_or_removing_its_user_takes_effect_on_every_server
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_an_s3_key_does_not_outlive_the_token_that_created_it() {
+async fn an_s3_key_does_not_outlive_the_token_that_created_it() {
     let cluster = TestCluster::bootstrapped(3).await;
     let admin = cluster.admin();
     let lasting = reader_of_new_mount(&cluster, "ann").await;
@@ -223,7 +223,7 @@ async fn s6_an_s3_key_does_not_outlive_the_token_that_created_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_an_expired_s3_key_is_rejected() {
+async fn an_expired_s3_key_is_rejected() {
     let cluster = TestCluster::start().await;
     let endpoint = cluster.client().await;
     // A slow machine needs a longer lifetime to resolve the key before it expires.
@@ -298,7 +298,7 @@ fn read_tree(path: &Path, bytes: &mut Vec<u8>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn s6_s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() {
+async fn s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() {
     let mut cluster = TestCluster::group(1, |_| ()).await;
     cluster.servers[0].engine = Engine::Rocks;
     cluster.start_all().await;

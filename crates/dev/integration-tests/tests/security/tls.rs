@@ -47,7 +47,7 @@ async fn run_child(command: &mut Command, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a1_a_token_selects_tls_and_nothing_is_sent_in_plaintext() {
+async fn a_token_selects_tls_and_nothing_is_sent_in_plaintext() {
     let server = start(|_| ()).await;
     let recorder = Recorder::start("127.0.0.1:0", server.address()).await;
     let token = local_token(&server);
@@ -61,7 +61,7 @@ async fn a1_a_token_selects_tls_and_nothing_is_sent_in_plaintext() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_an_impostor_receives_nothing_and_the_client_fails_immediately() {
+async fn an_impostor_receives_nothing_and_the_client_fails_immediately() {
     let ca = CertificateAuthority::cluster(&key_ring(1));
     let other_ca = CertificateAuthority::cluster(&key_ring(2));
     let now = SystemClock.now();
@@ -118,7 +118,7 @@ async fn an_impostor_at_one_address_does_not_hide_the_real_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_a_token_of_another_cluster_or_a_truncated_token_is_not_sent() {
+async fn a_token_of_another_cluster_or_a_truncated_token_is_not_sent() {
     let server = start(|_| ()).await;
     let other = start(|_| ()).await;
     let foreign = user_token(tls_of(&other).fingerprint());
@@ -158,8 +158,8 @@ async fn tls_to_a_port_without_tls_fails_with_the_reason() {
 /// Runs in its own network namespace, where it can use addresses other than loopback.
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "netns", ignore = "needs user namespaces and `ip`")]
-async fn a1_plaintext_from_another_host_is_rejected() {
-    if !is_in_network_namespace("security::tls::a1_plaintext_from_another_host_is_rejected").await {
+async fn plaintext_from_another_host_is_rejected() {
+    if !is_in_network_namespace("security::tls::plaintext_from_another_host_is_rejected").await {
         return;
     }
     let advertised = "192.0.2.1:17411";
@@ -201,7 +201,7 @@ async fn a1_plaintext_from_another_host_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a1_the_local_token_works_and_leaks_nothing_when_the_leader_is_on_another_host() {
+async fn the_local_token_works_and_leaks_nothing_when_the_leader_is_on_another_host() {
     // The members advertise the addresses of proxies, for which this host has no token.
     let mut cluster = TestCluster::group(3, |_| ()).await;
     let mut recorders = Vec::new();

@@ -111,7 +111,7 @@ async fn stat(channel: &Channel, consistency: Consistency) -> Result<QueryRespon
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_tokens_and_grants_take_effect_immediately_on_every_server() {
+async fn tokens_and_grants_take_effect_immediately_on_every_server() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let root = cluster.client().await;
     let mounted = cluster.mount(&root, "/data", "s3://test-bucket").await;
@@ -134,7 +134,7 @@ async fn a7_tokens_and_grants_take_effect_immediately_on_every_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_without_a_leader_a_token_gets_only_the_member_list() {
+async fn without_a_leader_a_token_gets_only_the_member_list() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let token = cluster.add_user("ops", true, &[]).await;
     let survivor = cluster.follower().await;
@@ -184,7 +184,7 @@ async fn whoami_lists_the_grants_of_the_user_and_its_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_each_kind_of_bad_token_gets_its_own_error() {
+async fn each_kind_of_bad_token_gets_its_own_error() {
     let (cluster, other) = tokio::join!(TestCluster::start(), TestCluster::start());
     let token = cluster.add_user("ann", false, &[]).await;
     assert_eq!(present(&cluster, &token).await.unwrap(), "ann");
@@ -247,7 +247,7 @@ async fn rotation_revokes_the_old_tokens_immediately_or_after_a_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_only_administrators_reach_the_admin_rpcs() {
+async fn only_administrators_reach_the_admin_rpcs() {
     let (cluster, _root) = TestCluster::mounted().await;
     for (name, is_admin) in [("ann", false), ("ops", true)] {
         let token = cluster.add_user(name, is_admin, &[]).await;
@@ -276,7 +276,7 @@ async fn a7_only_administrators_reach_the_admin_rpcs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_only_a_member_can_assert_a_caller() {
+async fn only_a_member_can_assert_a_caller() {
     let cluster = TestCluster::start().await;
     let token = cluster.add_user("ann", false, &[]).await;
     let mut service = UserServiceClient::new(channel(&cluster, 0, &cluster.config_as(&token)));
@@ -313,7 +313,7 @@ async fn send_delayed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_a_request_is_rejected_before_its_body_and_checked_again_if_the_body_is_late() {
+async fn a_request_is_rejected_before_its_body_and_checked_again_if_the_body_is_late() {
     const SNAPSHOT: &str = "/arustio.admin.v1.AdminService/CreateSnapshot";
     let cluster = TestCluster::start().await;
     let connect = async |name, is_admin| {
@@ -348,7 +348,7 @@ async fn a7_a_request_is_rejected_before_its_body_and_checked_again_if_the_body_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_a_stream_ends_when_its_administrator_is_removed() {
+async fn a_stream_ends_when_its_administrator_is_removed() {
     let cluster = TestCluster::start_with(arustio_testkit::s3::Profile::Aws, |config| {
         config.metadata.raft.snapshot_rate = ByteSize::kib(64);
     })

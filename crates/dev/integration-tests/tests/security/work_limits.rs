@@ -57,7 +57,7 @@ fn delete(top: &str) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n13_denied_commands_and_users_without_grants_add_nothing_to_the_log() {
+async fn denied_commands_and_users_without_grants_add_nothing_to_the_log() {
     let (cluster, _root) = TestCluster::mounted().await;
     let client = connect(&cluster, &cluster.add_user("ann", false, &[]).await);
     cluster.grant("ann", "/data", Access::Read).await;
@@ -96,7 +96,7 @@ async fn n13_denied_commands_and_users_without_grants_add_nothing_to_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn n13_large_commands_queries_and_batches_of_a_user_succeed() {
+async fn large_commands_queries_and_batches_of_a_user_succeed() {
     let (cluster, _root) = TestCluster::mounted().await;
     let token = cluster.add_user("ann", false, &[]).await;
     cluster.grant("ann", "/data", Access::Write).await;
@@ -124,7 +124,7 @@ async fn n13_large_commands_queries_and_batches_of_a_user_succeed() {
 
 /// The runtime has one thread, so the server starts every command of the batch before any completes.
 #[tokio::test]
-async fn n13_a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
+async fn a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
     const PAGES: u64 = 4;
     let (cluster, root) = TestCluster::mounted().await;
     let writer = cluster.add_user("ann", false, &[]).await;

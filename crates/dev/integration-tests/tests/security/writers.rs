@@ -59,7 +59,7 @@ fn assumed_roles(cluster: &TestCluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_an_expired_credential_disturbs_neither_an_upload_nor_an_open_file() {
+async fn an_expired_credential_disturbs_neither_an_upload_nor_an_open_file() {
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
     cluster.put("old", "0123456789");
     let token = user(&cluster, "writer", "/data", Access::Write).await;
@@ -103,7 +103,7 @@ async fn a12_an_expired_credential_disturbs_neither_an_upload_nor_an_open_file()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_a_credential_is_renewed_before_the_store_rejects_it() {
+async fn a_credential_is_renewed_before_the_store_rejects_it() {
     let (cluster, _admin) = cluster_with_sts(Duration::from_secs(3)).await;
     let token = user(&cluster, "writer", "/data", Access::Write).await;
     let fs = cluster.connect_as(&token).await;
@@ -118,7 +118,7 @@ async fn a12_a_credential_is_renewed_before_the_store_rejects_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_a_failure_of_sts_never_yields_the_secret_of_the_mount() {
+async fn a_failure_of_sts_never_yields_the_secret_of_the_mount() {
     use FaultAction::{Deny, InternalError, Reset, SlowDown};
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
     let token = cluster.add_user("writer", false, &[]).await;
@@ -147,7 +147,7 @@ async fn a12_a_failure_of_sts_never_yields_the_secret_of_the_mount() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_a_writer_reads_cached_files_while_sts_is_down() {
+async fn a_writer_reads_cached_files_while_sts_is_down() {
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
     let outage = FaultRule::new(FaultAction::InternalError).on(S3Operation::AssumeRole);
     let outage = cluster.fault(outage);
@@ -176,7 +176,7 @@ async fn a12_a_writer_reads_cached_files_while_sts_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_a_write_outlasts_an_outage_of_sts_in_which_its_credential_expires() {
+async fn a_write_outlasts_an_outage_of_sts_in_which_its_credential_expires() {
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(2)).await;
     let token = user(&cluster, "writer", "/data", Access::Write).await;
     let mut config = cluster.config_as(&token);
@@ -215,7 +215,7 @@ async fn a12_a_write_outlasts_an_outage_of_sts_in_which_its_credential_expires()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_each_user_has_one_session_with_its_name() {
+async fn each_user_has_one_session_with_its_name() {
     let (cluster, admin) = cluster_with_sts(Duration::from_secs(900)).await;
     let mount = mount_id(&admin, "/data").await;
     for name in ["ann", "bob"] {
@@ -233,7 +233,7 @@ async fn a12_each_user_has_one_session_with_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a12_a_writer_gets_the_credential_of_the_mount_only_with_share_credentials() {
+async fn a_writer_gets_the_credential_of_the_mount_only_with_share_credentials() {
     let (cluster, admin) = TestCluster::mounted().await;
     let token = user(&cluster, "writer", "/data", Access::Write).await;
     let raw = raw_client(&cluster.config_as(&token));
@@ -310,7 +310,7 @@ async fn allowed_requests(bucket: &dyn UnderFileSystem, prefix: &str) -> [bool; 
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "minio", ignore = "needs MinIO")]
-async fn a12_minio_confines_readers_to_one_object_and_writers_to_their_prefix() {
+async fn minio_confines_readers_to_one_object_and_writers_to_their_prefix() {
     let data = tempfile::tempdir().unwrap();
     let minio = processes::start_s3(S3Choice::Minio, data.path(), data.path(), BUCKET);
     let (_minio, endpoint) = minio.await.unwrap();

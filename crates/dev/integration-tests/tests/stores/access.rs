@@ -91,14 +91,14 @@ async fn check_grants(store: &Fixture, secret: &str, signature: &str, issued_opt
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a11_a12_azure_readers_get_a_sas_and_only_writers_can_write() {
+async fn azure_readers_get_a_sas_and_only_writers_can_write() {
     let store = Fixture::start(Emulator::azurite(), |_| ()).await;
     // This part of the key is the same when it is percent-encoded.
     check_grants(&store, &AZURITE_KEY[..32], "sig=", "sas_token").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a11_a12_gcs_readers_get_signed_urls_and_only_writers_can_write() {
+async fn gcs_readers_get_signed_urls_and_only_writers_can_write() {
     let store = Fixture::start(Emulator::fake_gcs(), |_| ()).await;
     let key = json!({
         "client_email": "test@example.iam.gserviceaccount.com",

@@ -315,7 +315,7 @@ async fn a_rename_may_transfer_data_for_longer_than_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n7_overlaps_are_detected_wherever_the_account_is_specified() {
+async fn overlaps_are_detected_wherever_the_account_is_specified() {
     let store = Fixture::start(Emulator::azurite(), |_| ()).await;
     let uri = "abfss://test@devstoreaccount1.dfs.core.windows.net/dir";
     let mounted = store
@@ -416,7 +416,7 @@ async fn the_directory_blobs_of_other_programs_are_directories() {
 }
 
 #[tokio::test]
-async fn u9_a_copy_keeps_a_metadata_name_with_a_leading_underscore() {
+async fn a_copy_keeps_a_metadata_name_with_a_leading_underscore() {
     let azurite = Emulator::azurite();
     azurite.put_blob("a", &["x-ms-meta-_source:lab"]);
     let ufs = open(&request(&azurite, "az://test"));
@@ -434,7 +434,7 @@ async fn u9_a_copy_keeps_a_metadata_name_with_a_leading_underscore() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u3_a_blob_whose_name_ends_in_a_dot_is_reported_and_affects_no_other() {
+async fn a_blob_whose_name_ends_in_a_dot_is_reported_and_affects_no_other() {
     let store = Fixture::start(Emulator::azurite(), |_| ()).await;
     for name in ["dir/end.", "dir/Inc./file", "dir/ok"] {
         store.emulator.put_blob(name, &[]);
@@ -446,7 +446,7 @@ async fn u3_a_blob_whose_name_ends_in_a_dot_is_reported_and_affects_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n6_a_name_that_azure_cannot_store_never_enters_the_namespace() {
+async fn a_name_that_azure_cannot_store_never_enters_the_namespace() {
     let store = Fixture::start(Emulator::azurite(), |_| ()).await;
     let fs = &store.fs;
     store.put("dir/file", "data").await;

@@ -117,7 +117,7 @@ async fn renames_and_deletes_leave_no_directories_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p2_the_name_of_a_directory_can_be_reused_before_its_objects_have_moved() {
+async fn the_name_of_a_directory_can_be_reused_before_its_objects_have_moved() {
     // The larger directory is moved in batches.
     for count in [1, 300] {
         let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
@@ -139,7 +139,7 @@ async fn p2_the_name_of_a_directory_can_be_reused_before_its_objects_have_moved(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_its_files() {
+async fn a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_its_files() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
     let fs = &store.fs;
     let lake = &store.emulator;
@@ -160,7 +160,7 @@ async fn u4_a_moved_directory_does_not_reappear_while_a_lease_protects_one_of_it
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blocks_it() {
+async fn undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blocks_it() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
     let fs = &store.fs;
     let lake = &store.emulator;
@@ -178,7 +178,7 @@ async fn u4_undoing_a_directory_does_not_undo_a_change_outside_the_path_that_blo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediately() {
+async fn the_directory_of_a_source_that_cannot_be_deleted_reappears_immediately() {
     for objects in [ObjectsMove::BeforeReturn, ObjectsMove::ByServer] {
         let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
         let fs = &store.fs;
@@ -198,7 +198,7 @@ async fn u4_the_directory_of_a_source_that_cannot_be_deleted_reappears_immediate
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_a_recursive_delete_ends_if_the_store_rejects_the_deletion_of_a_directory() {
+async fn a_recursive_delete_ends_if_the_store_rejects_the_deletion_of_a_directory() {
     let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
     let fs = &store.fs;
     let lease = "x-ms-meta-rejected_deletes:100";

@@ -90,7 +90,7 @@ async fn recover_dead_clients(emulator: Emulator) {
 
 /// The stores are tested concurrently, because each waits for sessions to expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_p4_a_server_recovers_the_uploads_and_renames_of_dead_clients() {
+async fn a_server_recovers_the_uploads_and_renames_of_dead_clients() {
     let emulators = EMULATORS.map(|start| start());
     futures::future::join_all(emulators.map(recover_dead_clients)).await;
 }

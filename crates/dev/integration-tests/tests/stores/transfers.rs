@@ -92,7 +92,7 @@ async fn cp_and_mirror_work_between_stores_of_different_types() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn t7_overlaps_are_detected_through_the_aliases_of_a_scheme() {
+async fn overlaps_are_detected_through_the_aliases_of_a_scheme() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let dir = tempfile::tempdir().unwrap();

@@ -12,7 +12,7 @@ use crate::fixture::{EMULATORS, Fixture, large_content, mount_request, start_wri
 use crate::http::{Key, Request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w2_large_writes_that_race_never_lose_an_update() {
+async fn large_writes_that_race_never_lose_an_update() {
     for start in EMULATORS {
         let store = Fixture::start(start(), |_| ()).await;
         race_within_a_cluster(&store).await;
@@ -67,7 +67,7 @@ async fn race_with_an_external_writer(store: &Fixture) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s7_multipart_uploads_through_the_s3_endpoint_complete_and_abort() {
+async fn multipart_uploads_through_the_s3_endpoint_complete_and_abort() {
     for start in EMULATORS {
         let store = Fixture::start(start(), |config| {
             config.s3.idle_timeout = 10 * HANG_TIMEOUT;
@@ -133,7 +133,7 @@ async fn upload_through_the_s3_endpoint(store: &Fixture) {
 
 /// The emulators accept longer keys. The real stores do not, so such a move could never complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n6_a_rename_to_a_key_that_is_too_long_for_the_store_is_rejected() {
+async fn a_rename_to_a_key_that_is_too_long_for_the_store_is_rejected() {
     for start in EMULATORS {
         let store = Fixture::start(start(), |_| ()).await;
         let key = format!("d{}", format!("/{}", "x".repeat(200)).repeat(5));
@@ -146,7 +146,7 @@ async fn n6_a_rename_to_a_key_that_is_too_long_for_the_store_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p1_a_name_that_the_store_rejects_leaves_nothing_pending() {
+async fn a_name_that_the_store_rejects_leaves_nothing_pending() {
     let names: [&[&str]; 2] = [
         &["Acme Inc.", "a\\b", ".arustio-uploads/a"],
         &[".arustio-uploads/a"],

@@ -78,7 +78,7 @@ fn expected_listing(options: &UfsListOptions) -> Vec<UfsKey> {
 }
 
 #[tokio::test]
-async fn u7_sorted_listings_are_exact_from_every_start_in_both_orders() {
+async fn sorted_listings_are_exact_from_every_start_in_both_orders() {
     let starts = KEYS.into_iter().chain(["d", "d/a"]);
     let starts = starts.flat_map(|key| [Some(UfsKey::new(key)), just_before(key)]);
     for profile in [Profile::SeaweedFs, Profile::Aws] {
@@ -106,7 +106,7 @@ async fn u7_sorted_listings_are_exact_from_every_start_in_both_orders() {
 }
 
 #[tokio::test]
-async fn u7_a_sorted_listing_costs_one_request_per_directory_and_survives_errors() {
+async fn a_sorted_listing_costs_one_request_per_directory_and_survives_errors() {
     let keys: Vec<_> = (0..300).map(|dir| format!("{dir:03}/f")).collect();
     let keys: Vec<_> = keys.iter().map(String::as_str).collect();
     let server = start_with_keys(Profile::SeaweedFs, 1000, &keys).await;
@@ -118,14 +118,14 @@ async fn u7_a_sorted_listing_costs_one_request_per_directory_and_survives_errors
 }
 
 #[tokio::test]
-async fn u7_u15_a_key_that_belongs_on_an_earlier_page_is_an_error() {
+async fn a_key_that_belongs_on_an_earlier_page_is_an_error() {
     let server = start_with_keys(Profile::SeaweedFs, 2, &["a/1", "a/2", "a.b"]).await;
     let found = listed(&*open(&server, "s3://bucket"), UfsListOptions::all("")).await;
     assert!(found.unwrap_err().to_string().contains("byte order"));
 }
 
 #[tokio::test]
-async fn u7_a_read_only_probe_trusts_the_order_only_if_a_key_confirms_it() {
+async fn a_read_only_probe_trusts_the_order_only_if_a_key_confirms_it() {
     for (keys, reveals_order) in [
         (&KEYS[..], true),
         (&["dir/file"], true),
@@ -155,7 +155,7 @@ async fn u7_a_read_only_probe_trusts_the_order_only_if_a_key_confirms_it() {
 }
 
 #[tokio::test]
-async fn u7_a_mount_of_a_store_that_lists_by_directory_has_every_file() {
+async fn a_mount_of_a_store_that_lists_by_directory_has_every_file() {
     let (cluster, fs) = cluster_on(store(Profile::SeaweedFs).page_size(2)).await;
     for (path, readonly) in [("/writable", false), ("/readonly", true)] {
         let request = cluster.mount_request(path, "s3://test-bucket");
@@ -171,7 +171,7 @@ async fn u7_a_mount_of_a_store_that_lists_by_directory_has_every_file() {
 }
 
 #[tokio::test]
-async fn u7_a_store_that_rejects_quoted_etags_can_replace_an_object() {
+async fn a_store_that_rejects_quoted_etags_can_replace_an_object() {
     let server = start(Profile::Ceph).await;
     let report = run_probe(&server, "s3://bucket").await.unwrap();
     assert_eq!(report.capabilities.replace_if, Support::Atomic);
@@ -192,7 +192,7 @@ async fn u7_a_store_that_rejects_quoted_etags_can_replace_an_object() {
 }
 
 #[tokio::test]
-async fn u7_a_bucket_with_default_retention_gets_no_objects() {
+async fn a_bucket_with_default_retention_gets_no_objects() {
     let server = start(Profile::Minio).await;
     assert!(server.backdoor().report_default_retention("bucket"));
     let report = run_probe(&server, "s3://bucket").await.unwrap();
@@ -204,7 +204,7 @@ async fn u7_a_bucket_with_default_retention_gets_no_objects() {
 }
 
 #[tokio::test]
-async fn u7_the_probe_writes_no_key_more_than_twice() {
+async fn the_probe_writes_no_key_more_than_twice() {
     let server = start(Profile::NoPreconditions).await;
     let count_writes = |index: u128| {
         let rule = FaultRule::new(FaultAction::Delay(Duration::ZERO))
@@ -233,7 +233,7 @@ async fn a_client_that_may_access_only_a_prefix_finds_its_directory() {
 }
 
 #[tokio::test]
-async fn u7_a_check_reports_each_test_without_secrets_even_if_one_fails() {
+async fn a_check_reports_each_test_without_secrets_even_if_one_fails() {
     let (cluster, fs) = cluster_on(store(Profile::Ceph)).await;
     let check = || fs.check_mount(cluster.mount_request("/data", "s3://test-bucket"));
     let passed = check().await.unwrap();
@@ -259,7 +259,7 @@ async fn u7_a_check_reports_each_test_without_secrets_even_if_one_fails() {
 }
 
 #[tokio::test]
-async fn u7_a_store_that_clients_cannot_adapt_to_is_not_mounted() {
+async fn a_store_that_clients_cannot_adapt_to_is_not_mounted() {
     for (action, reason) in [
         (FaultAction::ReverseListing, "files would be missing"),
         (FaultAction::RejectIfMatch, "conditional_put=false"),
@@ -277,7 +277,7 @@ async fn u7_a_store_that_clients_cannot_adapt_to_is_not_mounted() {
 }
 
 #[tokio::test]
-async fn n7_a_failing_store_does_not_count_as_a_different_one() {
+async fn a_failing_store_does_not_count_as_a_different_one() {
     let (cluster, fs) = TestCluster::mounted().await;
     let second = store(Profile::Aws).start().await.unwrap();
     let request = || {
@@ -296,7 +296,7 @@ async fn n7_a_failing_store_does_not_count_as_a_different_one() {
 }
 
 #[tokio::test]
-async fn p3_a_batch_delete_spares_the_data_that_replaces_a_marker() {
+async fn a_batch_delete_spares_the_data_that_replaces_a_marker() {
     let server = start_with_keys(Profile::SeaweedFs, 1000, &["a/", "b/"]).await;
     let report = run_probe(&server, "s3://bucket").await.unwrap();
     let ufs = open_measured(&server, "s3://bucket", report.to_mount());

@@ -64,7 +64,7 @@ async fn start_store(keys: &[&str]) -> S3Server {
 }
 
 #[tokio::test]
-async fn p8_the_steps_for_restoring_a_backup_work_as_written() {
+async fn the_steps_for_restoring_a_backup_work_as_written() {
     let store = start_store(&["old/1", "old/2", "table/1", "table/2"]).await;
     let (mut first, _) = Machine::init().await;
     let endpoint = store.endpoint();
@@ -120,7 +120,7 @@ async fn p8_the_steps_for_restoring_a_backup_work_as_written() {
 }
 
 #[tokio::test]
-async fn u2_the_steps_for_losing_all_metadata_work_as_written() {
+async fn the_steps_for_losing_all_metadata_work_as_written() {
     // The move of `old` was interrupted, and `new/4` was written after the rename.
     let store = start_store(&["new/1", "new/2", "new/4", "old/2", "old/3"]).await;
     let mut first = Machine::new();

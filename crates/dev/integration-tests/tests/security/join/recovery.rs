@@ -69,7 +69,7 @@ async fn the_first_member_does_not_replace_a_lost_key() {
 }
 
 #[tokio::test]
-async fn a4_a_restore_without_the_key_excludes_a_thief_that_followed_a_rotation() {
+async fn a_restore_without_the_key_excludes_a_thief_that_followed_a_rotation() {
     let (mut one, token) = Machine::init().await;
     one.cli("fs mkdir /kept").await;
     let first = one.key_file();
@@ -121,7 +121,7 @@ async fn after_the_ca_is_replaced_users_need_its_fingerprint_or_a_new_token() {
 }
 
 #[tokio::test]
-async fn n9_a_restore_with_the_key_reports_that_removed_block_nodes_return() {
+async fn a_restore_with_the_key_reports_that_removed_block_nodes_return() {
     let (mut one, token) = Machine::init().await;
     let mut cache = Machine::new();
     cache

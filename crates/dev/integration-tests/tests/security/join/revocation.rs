@@ -33,7 +33,7 @@ async fn join_as_block_node(machine: &Machine, token: &str) -> Result<u64, Failu
 }
 
 #[tokio::test]
-async fn a3_a_join_token_ends_with_the_administrator_rights_of_its_creator() {
+async fn a_join_token_ends_with_the_administrator_rights_of_its_creator() {
     let (one, init_token) = Machine::init().await;
     for (name, ending, undoing) in [
         ("ann", "remove ann", "add ann --admin"),
@@ -61,7 +61,7 @@ async fn a3_a_join_token_ends_with_the_administrator_rights_of_its_creator() {
 }
 
 #[tokio::test]
-async fn a3_every_kind_of_join_token_is_listed_and_revoked_through_a_follower() {
+async fn every_kind_of_join_token_is_listed_and_revoked_through_a_follower() {
     let (one, init_token) = Machine::init().await;
     let mut two = Machine::new();
     two.start(&two.join_flags(&one, &init_token)).await;

@@ -53,7 +53,7 @@ fn assert_all_have_only_the_new_key(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn a4_a_planted_key_is_audited_and_does_not_survive_a_rotation() {
+async fn a_planted_key_is_audited_and_does_not_survive_a_rotation() {
     let (mut cluster, thief) = cluster_with_thief().await;
     let member = &cluster.servers[0];
     let channel = member_channel(&thief, member);
@@ -76,7 +76,7 @@ async fn a4_a_planted_key_is_audited_and_does_not_survive_a_rotation() {
 }
 
 #[tokio::test]
-async fn a4_a_rotation_fails_if_a_member_holds_a_key_that_it_cannot_supersede() {
+async fn a_rotation_fails_if_a_member_holds_a_key_that_it_cannot_supersede() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     cluster.admin().rotate_key().await.unwrap();
     cluster.stop_all().await;
@@ -89,7 +89,7 @@ async fn a4_a_rotation_fails_if_a_member_holds_a_key_that_it_cannot_supersede() 
 }
 
 #[tokio::test]
-async fn a4_a_rotation_names_the_member_whose_key_is_far_ahead() {
+async fn a_rotation_names_the_member_whose_key_is_far_ahead() {
     let (cluster, thief) = cluster_with_thief().await;
     let member = &cluster.servers[1];
     let planted = plant(member, 1 + MAX_GENERATION_JUMP);
@@ -102,7 +102,7 @@ async fn a4_a_rotation_names_the_member_whose_key_is_far_ahead() {
 }
 
 #[tokio::test]
-async fn a4_a_rotation_fails_if_a_key_is_planted_while_it_runs() {
+async fn a_rotation_fails_if_a_key_is_planted_while_it_runs() {
     let (cluster, thief) = cluster_with_thief().await;
     let admin = cluster.admin();
     let member = &cluster.servers[0];
@@ -127,7 +127,7 @@ async fn a4_a_rotation_fails_if_a_key_is_planted_while_it_runs() {
 }
 
 #[tokio::test]
-async fn a4_a_request_that_is_held_open_during_a_rotation_cannot_plant_a_key() {
+async fn a_request_that_is_held_open_during_a_rotation_cannot_plant_a_key() {
     let (cluster, thief) = cluster_with_thief().await;
     let member = &cluster.servers[0];
     let channel = member_channel(&thief, member);
@@ -153,7 +153,7 @@ async fn a4_a_request_that_is_held_open_during_a_rotation_cannot_plant_a_key() {
 }
 
 #[tokio::test]
-async fn n9_a_member_of_another_incarnation_cannot_update_the_keys() {
+async fn a_member_of_another_incarnation_cannot_update_the_keys() {
     let (cluster, other) = cluster_with_thief().await;
     let member = &cluster.servers[0];
     let channel = member_channel(&other, member);
@@ -165,7 +165,7 @@ async fn n9_a_member_of_another_incarnation_cannot_update_the_keys() {
 }
 
 #[tokio::test]
-async fn a4_a_removed_member_can_act_as_a_member_until_the_key_is_rotated() {
+async fn a_removed_member_can_act_as_a_member_until_the_key_is_rotated() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     let removed = cluster.servers.remove(cluster.follower().await);
     let admin = cluster.admin();
@@ -195,7 +195,7 @@ async fn a4_a_removed_member_can_act_as_a_member_until_the_key_is_rotated() {
 }
 
 #[tokio::test]
-async fn a4_a_member_that_lost_its_rotated_key_does_not_fall_back_to_the_key_file() {
+async fn a_member_that_lost_its_rotated_key_does_not_fall_back_to_the_key_file() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     cluster.admin().rotate_key().await.unwrap();
     let [lost, intact] = [0, 1].map(|index| cluster.servers[index].data_dir().join("cluster.key"));

@@ -19,7 +19,7 @@ use super::matrix::collect_rpcs;
 const JOIN: &str = "cluster.v1.ClusterService/Join";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a7_an_s3_server_may_only_resolve_keys_and_get_certificates_until_it_is_removed() {
+async fn an_s3_server_may_only_resolve_keys_and_get_certificates_until_it_is_removed() {
     let cluster = TestCluster::start().await;
     let admin = cluster.admin();
     let address = cluster.servers[0].address();

@@ -42,7 +42,7 @@ async fn assert_not_added(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a3_a_server_joins_a_cluster_with_certificate_files_only_with_files_of_its_ca() {
+async fn a_server_joins_a_cluster_with_certificate_files_only_with_files_of_its_ca() {
     let [dir, foreign, empty] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let names = [METADATA_NAME, BLOCK_NAME];
     ExternalCa::new().write(dir.path(), &names);
@@ -65,7 +65,7 @@ async fn a3_a_server_joins_a_cluster_with_certificate_files_only_with_files_of_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a3_a_loopback_address_cannot_join_a_cluster_on_other_addresses() {
+async fn a_loopback_address_cannot_join_a_cluster_on_other_addresses() {
     let advertise = |host: &'static str| {
         move |config: &mut ServerConfig| config.server.advertise = Some(format!("{host}:7411"))
     };

@@ -40,7 +40,7 @@ fn presenting(server: &TestServer, identity: Identity) -> Credentials {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
+async fn only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
     let server = start(|_| ()).await;
     let tls = tls_of(&server);
     let now = SystemClock.now();
@@ -74,7 +74,7 @@ async fn a2_only_a_certificate_from_the_member_ca_is_accepted_as_a_raft_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_a_member_sends_nothing_to_a_block_node_or_to_a_server_with_another_key() {
+async fn a_member_sends_nothing_to_a_block_node_or_to_a_server_with_another_key() {
     let server = start(|_| ()).await;
     let credentials = tls_of(&server).member_credentials();
     let connect = async |address: &str| {
@@ -103,7 +103,7 @@ async fn an_insecure_server_still_requires_mutual_tls_for_raft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a2_a_retired_key_opens_no_connection_and_loses_its_open_connections() {
+async fn a_retired_key_opens_no_connection_and_loses_its_open_connections() {
     // The raw connections below do not respond to keepalives.
     let server = start(|config| config.grpc.keepalive_interval = 10 * HANG_TIMEOUT).await;
     let keys = tls_of(&server).keys().unwrap();
