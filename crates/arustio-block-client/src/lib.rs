@@ -4,8 +4,8 @@
 //! failure here costs time but never data. [`BlockClient`] is the interface. [`FramedBlocks`]
 //! implements it over sockets, and [`LocalBlocks`] reads blocks directly from the file descriptors
 //! of a node on this host. The `lease` module defines the fill lease messages with which readers
-//! coordinate after a cache miss, and `tokens` holds the client's block token. The `cache` module decides which node to contact and which blocks
-//! to send to it.
+//! coordinate after a cache miss, and `tokens` holds the client's block token. The `cache` module
+//! decides which node to contact and which blocks to send to it.
 
 // The only unsafe code is the memory mapping in `local::map`.
 #![deny(unsafe_code)]
