@@ -23,7 +23,7 @@ const DESIGN_PAGE: &str = include_str!("../../../../../docs/design/lookup.md");
 const STATES: [&str; 4] = ["fresh", "expired", "unknown", "missing"];
 const ROWS: [(Call, &str); 8] = [
     (Call::Stat, "Stat"),
-    (Call::Open, "Open, or `HeadObject`"),
+    (Call::Open, "Open"),
     (Call::Read, "Read, or `GetObject`"),
     (Call::ReadAsReader, "Read as a read-only user"),
     (Call::List, "List"),
