@@ -255,7 +255,7 @@ async fn evicted_block_is_released_when_its_last_reader_drops_it() {
         // The first block has been evicted, but `held` still refers to it.
         tokio::task::yield_now().await;
         drop(held);
-        let evicted = client.shared.fd_cache.lock().remove_matching(|_| true);
+        let evicted = client.fd_cache.lock().remove_matching(|_| true);
         drop(evicted);
     };
     let (_peer, ()) = tokio::join!(server_side, client_side);
@@ -426,7 +426,7 @@ async fn the_blocks_of_a_completed_job_are_read_through_descriptors_despite_a_mi
         tokio::io::copy_bidirectional(&mut stream, &mut socket).await
     });
     let now = Instant::now();
-    let fd_cache = &client.shared.fd_cache;
+    let fd_cache = &client.fd_cache;
     (0..4).for_each(|index| fd_cache.lock().record_miss(key(index), now));
     let server_side = async {
         let mut peer = node.accept().await;

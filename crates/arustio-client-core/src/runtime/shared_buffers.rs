@@ -17,7 +17,7 @@ const CGROUP_DIVISOR: u64 = 8;
 pub struct SharedBuffers {
     /// The memory for data that is fetched before it is read.
     pub read_ahead: Arc<ReadMemory>,
-    /// The memory for blocks that are on their way to the cache.
+    /// The memory for the blocks in flight to the cache.
     pub fill: Budget,
     /// The buffers that receive blocks.
     pub pool: BufferPool,
