@@ -59,7 +59,7 @@ impl Call {
                 .await
                 .map(drop),
             Self::Write => fs.write(path, "new").await,
-            Self::Delete => fs.rm(path).await,
+            Self::Delete => fs.rm(path).await.map(drop),
             Self::BatchDelete => fs
                 .delete_files(vec![DeleteTarget::file(p(path))], None)
                 .await
