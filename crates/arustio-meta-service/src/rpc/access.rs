@@ -145,6 +145,10 @@ impl MetadataNode {
             return None;
         };
         let dir = status.freshness.filter(|_| !status.mount_point)?.dir?;
+        // The outcome may be that of another command with the same request ID, so it proves no access.
+        if !matches!(self.sync_access(principal, dir), Ok(SyncAccess::Allowed(_))) {
+            return None;
+        }
         let target = SyncTarget::entry(dir, status.path.name()?);
         let applied = self.applied_index();
         self.syncs.record_entry(ticket, &target, applied, now);

@@ -145,6 +145,12 @@ fn merge_lookup(
         );
         return Err(Rejection::on(ErrorKind::InvalidArgument, path, message).into());
     }
+    let has_own_entry =
+        matches!(&request.entries[..], [entry] if path.name() == Some(entry.name.as_str()));
+    if !has_own_entry || !request.leaves.is_empty() {
+        let message = "the merge of a lookup must have exactly the entry of its path";
+        return Err(Rejection::on(ErrorKind::InvalidArgument, path, message).into());
+    }
     let mut last = request.clone();
     for name in path
         .components()

@@ -7,7 +7,7 @@ use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::command::DeleteArgs;
-use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
+use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergedLookup};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex};
 
@@ -177,5 +177,47 @@ async fn a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
             assert!(matches!(outcome, Outcome::Merged(_)), "{outcome:?}");
             assert!(small.position < queued.position, "{caller}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_replayed_merge_finishes_no_lookup_in_a_mount_that_the_user_only_reads() {
+    let cluster = TestCluster::bootstrapped(1).await;
+    let root = cluster.client().await;
+    for mount in ["/own", "/data"] {
+        cluster
+            .mount_unprobed(&root, mount, &format!("s3://test-bucket{mount}"))
+            .await;
+    }
+    root.write("/data/entry", "x").await.unwrap();
+    let client = connect(&cluster, &cluster.add_user("ann", false, &[]).await);
+    cluster.grant("ann", "/own", Access::Write).await;
+    cluster.grant("ann", "/data", Access::Read).await;
+    let dir = root.metadata("/own").await.unwrap();
+    let seen = LogIndex::new(applied_index(&client).await);
+    let session = client.open_session().await.unwrap();
+    for (path, is_finished) in [("/own/entry", true), ("/data/entry", false)] {
+        let merge = Command::Merge(Merge {
+            dir: p("/own"),
+            dir_inode: dir.inode,
+            mount: dir.mount.unwrap(),
+            seen,
+            range: KeyRange::only("entry/"),
+            entries: vec![MergeEntry {
+                name: "entry".to_owned(),
+                kind: MergeKind::Directory { marker: None },
+            }],
+            restamp: false,
+            ticket: None,
+            lookup: Some(MergedLookup {
+                path: p(path),
+                ticket: Some(1),
+            }),
+            leaves: Vec::new(),
+        });
+        let Outcome::Merged(report) = client.propose(session, 1, &merge).await.unwrap() else {
+            panic!("the merge for {path} was rejected");
+        };
+        assert_eq!(report.status.is_some(), is_finished, "{path}");
     }
 }
