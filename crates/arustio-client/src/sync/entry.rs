@@ -308,6 +308,36 @@ impl EntrySync {
         })
     }
 
+    /// Sends a `HEAD` for the file `path` although its absence is cached, and adds it if it exists. The
+    /// caller may have been notified of a key that is newer than a listing of its neighbors.
+    pub(super) async fn recheck_file(
+        &self,
+        mounted: &OpenedMount,
+        absent: &Absent,
+        path: &FsPath,
+        wanted: Wanted,
+    ) -> Result<Discovery> {
+        if mounted.is_reader() {
+            return self.sync_unknown(absent, path, wanted, false).await;
+        }
+        if !is_reachable_by_key(mounted, absent, path) {
+            return Ok(Discovery::Missing);
+        }
+        match mounted.ufs.head(&mounted.file_key(path)?).await {
+            Ok(Some(object)) => {
+                // An empty object may represent a directory.
+                let wanted = if object.size == 0 {
+                    Wanted::Any
+                } else {
+                    wanted
+                };
+                self.sync_unknown(absent, path, wanted, true).await
+            }
+            Err(error) if error.is_transient() => Err(self.mounts.ufs_failed(mounted, path, error)),
+            Ok(None) | Err(_) => Ok(Discovery::Missing),
+        }
+    }
+
     /// Requests `path` from the store under the lock of its first unknown component, and merges it.
     async fn discover(
         &self,

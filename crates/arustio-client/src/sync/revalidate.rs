@@ -251,7 +251,15 @@ impl Revalidator {
                 .new_paths
                 .is_being_filled(mount, &absent.dir, max_age, absent.expired_before)
         {
-            return Ok(None);
+            if wanted == Wanted::Any || absent.interval.max_age().is_none() {
+                return Ok(None);
+            }
+            let recheck = || {
+                self.entry_sync
+                    .recheck_file(&mounted, absent, path, wanted)
+                    .boxed()
+            };
+            return self.outages.unless_outage(mount, &first, recheck).await;
         }
         let is_strict = freshness == Freshness::Strict;
         if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {

@@ -167,7 +167,8 @@ async fn unknown_parents_cost_requests_only_for_a_missing_path_or_a_write() {
         (Call::Open, "b/dir/file", true, "HEAD"),
         (Call::Read, "c/dir/file", true, "GET"),
         (Call::Read, "d/none/file", false, "GET, 2 HEAD, 2 LIST"),
-        (Call::Read, "d/none/other", false, "none"),
+        (Call::Stat, "d/none/other", false, "none"),
+        (Call::Read, "d/none/other", false, "HEAD"),
         (Call::Write, "e/dir/new", true, "3 HEAD, 3 LIST, PUT"),
     ] {
         assert_eq!(
@@ -259,5 +260,18 @@ async fn a_cold_epoch_costs_at_most_half_as_much_again_as_in_the_store() {
         let lists = stats.requests(S3Operation::ListObjectsV2);
         let price = (stats.total().requests - lists) as f64 + 12.5 * lists as f64;
         assert!(price <= 1.5 * FILES as f64, "{way}: {price}");
+    }
+}
+
+#[tokio::test]
+async fn a_read_finds_an_object_that_is_newer_than_a_fresh_listing() {
+    let (cluster, writer) = cluster_with(&[]).await;
+    for (user, fs) in [("writer", &writer), ("reader", &reader(&cluster).await)] {
+        for (suffix, data) in [(".txt", "x"), (".done", ""), ("/dir/file", "x")] {
+            fs.names("/data").await;
+            cluster.put(&format!("{user}{suffix}"), data);
+            let path = format!("/data/{user}{suffix}");
+            assert_eq!(fs.read_to_string(path).await.unwrap(), data);
+        }
     }
 }
