@@ -256,8 +256,8 @@ fn count_spawns(runtime: &Runtime, work: impl AsyncFn()) -> usize {
 
 #[test]
 fn a_cached_read_spawns_one_task_for_each_call() {
-    /// The tasks that hyper spawns for the metadata request.
-    const HTTP_TASKS: usize = 1;
+    /// The tasks that hyper spawns for the metadata request: one for its body, one for its response.
+    const HTTP_TASKS: usize = 2;
     const SIZE: usize = 100 << 10;
     let (servers, cluster, writer) = start();
     servers
