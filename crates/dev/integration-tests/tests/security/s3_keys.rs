@@ -9,7 +9,7 @@ use arustio_client::{
     CacheControl as _, Client, IssuedS3Key, ResolvedS3Key, S3KeyControl as _, S3KeyOptions,
     S3KeyOwners,
 };
-use arustio_meta::engine::{EngineKind, RocksConfig, RocksEngine};
+use arustio_meta::engine::{EngineKind, KvEngine as _, RocksConfig, RocksEngine};
 use arustio_meta::inspect;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
@@ -337,9 +337,11 @@ async fn s3_keys_are_audited_and_their_secrets_are_never_stored_or_printed() {
         .await
         .unwrap();
     let config = RocksConfig::default_for(EngineKind::State);
-    let state = RocksEngine::open(EngineKind::State, copy.dir.path(), config).unwrap();
+    let scratch = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(EngineKind::State, scratch.path(), config).unwrap();
+    let state = engine.open_copy(copy.dir.path()).unwrap();
     let mut dumped = Vec::new();
-    inspect::dump(&state, EngineKind::State.families(), &mut dumped).unwrap();
+    inspect::dump(&*state, EngineKind::State.families(), &mut dumped).unwrap();
     drop((state, copy));
     ann.revoke_s3_key(id).await.unwrap();
     cluster.stop_all().await;
