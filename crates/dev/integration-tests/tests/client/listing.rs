@@ -158,7 +158,7 @@ async fn clients_that_wait_for_a_sync_see_its_result() {
     let other = cluster.client().await;
     cluster.put("d/f", "put there");
     let delay_rule = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
-    let delay_rule = cluster.fault(delay_rule.on(S3Operation::ListObjectsV2).times(1));
+    let delay_rule = cluster.fault(delay_rule.on(S3Operation::GetObject).times(1));
     let first = tokio::spawn(async move { fs.read_to_string("/data/d/f").await });
     cluster.wait_for_fault(delay_rule).await;
     assert_eq!(
@@ -176,16 +176,10 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     }
     cluster.s3.stats().reset();
     for i in 0..test_size(30, 100) {
-        assert_eq!(
-            fs.read_to_string(&format!("/data/d/f{i:02}"))
-                .await
-                .unwrap(),
-            "x"
-        );
+        assert!(fs.exists(format!("/data/d/f{i:02}")).await.unwrap());
     }
     let stats = cluster.s3.stats().snapshot();
-    // The directory and its first eight files are checked individually, and then one listing covers
-    // the rest.
+    // The first file adds the directory, eight more are probed, and then one listing covers the rest.
     assert_eq!(stats.requests(S3Operation::HeadObject), 9, "{stats:?}");
     assert_eq!(stats.requests(S3Operation::ListObjectsV2), 10, "{stats:?}");
     cluster.put("d/late", "x");

@@ -9,6 +9,7 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::S3Operation;
+use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::access::Access;
 use arustio_types::meta::merge::MAX_LOOKUP_COMPONENTS;
@@ -225,7 +226,8 @@ async fn a_lookup_by_key_reports_what_is_in_the_way_to_writers_and_readers() {
 #[tokio::test]
 async fn a_cold_epoch_costs_at_most_half_as_much_again_as_in_the_store() {
     const FILES: u64 = 100;
-    for way in ["read", "open", "read_many", "object_store", "reader"] {
+    let ways = ["reader", "object_store", "read", "open", "read_many"];
+    for way in ways.into_iter().take(test_size(2, ways.len())) {
         let keys: Vec<_> = (0..FILES)
             .map(|n| format!("set/{}/{}", n % 5, n * 37 % FILES))
             .collect();

@@ -341,7 +341,13 @@ async fn only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
                 let response = get(path).send().await.success();
                 assert_eq!(response.header(CRC32), Some(checksum), "{access:?} {path}");
             }
-            assert_eq!(heads(), u64::from(has_range), "{access:?} {path}");
+            // A reader's lookup of an unlisted key is a `HEAD`, which has returned the checksum.
+            let was_known = access == Access::Read && path == "/data/unlisted";
+            assert_eq!(
+                heads(),
+                u64::from(has_range && !was_known),
+                "{access:?} {path}"
+            );
         }
     }
 }

@@ -548,6 +548,8 @@ async fn a_read_error_after_the_headers_aborts_the_connection() {
     let s3 = without_buffers().await;
     let data = pattern(17 << 20);
     s3.cluster.put("bucket/key", data.clone());
+    // Only a known object is read in parts.
+    s3.request("HEAD", KEY).send().await.success();
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::GetObject);
     // The first two parts are requested together.
     s3.cluster.fault(deny.skip(2));
