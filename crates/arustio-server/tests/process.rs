@@ -236,6 +236,11 @@ fn an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     let (code, text) = code_and_output(&dumped);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains(r#""family":"nodes""#), "{text}");
+    let (_, closed_pipe) = std::io::pipe().unwrap();
+    let mut unread = command(old.path());
+    unread.args(["metadata", "dump"]).stdout(closed_pipe);
+    let (code, text) = code_and_output(&unread.output().unwrap());
+    assert_eq!(code, Some(0), "{text}");
 
     let (code, text) = code_and_output(&output(old.path(), &["metadata", "restore", file]));
     assert_eq!(code, Some(4), "{text}");

@@ -13,7 +13,7 @@ use arustio_meta::MemberIdentity;
 use arustio_meta::backup::{self, BackupError, BackupSummary, Restored};
 use arustio_meta::consensus::committed;
 use arustio_meta::engine::{EngineKind, Family, KvEngine};
-use arustio_meta::inspect::{self, VerifyReport};
+use arustio_meta::inspect::{self, DumpError, VerifyReport};
 use arustio_meta_service::error::fatal_error;
 use arustio_service::data_dir::{DataDir, RestoreDir, write_atomically};
 use arustio_service::error::ServerError;
@@ -247,7 +247,10 @@ fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
     let families = if families.is_empty() { all } else { &families };
     let metadata = OfflineMetadata::open(data)?;
     let mut out = BufWriter::new(io::stdout().lock());
-    let dumped = inspect::dump(&*metadata.state, families, &mut out);
-    dumped.map_err(ServerError::component("cannot dump the metadata"))?;
+    match inspect::dump(&*metadata.state, families, &mut out) {
+        // A reader such as `head` has all the lines that it needs.
+        Err(DumpError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {}
+        dumped => dumped.map_err(ServerError::component("cannot dump the metadata"))?,
+    }
     Ok(ExitCode::SUCCESS)
 }
