@@ -32,6 +32,10 @@ const SMALL_BUFFER_BYTES: usize = 256 << 10;
 const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 
 /// An owner of reservations that can release them without the help of its consumer.
+///
+/// # Contract
+///
+/// Any task may call it, but none that holds the lock of an owner. It must not wait for I/O.
 pub trait Reclaimable: Send + Sync {
     /// Frees the buffers that have been neither read nor filled since `cutoff`.
     fn release_idle(&self, cutoff: Instant);
