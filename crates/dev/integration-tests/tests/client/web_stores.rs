@@ -13,6 +13,7 @@ use arustio_types::access::Access;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
+use arustio_types::meta::users::{AccessChange, Grantee};
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_ufs::testing::web_server::FakeWebServer;
 use futures::TryStreamExt as _;
@@ -100,7 +101,15 @@ async fn stored_mount_of_a_removed_store_type_fails_with_its_name_and_can_be_unm
     };
     store_unchecked_mount(&cluster, spec).await;
     let token = cluster.add_user("reader", false, &[]).await;
-    cluster.grant("reader", "/site", Access::Read).await;
+    // The RPC rejects a new grant on such a mount, so store one as an earlier version did.
+    let grant = Command::ChangeAccess(AccessChange::Grant {
+        grantee: Grantee::User("reader".to_owned()),
+        path: p("/site"),
+        access: Access::Read,
+    });
+    let store = cluster.servers[0].metadata();
+    let granted = store.propose(RequestContext::default(), grant).await;
+    assert_eq!(granted.unwrap().outcome, Outcome::Done);
     for client in [&fs, &cluster.connect_as(&token).await] {
         assert_names_https(&client.read_to_string("/site/f").await.unwrap_err());
         let listed = client.list(&p("/site"), ListOptions::new());
