@@ -41,7 +41,7 @@ pub(super) enum Discovery {
     Found(Box<FoundEntry>),
     /// The path does not exist.
     Missing,
-    /// The request for the whole key has added nothing, so each component needs a probe.
+    /// The request for the whole key has found nothing, so each component needs a probe.
     Inconclusive,
     /// Another sync or a newer change has determined the result, which a query returns.
     Superseded,
@@ -409,8 +409,7 @@ impl EntrySync {
                             body,
                         })));
                     }
-                    None if is_conclusive => Ok(Discovery::Superseded),
-                    None => Ok(Discovery::Inconclusive),
+                    None => Ok(Discovery::Superseded),
                 }
             }
         };

@@ -178,7 +178,7 @@ impl WritePath {
         if let Some(status) = &current
             && !self.store_checks_version(status, options).await?
         {
-            let checked = self.entry_sync.check_version(status).await;
+            let checked = self.entry_sync.check_object(status).await;
             let outcome = checked.map_err(|error| error.unguarded(guards))?;
             if outcome != SyncOutcome::Unchanged && options.precondition == Precondition::Any {
                 return Ok(as_file(stat().await));
