@@ -185,7 +185,7 @@ impl<'l> ScriptLine<'l> {
     }
 }
 
-const PAIR_KEYS: [&str; 36] = [
+const PAIR_KEYS: [&str; 37] = [
     "resumes",
     "md5",
     "leaf",
@@ -210,6 +210,7 @@ const PAIR_KEYS: [&str; 36] = [
     "target",
     "from",
     "to",
+    "lookup",
     "seen",
     "marker",
     "after",
