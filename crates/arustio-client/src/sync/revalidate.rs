@@ -140,12 +140,12 @@ impl Revalidator {
                 Discovery::Superseded if superseded_at.as_ref() != Some(&first) => {
                     superseded_at = Some(first)
                 }
+                Discovery::Missing if guards.is_empty() => break,
                 Discovery::Missing | Discovery::Superseded => {
                     // The store was checked by path. The directory may have moved away before that,
-                    // together with the missing object.
-                    if !guards.is_empty()
-                        && let QueryResponse::Status(status) =
-                            self.metadata.query_status(path, guards, headers).await?
+                    // together with the missing object. A superseded sync may have added the path.
+                    if let QueryResponse::Status(status) =
+                        self.metadata.query_status(path, guards, headers).await?
                     {
                         return Ok(status.into());
                     }
