@@ -260,7 +260,10 @@ impl Publisher {
         let mut result = Ok(());
         if inode.staging().is_some_and(has_work) {
             let _name = inode.lock_exclusive(&self.locks).await;
-            result = self.run(inode, scope, trigger).await;
+            // A call that held the lock may have failed, and canceled or postponed the timer.
+            if trigger == Trigger::Call || inode.staging().is_some_and(|it| is_due(&it)) {
+                result = self.run(inode, scope, trigger).await;
+            }
         }
         self.invalidate_stale_pages(inode).await;
         result
@@ -666,7 +669,7 @@ impl Publisher {
                     () = staging.timer_changed.notified() => {}
                     () = sleep_until(due) => {
                         // An append may have moved the deadline.
-                        if staging.record().deadline().is_some_and(|due| due <= Instant::now()) {
+                        if is_due(&staging) {
                             let publish = this.lock_and_publish(&inode, scope, Trigger::Timer);
                             let _logged = publish.await;
                         }
@@ -735,4 +738,10 @@ fn next_timer_event(staging: &Staging) -> Option<(Instant, Scope)> {
     let due = record.deadline();
     record.timer_running = due.is_some();
     due.map(|due| (due, scope))
+}
+
+/// Returns whether the deadline for publishing `staging` in the background has passed.
+fn is_due(staging: &Staging) -> bool {
+    let deadline = staging.record().deadline();
+    deadline.is_some_and(|due| due <= Instant::now())
 }

@@ -193,6 +193,7 @@ fn close_in_doubt(
     cluster: &Cluster,
     [suspended, other]: [&Mount; 2],
     mut file: File,
+    close: fn(File) -> std::io::Result<()>,
     while_suspended: impl FnOnce(),
 ) -> std::io::Result<()> {
     let faults = cluster.s3.faults();
@@ -215,6 +216,20 @@ fn close_in_doubt(
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
+    check_rotation_during_append(close);
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_timer_that_expires_during_a_failing_fsync_does_not_repeat_the_append() {
+    check_rotation_during_append(|log| {
+        assert_errno(log.sync_all(), Errno::IO);
+        close(log)
+    });
+}
+
+/// Checks that `close` fails and stores nothing more, if a new log is rotated while it is in doubt.
+fn check_rotation_during_append(close: fn(File) -> std::io::Result<()>) {
     isolated(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
@@ -225,7 +240,7 @@ fn append_in_doubt_is_not_repeated_after_the_log_is_rotated() {
             cluster.wait_until_idle();
         };
         let log = open_log(here.path("f")).unwrap();
-        let closed = close_in_doubt(&cluster, [&here, &other], log, rotate);
+        let closed = close_in_doubt(&cluster, [&here, &other], log, close, rotate);
         assert_errno(closed, Errno::IO);
         cluster.wait_until_idle();
         assert_eq!(cluster.keys(""), ["f.1"]);
@@ -244,7 +259,7 @@ fn private_file_that_recovery_publishes_over_a_public_one_stays_private() {
         file.set_permissions(Permissions::from_mode(0o600)).unwrap();
         write(other.path("f"), "public").unwrap();
         let check = || assert_eq!(mode(&other, "f"), 0o600);
-        close_in_doubt(&cluster, [&here, &other], file, check).unwrap();
+        close_in_doubt(&cluster, [&here, &other], file, close, check).unwrap();
         assert_eq!(mode(&other, "f"), 0o600);
     });
 }
