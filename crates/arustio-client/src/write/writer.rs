@@ -92,7 +92,7 @@ impl WriteStage {
             let write = if claims {
                 record.await
             } else {
-                write_path.tasks.run_to_completion(record).await
+                record_or_clear(&write_path.tasks, record).await
             };
             let mut state = WriteState::new(Arc::new(write.map_err(not_committed)?));
             state.changed_end = deferred.changed_end;
@@ -351,6 +351,25 @@ impl Writer {
         let mut state = slot.take().ok_or_else(client_closed)?;
         state.commit(sent, &self.change).await
     }
+}
+
+/// Awaits `record`. If this future is dropped, the intent is still recorded, and then cleared before
+/// the client closes.
+async fn record_or_clear(
+    tasks: &ClientTasks,
+    record: impl Future<Output = Result<PendingWrite>> + Send + 'static,
+) -> Result<PendingWrite> {
+    let (sender, mut receiver) = oneshot::channel::<Result<PendingWrite>>();
+    let deliver = async move {
+        let recorded = record.await;
+        if let Err(Ok(write)) = sender.send(recorded) {
+            write.intent.set_aborting();
+            // After an error, dropping the intent's guard hands the write to recovery.
+            let _ = write.clear_intent().await;
+        }
+    };
+    tasks.run_to_completion(deliver).await;
+    receiver.try_recv().map_err(|_| client_closed())?
 }
 
 /// Releases a claim that the write in `state` does not use in time. Aborts the write once `ended` is
