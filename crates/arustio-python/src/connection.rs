@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_client_core::user_settings::Overrides;
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::settings::from_table;
 use arustio_client::{
@@ -15,6 +14,7 @@ use arustio_client::{
     LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
     RenameOptions, StatOptions, SyncOptions, UsageOptions,
 };
+use arustio_client_core::user_settings::Overrides;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::buffer::PyBuffer;
