@@ -267,11 +267,7 @@ impl WritePath {
             .length
             .is_some_and(|length| length <= self.config.part.get());
         let claims = is_small || options.no_wait || options.keep_claim;
-        // A caller with guards or a file id relies on the metadata service's checks at the start.
-        let may_defer = !claims
-            && options.length.is_none()
-            && options.guards.is_empty()
-            && options.id.is_none();
+        let may_defer = claim::may_defer(&options);
         // An operation in progress decides which version this write replaces, so it must end first.
         let is_exclusive = options.precondition == Precondition::Absent;
         let can_defer = async { may_defer && (is_exclusive || self.is_idle(path).await) };

@@ -79,15 +79,6 @@ impl AbsenceProver {
         mode: CreateMode,
         queried: Option<Absent>,
     ) -> Result<Option<(MountId, Vec<Proof>)>> {
-        // The command itself detects whether the namespace has gained the entry since.
-        if mode == CreateMode::Exclusive
-            && let Some(absent) = self.new_paths.take_missing(path)
-            && self.is_known_free(path, &absent).await == Some(true)
-        {
-            let path = path.clone();
-            let seen = absent.position;
-            return Ok(absent.mount.zip(Some(vec![Proof { path, seen }])));
-        }
         let absent = match self.find_free(path, mode, queried).await {
             Ok(Some(absent)) => absent,
             Err(error) if !is_not_found(&error) => return Err(error),
@@ -108,13 +99,19 @@ impl AbsenceProver {
             .map(|mount| (mount, paths.map(proof).collect())))
     }
 
-    /// Returns whether recent syncs show that the store has nothing at `path`. `absent` is the
-    /// namespace's response that the path does not exist. Returns `None` if that response is no
-    /// longer usable, for example because its mount was removed.
-    async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
-        let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
-        self.new_paths.record_created_in(mounted.id(), &absent.dir);
-        Some(self.free_since(mounted.id(), path, absent).is_some())
+    /// Proves like [`prove_free`](Self::prove_free), without a request, if this client has just looked
+    /// up `path` and found nothing. The namespace may have gained the entry since, which only the
+    /// command of an exclusive create detects.
+    pub(crate) async fn prove_from_lookup(&self, path: &FsPath) -> Option<(MountId, Vec<Proof>)> {
+        let absent = self.new_paths.take_missing(path)?;
+        let mount = self.mounts.mounted(absent.mount?).await.ok()?.id();
+        self.new_paths.record_created_in(mount, &absent.dir);
+        self.free_since(mount, path, &absent)?;
+        let proof = Proof {
+            path: path.clone(),
+            seen: absent.position,
+        };
+        Some((mount, vec![proof]))
     }
 
     /// Returns when a sync showed that the store has nothing at `missing`, if that is recent enough.

@@ -140,8 +140,16 @@ impl WritePath {
         };
         let mut mount = replaced.as_ref().and_then(|file| file.mount);
         if replaced.is_none() {
-            let free = Box::pin(self.prover.prove_free(path, begin.mode, absent)).await;
-            if let Some((found, proofs)) = free.map_err(unguarded)? {
+            let mut free = None;
+            // A deferred write sends no command now, so only a query can tell it that the file exists.
+            if begin.mode == CreateMode::Exclusive && !may_defer(&options) {
+                free = self.prover.prove_from_lookup(path).await;
+            }
+            if free.is_none() {
+                let proven = Box::pin(self.prover.prove_free(path, begin.mode, absent)).await;
+                free = proven.map_err(unguarded)?;
+            }
+            if let Some((found, proofs)) = free {
                 mount = Some(found);
                 begin.proofs = proofs;
             }
@@ -428,6 +436,13 @@ impl PendingWrite {
             }
         }
     }
+}
+
+/// Returns whether `options` allow a write to record its intent later.
+pub(super) fn may_defer(options: &CreateOptions) -> bool {
+    let reserves_name = options.no_wait || options.keep_claim;
+    // A caller with guards or a file id relies on the metadata service's checks at the start.
+    !reserves_name && options.length.is_none() && options.guards.is_empty() && options.id.is_none()
 }
 
 fn intent_lost(path: &FsPath) -> FsError {

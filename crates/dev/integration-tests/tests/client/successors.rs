@@ -47,6 +47,22 @@ async fn start_write(
 }
 
 #[tokio::test]
+async fn an_exclusive_create_fails_at_once_if_the_file_appeared_after_a_lookup() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let other = impatient_client(&cluster).await;
+    for length in [None, Some(1), Some(LARGE)] {
+        for writer in [&fs, &other] {
+            assert!(!fs.exists("/data/f").await.unwrap());
+            writer.overwrite("/data/f", "first").await.unwrap();
+            let exclusive = CreateOptions::new().length(length);
+            let created = fs.create_with(&p("/data/f"), exclusive).await;
+            assert_fails(created.map(drop), ErrorKind::AlreadyExists);
+            fs.rm("/data/f").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_hung_writer_neither_blocks_nor_overwrites_its_successor() {
     let (cluster, hung) = TestCluster::mounted().await;
     let fs = impatient_client(&cluster).await;
