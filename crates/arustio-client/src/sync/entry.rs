@@ -43,6 +43,9 @@ pub(super) enum Discovery {
     Missing,
     /// The request for the whole key has found nothing, so each component needs a probe.
     Inconclusive,
+    /// The key has an object that only a probe of each component can add, so any cached absence on its
+    /// path is outdated.
+    Unmerged,
     /// Another sync or a newer change has determined the result, which a query returns.
     Superseded,
 }
@@ -320,19 +323,15 @@ impl EntrySync {
         if mounted.is_reader() {
             return self.sync_unknown(absent, path, wanted, false).await;
         }
-        if !is_reachable_by_key(mounted, absent, path) {
+        // A repository has only the files that it lists.
+        if mounted.ufs.capabilities().max_write == 0 || mounted.check_key_len(path).is_err() {
             return Ok(Discovery::Missing);
         }
         match mounted.ufs.head(&mounted.file_key(path)?).await {
-            Ok(Some(object)) => {
-                // An empty object may represent a directory.
-                let wanted = if object.size == 0 {
-                    Wanted::Any
-                } else {
-                    wanted
-                };
+            Ok(Some(object)) if object.size > 0 && is_reachable_by_key(mounted, absent, path) => {
                 self.sync_unknown(absent, path, wanted, true).await
             }
+            Ok(Some(_)) => Ok(Discovery::Unmerged),
             Err(error) if error.is_transient() => Err(self.mounts.ufs_failed(mounted, path, error)),
             Ok(None) | Err(_) => Ok(Discovery::Missing),
         }
@@ -392,6 +391,10 @@ impl EntrySync {
             Err(error) if is_conclusive || error.is_retryable_store_error() => Err(error),
             // The `GET` of an archived object fails, for example, and its probe does not.
             Ok((ProbeResult::Missing, _)) | Err(_) => Ok(Discovery::Inconclusive),
+            // Some tools write an empty object with the name of each directory.
+            Ok((ProbeResult::File(object, _), _)) if object.size == 0 && wanted != Wanted::Any => {
+                Ok(Discovery::Unmerged)
+            }
             Ok((found, body)) => {
                 let lookup = MergedLookup {
                     path: path.clone(),
@@ -426,8 +429,7 @@ impl EntrySync {
         (options.suffix.is_none() || mounted.ufs.capabilities().suffix_reads).then_some(options)
     }
 
-    /// Requests only the object at `path`. An empty one counts as missing, because some tools write
-    /// one with the name of each directory.
+    /// Requests only the object at `path`.
     async fn request_file(
         &self,
         mounted: &OpenedMount,
@@ -437,11 +439,11 @@ impl EntrySync {
         let failed = |error| self.mounts.ufs_failed(mounted, path, error);
         let response = request_object(&*mounted.ufs, &mounted.file_key(path)?, read).await;
         match response.map_err(failed)? {
-            Some((object, body)) if object.size > 0 => {
+            Some((object, body)) => {
                 let target = link_target(&*mounted.ufs, &object).await.map_err(failed)?;
                 Ok((ProbeResult::File(object, target), body))
             }
-            _ => Ok((ProbeResult::Missing, LookupBody::default())),
+            None => Ok((ProbeResult::Missing, LookupBody::default())),
         }
     }
 }

@@ -94,6 +94,7 @@ impl Revalidator {
         let unguarded = |error: FsError| error.unguarded(guards);
         let mut is_synced = false;
         let mut by_component = false;
+        let mut has_object = false;
         let mut superseded_at = None;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
             let (response, freshness) = self.query(request).await?;
@@ -125,8 +126,14 @@ impl Revalidator {
             } else {
                 self.check_unknown(&absent, path, request.wanted, freshness)
             };
-            let Some(discovery) = discovery.await.map_err(unguarded)? else {
-                break;
+            let discovery = match discovery.await.map_err(unguarded)? {
+                Some(discovery) => discovery,
+                None if has_object => {
+                    superseded_at = None;
+                    let forced = self.entry_sync.sync_missing(&absent, true).await;
+                    forced.map_err(unguarded)?
+                }
+                None => break,
             };
             match discovery {
                 Discovery::Found(parent) if parent.status.path != *path => {}
@@ -137,6 +144,10 @@ impl Revalidator {
                 // Only a query checks the guards.
                 Discovery::Found(_) => is_synced = true,
                 Discovery::Inconclusive => by_component = true,
+                Discovery::Unmerged => {
+                    by_component = true;
+                    has_object = true;
+                }
                 Discovery::Superseded if superseded_at.as_ref() != Some(&first) => {
                     superseded_at = Some(first)
                 }
@@ -351,7 +362,6 @@ impl Revalidator {
             let check = EntryCheck {
                 accepts_object: true,
                 waits: false,
-
                 ..EntryCheck::new(max_age / 2, HeaderCheck::IfRecorded)
             };
             let this = Arc::clone(self);

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::{
-    Client, DeleteTarget, ErrorKind, FileSystem as _, ListOptions, MountControl as _, Result,
-    StatOptions,
+    Client, DeleteTarget, ErrorKind, FileSystem as _, ListOptions, MountControl as _, MountRequest,
+    Result, StatOptions,
 };
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::size::test_size;
@@ -269,11 +269,32 @@ async fn a_cold_epoch_costs_at_most_half_as_much_again_as_in_the_store() {
 async fn a_read_finds_an_object_that_is_newer_than_a_fresh_listing() {
     let (cluster, writer) = cluster_with(&[]).await;
     for (user, fs) in [("writer", &writer), ("reader", &reader(&cluster).await)] {
-        for (suffix, data) in [(".txt", "x"), (".done", ""), ("/dir/file", "x")] {
+        for (suffix, data) in [
+            (".txt", "x"),
+            (".done", ""),
+            ("/dir/file", "x"),
+            ("2/dir/_SUCCESS", ""),
+        ] {
             fs.names("/data").await;
             cluster.put(&format!("{user}{suffix}"), data);
             let path = format!("/data/{user}{suffix}");
             assert_eq!(fs.read_to_string(path).await.unwrap(), data);
         }
+    }
+}
+
+#[tokio::test]
+async fn a_read_finds_a_local_file_that_is_newer_than_a_fresh_listing() {
+    let (_cluster, fs) = cluster_with(&[]).await;
+    let store = tempfile::tempdir().unwrap();
+    let uri = format!("file://{}", store.path().display());
+    fs.mount(MountRequest::new(p("/local"), uri)).await.unwrap();
+    for name in ["file", "new/dir/file"] {
+        fs.names("/local").await;
+        let file = store.path().join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(file, "x").unwrap();
+        let text = fs.read_to_string(format!("/local/{name}")).await;
+        assert_eq!(text.unwrap(), "x");
     }
 }
