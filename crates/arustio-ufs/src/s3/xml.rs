@@ -32,11 +32,14 @@ impl ErrorBody {
 }
 
 /// One page of the response to `ListObjectsV2`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct ListObjectsResponse {
+    #[serde(default)]
     pub(super) contents: Vec<Contents>,
+    #[serde(default)]
     pub(super) common_prefixes: Vec<CommonPrefix>,
+    /// Required, so that a proxy's page or another document is not taken for an empty listing.
     pub(super) is_truncated: bool,
     pub(super) next_continuation_token: Option<String>,
     pub(super) encoding_type: Option<String>,
@@ -333,6 +336,13 @@ pub(super) fn delete_document<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn another_document_is_not_an_empty_listing() {
+        let page = b"<html><body>Down for maintenance</body></html>";
+        let result = parse::<ListObjectsResponse>(page);
+        assert!(matches!(result, Err(Fault::InvalidResponse(_))));
+    }
 
     #[test]
     fn a_page_with_unusual_keys_is_parsed_completely() {

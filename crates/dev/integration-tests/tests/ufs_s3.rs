@@ -595,7 +595,7 @@ async fn start_flaky_credential_provider() -> String {
 
 #[tokio::test]
 async fn batch_delete_fails_if_the_response_has_a_key_that_was_not_requested() {
-    const LIST_RESPONSE: &str = "<ListBucketResult>\
+    const LIST_RESPONSE: &str = "<ListBucketResult><IsTruncated>false</IsTruncated>\
         <Contents><Key>a</Key><Size>1</Size><ETag>\"1\"</ETag>\
         <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>\
         <Contents><Key>b</Key><Size>1</Size><ETag>\"2\"</ETag>\
