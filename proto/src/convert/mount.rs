@@ -194,6 +194,7 @@ impl From<&PathConf> for wire::PathConf {
             block_size_log2: conf.block_size.map(|size| u32::from(size.log2())),
             names_ttl: conf.names_ttl.and_then(millis),
             append_delay: conf.append_delay.and_then(millis),
+            cache_prefetch: conf.cache_prefetch,
             cache_quota: conf.cache_quota.map(ByteSize::get),
             cache_replicas: conf.cache_replicas.map(u32::from),
         }
@@ -209,6 +210,7 @@ impl TryFrom<wire::PathConf> for PathConf {
             block_size: optional_block_size(conf.block_size_log2, "conf.block_size")?,
             names_ttl: conf.names_ttl.map(Into::into),
             append_delay: conf.append_delay.map(Into::into),
+            cache_prefetch: conf.cache_prefetch,
             cache_quota: conf.cache_quota.map(ByteSize),
             cache_replicas: replicas(conf.cache_replicas, "conf.cache_replicas")?,
         })

@@ -109,7 +109,7 @@ pub const IGNORED_OPTIONS: [&str; 15] = [
 ];
 
 /// The settings of `fs set-conf`, as pairs of key and description.
-pub const PATH_SETTINGS: [(&str, &str); 7] = [
+pub const PATH_SETTINGS: [(&str, &str); 8] = [
     (
         "append.delay",
         "How long a FUSE mount may buffer appended data after `close` has returned, such \
@@ -119,6 +119,11 @@ pub const PATH_SETTINGS: [(&str, &str); 7] = [
         "block.size",
         "The size of the blocks into which files are split for caching: a power of two \
       from 64KiB to 256MiB.",
+    ),
+    (
+        "cache.prefetch",
+        "Whether the cluster loads the rest of a directory once a job has read 5% of it: \
+      `true` or `false`.",
     ),
     (
         "cache.quota",

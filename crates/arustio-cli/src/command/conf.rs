@@ -122,16 +122,7 @@ pub(crate) async fn get(
         None => None,
     };
     let view = fs.conf(&path).await?;
-    let defaults = PathConf {
-        write_type: Some(view.effective.effective_write_type()),
-        sync_interval: Some(view.effective.effective_sync_interval()),
-        block_size: Some(view.effective.effective_block_size()),
-        names_ttl: Some(view.effective.names_ttl.unwrap_or_default()),
-        append_delay: Some(view.effective.append_delay.unwrap_or_default()),
-        cache_quota: view.effective.cache_quota,
-        cache_replicas: view.effective.cache_replicas,
-    };
-    let mut entries = defaults.entries();
+    let mut entries = view.effective.with_defaults().entries();
     // `cache.quota` and `cache.replicas` have no default.
     if let Some(wanted) = wanted
         && entries.iter().all(|(key, _)| *key != wanted)

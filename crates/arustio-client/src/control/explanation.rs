@@ -50,13 +50,7 @@ impl Explanation {
     /// Returns the key and the value of every setting that applies to the path, including defaults,
     /// sorted by key. `settings.origin` returns where each one was set.
     pub fn settings_with_defaults(&self) -> Vec<(&'static str, String)> {
-        let mut all = self.settings.effective.clone();
-        all.write_type = Some(all.effective_write_type());
-        all.sync_interval = Some(all.effective_sync_interval());
-        all.block_size = Some(all.effective_block_size());
-        all.names_ttl.get_or_insert_default();
-        all.append_delay.get_or_insert_default();
-        all.entries()
+        self.settings.effective.with_defaults().entries()
     }
 }
 

@@ -59,6 +59,8 @@ pub struct PathConf {
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
     pub append_delay: Option<Duration>,
+    /// `cache.prefetch`: whether the cluster loads the rest of a data set that a job is reading.
+    pub cache_prefetch: Option<bool>,
     /// `cache.quota`: how much of the cache a mount may use (guarantee Q5). It is set on the mount
     /// point, and the paths under it do not report it.
     pub cache_quota: Option<ByteSize>,
@@ -77,9 +79,10 @@ pub struct Origin {
 
 impl PathConf {
     /// The canonical keys of all settings, in alphabetical order.
-    pub const KEYS: [&'static str; 7] = [
+    pub const KEYS: [&'static str; 8] = [
         "append.delay",
         "block.size",
+        "cache.prefetch",
         "cache.quota",
         "cache.replicas",
         "names.ttl",
@@ -96,6 +99,7 @@ impl PathConf {
             "block.size" | "blocksize" | "block_size" => Some("block.size"),
             "append.delay" | "appenddelay" | "append_delay" => Some("append.delay"),
             "names.ttl" | "namesttl" | "names_ttl" => Some("names.ttl"),
+            "cache.prefetch" | "cacheprefetch" | "cache_prefetch" => Some("cache.prefetch"),
             "cache.quota" | "cachequota" | "cache_quota" => Some("cache.quota"),
             "cache.replicas" | "cachereplicas" | "cache_replicas" => Some("cache.replicas"),
             _ => None,
@@ -125,6 +129,9 @@ impl PathConf {
                 let parsed = bytes.and_then(|b| BlockSize::from_bytes(b.get()));
                 self.block_size =
                     Some(parsed.ok_or_else(|| reject("a power of two from 64KiB to 256MiB"))?);
+            }
+            Some("cache.prefetch") => {
+                self.cache_prefetch = Some(value.parse().map_err(|_| reject("true or false"))?);
             }
             Some("cache.quota") => {
                 let parsed = value.parse();
@@ -157,6 +164,7 @@ impl PathConf {
             Some("block.size") => self.block_size = None,
             Some("append.delay") => self.append_delay = None,
             Some("names.ttl") => self.names_ttl = None,
+            Some("cache.prefetch") => self.cache_prefetch = None,
             Some("cache.quota") => self.cache_quota = None,
             Some("cache.replicas") => self.cache_replicas = None,
             _ => return Err(SettingError::Key(key.to_owned())),
@@ -172,6 +180,9 @@ impl PathConf {
         }
         if let Some(size) = self.block_size {
             entries.push(("block.size", ByteSize(size.bytes()).to_string()));
+        }
+        if let Some(prefetch) = self.cache_prefetch {
+            entries.push(("cache.prefetch", prefetch.to_string()));
         }
         if let Some(quota) = self.cache_quota {
             entries.push(("cache.quota", quota.to_string()));
@@ -204,9 +215,29 @@ impl PathConf {
             block_size: self.block_size.or(parent.block_size),
             names_ttl: self.names_ttl.or(parent.names_ttl),
             append_delay: self.append_delay.or(parent.append_delay),
+            cache_prefetch: self.cache_prefetch.or(parent.cache_prefetch),
             cache_quota: self.cache_quota.or(parent.cache_quota),
             cache_replicas: self.cache_replicas.or(parent.cache_replicas),
         }
+    }
+
+    /// Returns these settings, with the default for each unset one. `cache.quota` and
+    /// `cache.replicas` have none.
+    pub fn with_defaults(&self) -> PathConf {
+        PathConf {
+            write_type: Some(self.effective_write_type()),
+            sync_interval: Some(self.effective_sync_interval()),
+            block_size: Some(self.effective_block_size()),
+            names_ttl: Some(self.names_ttl.unwrap_or_default()),
+            append_delay: Some(self.append_delay.unwrap_or_default()),
+            cache_prefetch: Some(self.effective_cache_prefetch()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the `cache.prefetch` setting, which is on by default.
+    pub fn effective_cache_prefetch(&self) -> bool {
+        self.cache_prefetch.unwrap_or(true)
     }
 
     /// Returns the `write.type` setting (whether writes go to the cache as well as the store), or the
@@ -239,8 +270,8 @@ fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
 pub enum SettingError {
     /// No setting has this key.
     #[error(
-        "unknown setting {0:?}; valid settings are append.delay, block.size, cache.quota, \
-         cache.replicas, names.ttl, sync.interval and write.type"
+        "unknown setting {0:?}; valid settings are append.delay, block.size, cache.prefetch, \
+         cache.quota, cache.replicas, names.ttl, sync.interval and write.type"
     )]
     Key(String),
     /// The value is not valid for the setting.

@@ -1,7 +1,6 @@
 //! The reference of store options, path settings and FUSE options.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use arustio_cli::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, PATH_SETTINGS};
 use arustio_types::meta::setting::PathConf;
@@ -70,16 +69,7 @@ fn mount_options_page_is_up_to_date() {
 }
 
 fn path_defaults() -> BTreeMap<&'static str, String> {
-    let unset = PathConf::default();
-    let defaults = PathConf {
-        write_type: Some(unset.effective_write_type()),
-        sync_interval: Some(unset.effective_sync_interval()),
-        block_size: Some(unset.effective_block_size()),
-        names_ttl: Some(Duration::ZERO),
-        append_delay: Some(Duration::ZERO),
-        cache_quota: None,
-        cache_replicas: None,
-    };
+    let defaults = PathConf::default().with_defaults();
     let others = ["cache.quota", "cache.replicas"].map(|key| (key, "none".to_owned()));
     defaults.entries().into_iter().chain(others).collect()
 }
