@@ -27,6 +27,7 @@ mod jobs;
 mod limits;
 mod metrics;
 mod node;
+mod own_client;
 mod raft;
 mod reader_refresh;
 mod rpc;
@@ -36,7 +37,8 @@ mod service;
 mod usage;
 
 pub use node::start::MetadataNodeStarter;
+pub use own_client::OwnClient;
 pub use raft::engines::Engine;
 pub use rpc::users::LoginCallback;
 pub use rpc::{Services, serve_grpc};
-pub use service::{HandlerDependencies, MetadataService, OwnClient, S3EndpointSettings};
+pub use service::{HandlerDependencies, MetadataService, S3EndpointSettings};

@@ -14,11 +14,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{Builder, Client, ClientConfig, ClientKind, FsError};
+use arustio_client::{Client, ClientConfig, FsError};
 use arustio_proto::loader::report_bytes;
 use arustio_proto::node::v1::RegularFile;
 use arustio_service::tasks::Tasks;
-use arustio_transport::credentials::Credentials;
 use arustio_transport::fair_share::{
     Share, SharePermit, SharedLimit, UserClass, UserKey, UserTable,
 };
@@ -30,6 +29,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+use crate::own_client::OwnClient;
 
 /// How long a request waits for its result. It is shorter than the timeout of a client's attempt.
 const MAX_REQUEST_WAIT: Duration = Duration::from_secs(1);
@@ -65,9 +66,7 @@ struct Limit {
 /// Runs the refreshes of all readers.
 #[derive(Debug)]
 pub(crate) struct ReaderRefresher {
-    /// This server's gRPC address.
-    address: String,
-    credentials: Credentials,
+    own_client: OwnClient,
     allowed_stores: Vec<UfsUri>,
     client: OnceCell<Client>,
     tasks: Tasks,
@@ -95,17 +94,15 @@ struct FairLimiter {
 }
 
 impl ReaderRefresher {
-    /// Creates a refresher that connects to the server at `address` on first use. It uses the
+    /// Creates a refresher that connects to this server on first use. It uses the
     /// server's own identity only for `allowed_stores`, and stops together with `tasks`.
     pub(crate) fn start(
-        address: String,
-        credentials: Credentials,
+        own_client: OwnClient,
         allowed_stores: Vec<UfsUri>,
         tasks: Tasks,
     ) -> Arc<Self> {
         let refresher = Arc::new(Self {
-            address,
-            credentials,
+            own_client,
             allowed_stores,
             client: OnceCell::new(),
             tasks: tasks.clone(),
@@ -236,14 +233,7 @@ impl ReaderRefresher {
     async fn client(&self) -> Result<&Client, FsError> {
         let connect = || {
             let config = ClientConfig::new().store_timeout(STORE_TIMEOUT);
-            let builder = Builder::new()
-                .config(config)
-                .kind(ClientKind::Server)
-                .without_status_cache();
-            let builder = builder.runtime(tokio::runtime::Handle::current());
-            let builder = builder.credentials(self.credentials.clone());
-            let builder = builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
-            builder.addresses([&self.address]).connect()
+            self.own_client.connect(config, &self.allowed_stores)
         };
         self.client.get_or_try_init(connect).await
     }

@@ -19,7 +19,6 @@ use arustio_service::error::{ServerError, wait_for_failure};
 use arustio_service::metrics::Metrics;
 use arustio_service::net::dial::context;
 use arustio_service::tasks::Tasks;
-use arustio_transport::credentials::Credentials;
 use arustio_types::NodeId;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::{Command, Outcome};
@@ -33,6 +32,7 @@ use crate::error::{fatal_error, store_error};
 use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
+use crate::own_client::OwnClient;
 use crate::raft::engines::Engine;
 use crate::raft::handshake::PeerHandshake;
 
@@ -55,15 +55,6 @@ pub struct MetadataService {
     metrics: Metrics,
     outdated_rocksdb: Option<String>,
     failure: watch::Receiver<Option<Arc<ServerError>>>,
-}
-
-/// How a server's own clients connect to it.
-#[derive(Debug, Clone)]
-pub struct OwnClient {
-    /// The server's gRPC address on its own host.
-    pub address: String,
-    /// The credentials that the server accepts from itself.
-    pub credentials: Credentials,
 }
 
 impl MetadataService {
@@ -225,8 +216,7 @@ impl MetadataService {
         let interval = self.settings.recovery.interval;
         let deferred = node();
         let job = recovery::recover(
-            own_client.address,
-            own_client.credentials,
+            own_client,
             self.allowed_stores.clone(),
             interval,
             move || deferred.get().is_some_and(is_leader),
@@ -240,16 +230,7 @@ impl MetadataService {
     /// Starts the job that repairs pins, which runs until `jobs` is closed. All block nodes must
     /// accept the credentials of `own_client`.
     pub fn start_pin_repair(&self, own_client: OwnClient, jobs: &Tasks) {
-        let OwnClient {
-            address,
-            credentials,
-        } = own_client;
-        let job = pin_repair::run(
-            Arc::clone(&self.node),
-            address,
-            credentials,
-            jobs.stop_token(),
-        );
+        let job = pin_repair::run(Arc::clone(&self.node), own_client, jobs.stop_token());
         jobs.spawn("pin repair", Box::pin(job));
     }
 

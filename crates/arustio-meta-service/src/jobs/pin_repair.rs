@@ -9,13 +9,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{
-    Builder, Client, ClientKind, FileSystem as _, Freshness, FsError, ListOptions,
-};
+use arustio_client::{Client, ClientConfig, FileSystem as _, Freshness, FsError, ListOptions};
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1::IncompletePin;
 use arustio_service::tasks::Ticker;
-use arustio_transport::credentials::Credentials;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::pin::Pin;
@@ -29,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::block_nodes::cache_policy::{pin_capacity, protected_capacity, weights_of};
 use crate::deferred::Deferred;
 use crate::node::{MetadataNode, is_leader};
+use crate::own_client::OwnClient;
 use crate::rpc::node::registered_view;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,11 +42,10 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// The number of files that are checked with one request to each node.
 const MAX_BATCH_FILES: usize = 4096;
 
-/// Repairs pins until `stop` is canceled. `address` and `credentials` are for this server's client.
+/// Repairs pins until `stop` is canceled.
 pub(crate) async fn run(
     deferred: Arc<Deferred<MetadataNode>>,
-    address: String,
-    credentials: Credentials,
+    own_client: OwnClient,
     stop: CancellationToken,
 ) {
     let Some(node) = stop.run_until_cancelled(deferred.wait()).await else {
@@ -57,8 +54,7 @@ pub(crate) async fn run(
     let interval = node.liveness.expiry().saturating_mul(EXPIRY_FACTOR);
     let mut job = PinRepair {
         node,
-        address,
-        credentials,
+        own_client,
         interval,
         client: None,
         weights: BTreeMap::new(),
@@ -183,8 +179,7 @@ impl Schedule {
 
 struct PinRepair<'a> {
     node: &'a MetadataNode,
-    address: String,
-    credentials: Credentials,
+    own_client: OwnClient,
     interval: Duration,
     /// Connected only while there are pins.
     client: Option<Client>,
@@ -362,14 +357,10 @@ impl PinRepair<'_> {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
-        let builder = Builder::new()
-            .kind(ClientKind::Server)
-            .without_status_cache()
-            .runtime(tokio::runtime::Handle::current())
-            .credentials(self.credentials.clone())
-            .allow_own_credentials_for(self.node.allowed_stores.iter().cloned())
-            .addresses([self.address.clone()]);
-        Ok(self.client.insert(builder.connect().await?).clone())
+        let connect = self
+            .own_client
+            .connect(ClientConfig::new(), &self.node.allowed_stores);
+        Ok(self.client.insert(connect.await?).clone())
     }
 
     async fn close_client(&mut self) {

@@ -7,11 +7,12 @@
 
 use std::time::Duration;
 
-use arustio_client::{Builder, Client, ClientKind, FsError, PendingReport, RecoveryScanState};
+use arustio_client::{Client, ClientConfig, FsError, PendingReport, RecoveryScanState};
 use arustio_service::tasks::Ticker;
-use arustio_transport::credentials::Credentials;
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
+
+use crate::own_client::OwnClient;
 
 /// Maximum number of unfinished operations of crashed clients that the server takes over in one
 /// recovery round.
@@ -22,16 +23,14 @@ const MAX_OPS_PER_ROUND: usize = 256;
 ///
 /// Recovery runs only while `is_leader` returns `true`, because one server per group is enough.
 pub(crate) async fn recover(
-    address: String,
-    credentials: Credentials,
+    own_client: OwnClient,
     allowed_stores: Vec<UfsUri>,
     interval: Duration,
     is_leader: impl Fn() -> bool + Send,
     stop: CancellationToken,
 ) {
     let mut recovery = Recovery {
-        address,
-        credentials,
+        own_client,
         allowed_stores,
         client: None,
         rounds: RecoveryScanState::default(),
@@ -50,8 +49,7 @@ pub(crate) async fn recover(
 }
 
 struct Recovery {
-    address: String,
-    credentials: Credentials,
+    own_client: OwnClient,
     allowed_stores: Vec<UfsUri>,
     client: Option<Client>,
     rounds: RecoveryScanState,
@@ -78,14 +76,9 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new()
-                    .kind(ClientKind::Server)
-                    .without_status_cache();
-                let builder = builder.runtime(tokio::runtime::Handle::current());
-                let builder = builder.credentials(self.credentials.clone());
-                let builder =
-                    builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
-                builder.addresses([self.address.clone()]).connect().await?
+                self.own_client
+                    .connect(ClientConfig::new(), &self.allowed_stores)
+                    .await?
             }
         };
         let client = self.client.insert(client);

@@ -11,10 +11,11 @@ use arustio_types::SystemClock;
 use arustio_ufs::registry::Environment;
 use tokio::sync::Semaphore;
 
-use super::{MetadataService, OwnClient};
+use super::MetadataService;
 use crate::identity::admission::Admission;
 use crate::identity::authenticator::Authenticator;
 use crate::identity::oidc::Issuers;
+use crate::own_client::OwnClient;
 use crate::reader_refresh::ReaderRefresher;
 use crate::rpc::forward::Forwarder;
 use crate::rpc::users::LoginCallback;
@@ -69,8 +70,7 @@ impl MetadataService {
         let serving = dependencies.serving;
         let allowed_stores = self.allowed_stores.clone();
         let refresher = ReaderRefresher::start(
-            dependencies.own_client.address,
-            dependencies.own_client.credentials,
+            dependencies.own_client,
             allowed_stores.clone(),
             dependencies.jobs,
         );
