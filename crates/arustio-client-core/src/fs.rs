@@ -298,6 +298,17 @@ pub trait FileReader: Send + Sync + fmt::Debug {
         Ok(vec![self.read_at(offset, length).await?])
     }
 
+    /// Reads the first `length` bytes for a buffer of the caller. They count toward prefetching only
+    /// when the caller passes them to an application, and calls [`consume`](Self::consume).
+    #[doc(hidden)]
+    async fn peek(&self, length: usize) -> Result<Bytes> {
+        self.read_at(0, length).await
+    }
+
+    /// Records that an application has read `length` bytes that [`peek`](Self::peek) has returned.
+    #[doc(hidden)]
+    fn consume(&self, _length: usize) {}
+
     /// Returns a stream of the bytes in `range`, in order and with read-ahead. The buffers can have
     /// any size.
     ///

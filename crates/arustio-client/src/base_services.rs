@@ -5,6 +5,7 @@ use std::sync::Arc;
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::miss_log::MissLog;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
@@ -19,6 +20,7 @@ pub(crate) struct BaseServices {
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
+    pub(crate) misses: Arc<MissLog>,
     pub(crate) sync: SyncServices,
     pub(crate) effects: Effects,
     pub(crate) clock: Arc<dyn WallClock>,

@@ -30,6 +30,7 @@ use std::sync::atomic::AtomicU64;
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::config::ReadConfig;
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_client_core::telemetry::miss_log::MissLog;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::MountTable;
 
@@ -56,6 +57,7 @@ pub(crate) struct ReadPath {
     pub(crate) read_headers: Arc<ReadHeaders>,
     mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
+    misses: Arc<MissLog>,
     pub(crate) tasks: ClientTasks,
     pub(crate) config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
@@ -72,6 +74,7 @@ impl ReadPath {
             read_headers: Arc::clone(&base.sync.read_headers),
             mounts: Arc::clone(&base.mounts),
             cache: Arc::clone(&base.cache),
+            misses: Arc::clone(&base.misses),
             tasks: base.tasks.clone(),
             config,
             consecutive_misses: AtomicU64::new(0),

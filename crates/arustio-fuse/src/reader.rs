@@ -71,7 +71,7 @@ impl Reader {
             size @ ..=SMALL_FILE_BYTES => size,
             _ => HEAD_BYTES,
         };
-        let bytes = self.source.read_at(0, length as usize).await?;
+        let bytes = self.source.peek(length as usize).await?;
         let memory = self.memory.try_reserve(length);
         self.state.lock().head = memory.map(|memory| (bytes, memory));
         Ok(())
@@ -82,7 +82,10 @@ impl Reader {
         self.keep_version();
         let length = (range.end - range.start) as usize;
         let buffers = match self.start_read(&range) {
-            Some(bytes) => vec![bytes],
+            Some(bytes) => {
+                self.source.consume(length);
+                vec![bytes]
+            }
             None => self.source.read_buffers_at(range.start, length).await?,
         };
         let mut state = self.state.lock();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use arustio_client_core::config::ClientKind;
+use arustio_client_core::telemetry::miss_log::FileMiss;
 use arustio_proto::common::v1::Caller;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::client_usage::ClientUsage;
@@ -28,6 +29,8 @@ pub struct UsageReport {
     pub kind: ClientKind,
     /// The usage of each mount since the previous report.
     pub mounts: Vec<(MountId, ClientUsage)>,
+    /// The files that were read whole from a store since the previous report.
+    pub misses: Vec<FileMiss>,
     /// The time that `mounts` covers.
     pub period: Duration,
     /// The usage since the client connected.
@@ -49,6 +52,12 @@ impl UsageReport {
             mount: mount.get(),
             usage: Some(usage.into()),
         };
+        let missed_file = |miss: &FileMiss| wire::MissedFile {
+            mount: miss.mount.get(),
+            path: miss.path.to_string(),
+            bytes: miss.bytes,
+            age: Some(miss.read_at.elapsed().into()),
+        };
         let failed = |failed: FailedPublishes| wire::FailedPublishes {
             count: failed.count,
             path: failed.path,
@@ -65,6 +74,7 @@ impl UsageReport {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
             }),
             mounts: self.mounts.iter().map(mount).collect(),
+            missed_files: self.misses.iter().map(missed_file).collect(),
             period: Some(self.period.into()),
             total: Some((&self.total).into()),
             unreachable_nodes: self.unreachable_nodes.iter().map(|id| id.get()).collect(),

@@ -11,6 +11,8 @@ use arustio_types::client_usage::{BypassReason, ClientUsage, FillDropReason};
 use arustio_ufs::layer::UfsMetrics;
 use parking_lot::Mutex;
 
+use super::miss_log::MissLog;
+
 /// The ID under which the probes of a store are counted before it is mounted. No mount has it.
 pub const NO_MOUNT: MountId = MountId::new(0);
 
@@ -20,6 +22,8 @@ pub struct UsageCounters {
     mounts: Mutex<BTreeMap<MountId, Arc<MountCounters>>>,
     /// Counts the progress of work whose mount is unknown.
     other_progress: AtomicU64,
+    /// The files that were read whole from a store since the last report.
+    pub misses: Arc<MissLog>,
 }
 
 /// The counters of one mount. See [`ClientUsage`] for their meaning.

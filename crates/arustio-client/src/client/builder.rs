@@ -425,7 +425,10 @@ impl Builder {
             Arc::clone(&cache),
             Arc::clone(&metadata),
         ));
-        tasks.background(UsageReporter::run(Arc::downgrade(&reporter)));
+        tasks.background(UsageReporter::run(
+            Arc::downgrade(&reporter),
+            Arc::clone(&usage.misses),
+        ));
         let mounts = Arc::new(MountTable::new(
             Arc::clone(&metadata),
             config.session_ttl,
@@ -461,6 +464,7 @@ impl Builder {
             tasks: tasks.clone(),
         });
         let base = BaseServices {
+            misses: Arc::clone(&usage.misses),
             metadata,
             sessions,
             mounts,

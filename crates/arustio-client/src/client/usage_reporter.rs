@@ -2,6 +2,7 @@
 //!
 //! The reports feed status output and metrics. They let a cluster show how many requests its stores
 //! received and how much the cache saved, although that traffic bypasses the metadata servers.
+//! They also name the files that were read whole from a store, so that the leader can prefetch.
 //!
 //! No operation waits for a report. A report that fails is sent again unchanged, so that the leader
 //! can recognize it (guarantee O1). The last seconds of a client that crashes are lost.
@@ -12,12 +13,13 @@ use std::time::Duration;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::config::ClientKind;
+use arustio_client_core::telemetry::miss_log::{FileMiss, MissLog};
 use arustio_client_core::telemetry::usage_counters::UsageCounters;
 use arustio_meta_client::{MetadataClient, UsageReport};
 use arustio_types::client_usage::ClientUsage;
 use arustio_types::{MountId, NodeId};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::control::fuse_support::FailedPublishes;
 
@@ -60,10 +62,11 @@ impl UsageReporter {
         self.outbox.lock().failed_publishes = failed;
     }
 
-    /// Reports every [`REPORT_INTERVAL`] until the client is dropped.
-    pub(crate) async fn run(reporter: Weak<Self>) {
+    /// Reports every [`REPORT_INTERVAL`], or earlier after several `misses`, until the client is
+    /// dropped.
+    pub(crate) async fn run(reporter: Weak<Self>, misses: Arc<MissLog>) {
         loop {
-            sleep(REPORT_INTERVAL).await;
+            let _ = timeout(REPORT_INTERVAL, misses.report_due()).await;
             let Some(reporter) = reporter.upgrade() else {
                 return;
             };
@@ -79,6 +82,7 @@ impl UsageReporter {
 
     /// Sends any report that failed earlier, and then the new usage. Cancel safe.
     async fn report(&self, is_final: bool) {
+        self.outbox.lock().misses = self.counters.misses.take();
         let usage = self.counters.by_mount();
         let mut unreachable = self.cache.unreachable_nodes();
         unreachable.truncate(MAX_UNREACHABLE_NODES);
@@ -111,6 +115,7 @@ struct Outbox {
     acknowledged_at: Option<Instant>,
     /// The end of the last period that was reported or had no traffic.
     period_start: Instant,
+    misses: Vec<FileMiss>,
     failed_publishes: Option<FailedPublishes>,
     serves_expired: bool,
 }
@@ -123,6 +128,7 @@ impl Outbox {
             last: None,
             acknowledged_at: None,
             period_start: now,
+            misses: Vec::new(),
             failed_publishes: None,
             serves_expired: false,
         }
@@ -158,6 +164,7 @@ impl Outbox {
             sequence: self.last.as_ref().map_or(1, |last| last.sequence + 1),
             kind: self.kind,
             mounts,
+            misses: std::mem::take(&mut self.misses),
             period,
             total: usage.values().fold(ClientUsage::default(), add),
             unreachable_nodes: unreachable.to_vec(),

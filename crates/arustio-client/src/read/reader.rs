@@ -8,6 +8,7 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
 use arustio_client_core::runtime::tasks::inline_calls;
+use arustio_client_core::telemetry::miss_log::FileMiss;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath};
 use async_trait::async_trait;
@@ -16,6 +17,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
 
 use super::ahead::ReadAhead;
 use super::fetch::Fetcher;
@@ -175,6 +177,8 @@ struct Pinned {
     switches_left: u32,
     /// Whether the store has reported that it has no noncurrent version with the content.
     is_lost: bool,
+    /// The number of bytes that the application has read.
+    consumed_bytes: u64,
 }
 
 impl Pinned {
@@ -187,6 +191,7 @@ impl Pinned {
             follows_links: false,
             switches_left: MAX_VERSION_SWITCHES,
             is_lost: false,
+            consumed_bytes: 0,
         }
     }
 }
@@ -348,6 +353,25 @@ impl Handle {
         }
     }
 
+    /// Counts `length` bytes that the application has read. Logs a miss when they add up to the
+    /// file's size, unless all were cached.
+    fn consume(&self, length: usize) {
+        let mut pinned = self.pinned.lock();
+        let size = pinned.content.length();
+        let was_partial = pinned.consumed_bytes < size;
+        pinned.consumed_bytes += length as u64;
+        let bytes = self.counters.snapshot().ufs_bytes.min(size);
+        if was_partial && pinned.consumed_bytes >= size && bytes > 0 && self.read_path.config.cache
+        {
+            self.read_path.misses.record(FileMiss {
+                mount: pinned.content.mounted.id(),
+                path: pinned.content.status.path.clone(),
+                bytes,
+                read_at: Instant::now(),
+            });
+        }
+    }
+
     /// Returns the read-ahead for positional reads of the pinned version.
     fn read_ahead(&self) -> Arc<ReadAhead> {
         let mut ahead = self.ahead.lock();
@@ -414,6 +438,16 @@ pub(crate) async fn read_to_end(reader: &dyn FileReader) -> Result<Vec<u8>> {
     Ok(contents)
 }
 
+impl Reader {
+    /// Reads a range without counting it as read by the application.
+    async fn read_uncounted(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
+        let handle = Arc::clone(&self.0);
+        let read = inline_calls(async move { handle.read_at(offset, length).await });
+        let read = self.0.read_path.tasks.call(Box::pin(read)).await;
+        read.map_err(|error| error.at(&self.provisional_status().path).during("read"))
+    }
+}
+
 #[async_trait]
 impl FileReader for Reader {
     fn status(&self) -> Arc<FileStatus> {
@@ -431,10 +465,17 @@ impl FileReader for Reader {
     }
 
     async fn read_buffers_at(&self, offset: u64, length: usize) -> Result<Vec<Bytes>> {
-        let handle = Arc::clone(&self.0);
-        let read = inline_calls(async move { handle.read_at(offset, length).await });
-        let read = self.0.read_path.tasks.call(Box::pin(read)).await;
-        read.map_err(|error| error.at(&self.provisional_status().path).during("read"))
+        let buffers = self.read_uncounted(offset, length).await?;
+        self.0.consume(buffers.iter().map(Bytes::len).sum());
+        Ok(buffers)
+    }
+
+    async fn peek(&self, length: usize) -> Result<Bytes> {
+        self.read_uncounted(0, length).await.map(concat)
+    }
+
+    fn consume(&self, length: usize) {
+        self.0.consume(length);
     }
 
     fn stream(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {

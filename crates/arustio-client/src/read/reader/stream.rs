@@ -45,6 +45,7 @@ impl RangeStream {
             match self.next_of_version().await {
                 Ok(Some(bytes)) => {
                     self.rest.start += bytes.len() as u64;
+                    self.handle.consume(bytes.len());
                     return Ok((!bytes.is_empty()).then_some(bytes));
                 }
                 Ok(None) => {}
