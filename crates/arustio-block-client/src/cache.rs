@@ -7,7 +7,6 @@
 //! to the store (R4).
 
 pub mod fill;
-pub mod fill_demand;
 pub mod loaders;
 mod locality;
 mod location;

@@ -46,9 +46,9 @@ use tokio::time::Instant;
 
 use super::tokens::BlockTokens;
 use super::{
-    BlockClient, BlockExtent, BlockFillResult, BlockLease, BlockPart, BlockRead, BlockSelector,
-    BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
-    ReadOrLeaseResponse, SharedBlockFile, WholeBlock,
+    BlockClient, BlockExtent, BlockLease, BlockPart, BlockRead, BlockSelector, BlockWriteResult,
+    LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    SharedBlockFile, WholeBlock,
 };
 use auth::NodeAuth;
 use connection::{Dialer, FrameRequest, FrameResponse, NodeEndpoint};
@@ -476,15 +476,12 @@ impl BlockClient for FramedBlocks {
         lease: u64,
         write: NodeWrite,
         timeout: Duration,
-    ) -> Result<BlockFillResult, NodeError> {
+    ) -> Result<BlockWriteResult, NodeError> {
         let mut request =
             write_request(FrameOperation::Fill, &write).ok_or_else(|| too_large(node))?;
         request.header.epoch = lease;
         let response = self.send_write(node, &write, request, timeout).await?;
-        Ok(BlockFillResult {
-            write_result: parse_write_response(node, &response)?,
-            has_waiters: response.header.flags.has(Flags::AWAITED),
-        })
+        parse_write_response(node, &response)
     }
 
     async fn update_lease(

@@ -158,12 +158,8 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         _lease: u64,
         request: NodeWrite,
         timeout: Duration,
-    ) -> Result<BlockFillResult, NodeError> {
-        let stored = self.write(node, request, timeout).await?;
-        Ok(BlockFillResult {
-            write_result: stored,
-            has_waiters: false,
-        })
+    ) -> Result<BlockWriteResult, NodeError> {
+        self.write(node, request, timeout).await
     }
 
     /// Renews or ends a fill lease (the right to fetch a missing range from the store). Returns
@@ -365,16 +361,6 @@ impl BlockWriteResult {
             }
         }
     }
-}
-
-/// A block node's response to a write under a fill lease (the right to fetch a missing range from
-/// the store).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockFillResult {
-    /// Whether the node cached the data.
-    pub write_result: BlockWriteResult,
-    /// Whether other readers are waiting for more data of this block.
-    pub has_waiters: bool,
 }
 
 /// An error from a request to a block node.

@@ -41,9 +41,9 @@ pub use arustio_frames::boot_id;
 use arustio_client_core::config::LocalConfig;
 
 use super::{
-    BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
-    BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
-    ReadOrLeaseResponse, SharedBlockFile, WholeBlock, send_to_sink,
+    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, LeaseAction,
+    NodeError, NodeWrite, PartSink, ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile,
+    WholeBlock, send_to_sink,
 };
 use fd_cache::{FdCache, Lookup};
 
@@ -396,10 +396,10 @@ impl BlockClient for LocalBlocks {
         lease: u64,
         write: NodeWrite,
         timeout: Duration,
-    ) -> Result<BlockFillResult, NodeError> {
+    ) -> Result<BlockWriteResult, NodeError> {
         let key = write.key;
         let filled = self.inner.fill(node, lease, write, timeout).await?;
-        if filled.write_result == BlockWriteResult::Stored {
+        if filled == BlockWriteResult::Stored {
             self.fd_cache.lock().clear_miss(key);
         }
         Ok(filled)

@@ -333,13 +333,6 @@ impl FillCoordinator {
         self.table.lock().notify(key);
     }
 
-    /// Returns whether any reader is waiting for the block to be cached. The client that is
-    /// fetching the block uses this to decide whether sending the bytes to this node is worth a
-    /// delay.
-    pub fn has_waiters(&self, key: &BlockKey) -> bool {
-        self.table.lock().has_waiters(key)
-    }
-
     /// Returns a snapshot of the counters for fill leases (rights to fetch missing ranges into the
     /// cache).
     pub fn metrics(&self) -> FillMetrics {

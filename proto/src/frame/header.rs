@@ -217,9 +217,6 @@ impl Flags {
     /// send it to the node. The node accepts the offer by granting a lease, and is free to ignore
     /// this flag.
     pub const WANT_FILL: Self = Self(0x0001);
-    /// On the response to a `Fill` (a write of data fetched from the store): other readers are
-    /// waiting for more of this block. The client may ignore this flag.
-    pub const AWAITED: Self = Self(0x0002);
     /// On a `Write`, `Fill` or `Stat`: a hint to keep these blocks cached. May be ignored.
     pub const WANTED: Self = Self(0x0004);
     /// On a `Stat`: a hint to evict these blocks first, as they are unlikely to be read again. May
@@ -246,8 +243,8 @@ impl Flags {
     /// On a `Write` or `Fill`: the data is in the attached memfd instead of the payload.
     pub const IN_FILE: Self = Self(0x2000);
 
-    /// Mask of all defined flags. 0x0400 was used before release 0.2 and must not be reused.
-    const KNOWN: u16 = 0x3b7f;
+    /// Mask of all defined flags. 0x0002 and 0x0400 were used before and must not be reused.
+    const KNOWN: u16 = 0x3b7d;
     const MUST_BE_KNOWN: u16 = 0xff00;
 
     /// Creates flags from raw bits, preserving unknown ones.

@@ -26,7 +26,6 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::BlockCache;
-use super::fill_demand::FillDemand;
 use crate::{
     BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError, NodeWrite,
 };
@@ -58,12 +57,11 @@ pub struct Lease {
 
 impl Lease {
     /// Sends fetched data to the node under this lease, in the background. If too many bytes are
-    /// already in flight, first waits for buffer space. Records in `demand` whether other readers
-    /// need the data.
+    /// already in flight, first waits for buffer space.
     ///
     /// Returns `false` if the data was dropped. The lease has then ended, because its range can no
     /// longer be completed.
-    pub async fn fill(self: &Arc<Self>, write: NodeWrite, demand: &Arc<FillDemand>) -> bool {
+    pub async fn fill(self: &Arc<Self>, write: NodeWrite) -> bool {
         if self.ended.load(Ordering::Relaxed) {
             self.cache
                 .record_drop(write.mount, FillDropReason::LeaseLost);
@@ -77,9 +75,8 @@ impl Lease {
             return false;
         };
         let lease = Arc::clone(self);
-        let demand = Arc::clone(demand);
         self.cache.spawn_fill(write.mount, async move {
-            lease.send_fill(write, &demand).await;
+            lease.send_fill(write).await;
             drop(permit);
         });
         true
@@ -96,8 +93,7 @@ impl Lease {
             .fill(node, self.id, write.clone(), cache.config.node_timeout);
         let replicated =
             async { write.replicas > 1 && cache.write_to_owners(write, Some(node.id)).await };
-        let (filled, _) = tokio::join!(filled, replicated);
-        let result = filled.map(|filled| filled.write_result);
+        let (result, _) = tokio::join!(filled, replicated);
         cache.record_result(node, mount, result.clone());
         result.map_err(FsError::caused_by)?.require_stored(node)
     }
@@ -145,7 +141,7 @@ impl Lease {
         self.ended.swap(true, Ordering::Relaxed)
     }
 
-    async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
+    async fn send_fill(self: &Arc<Self>, write: NodeWrite) {
         let cache = &self.cache;
         let node = &self.node;
         let mount = write.mount;
@@ -154,10 +150,7 @@ impl Lease {
             .nodes
             .fill(node, self.id, write, cache.config.node_timeout);
         let filled = renewing(std::slice::from_ref(self), cache.tasks.transfer(filled)).await;
-        if let Ok(filled) = &filled {
-            demand.record_response(filled.has_waiters);
-        }
-        match cache.record_result(node, mount, filled.map(|filled| filled.write_result)) {
+        match cache.record_result(node, mount, filled) {
             Some(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
             // The node has ended the lease.
             Some(BlockWriteResult::Rejected(_) | BlockWriteResult::LeaseLost) => {

@@ -91,10 +91,9 @@ pub(super) async fn fill(
     write: BlockWrite,
 ) -> Result<Reply, Failure> {
     let key = write.key;
-    let awaited = endpoint.fills.has_waiters(&key);
     let outcome = endpoint.fills.fill(LeaseId(header.epoch), write).await;
     apply_eviction_hint(endpoint, header, key);
-    let reply = match outcome.map_err(failure)? {
+    Ok(match outcome.map_err(failure)? {
         FillOutcome::Stored => Reply::status(header, Status::Ok),
         FillOutcome::AlreadyPresent
         | FillOutcome::Late {
@@ -108,8 +107,7 @@ pub(super) async fn fill(
             Status::Rejected,
             resources::write_rejection_message(reason),
         ),
-    };
-    Ok(reply.awaited(awaited))
+    })
 }
 
 /// Handles a `Fill` request without data, which renews or ends a fill lease (the right to fetch a

@@ -140,16 +140,6 @@ impl Reply {
         self
     }
 
-    /// Sets the `AWAITED` flag on the response if `awaited` is `true`. The response goes to a
-    /// client that is copying a block from the store into the cache, and the flag means that other
-    /// readers are waiting for the rest of the block.
-    pub(super) fn awaited(mut self, awaited: bool) -> Self {
-        if let Some((header, _)) = self.frames.first_mut().filter(|_| awaited) {
-            header.flags = header.flags.with(Flags::AWAITED);
-        }
-        self
-    }
-
     /// Sets the epoch (the version number of the set of block nodes) in every frame, so that the
     /// client can detect that its own list of nodes is outdated.
     pub(super) fn at_epoch(mut self, epoch: u64) -> Self {

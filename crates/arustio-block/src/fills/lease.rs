@@ -390,11 +390,6 @@ impl LeaseTable {
         self.drop_if_idle(key);
     }
 
-    /// Returns whether any reader is waiting for the block.
-    pub fn has_waiters(&self, key: &BlockKey) -> bool {
-        self.blocks.get(key).is_some_and(|block| block.waiters > 0)
-    }
-
     /// Returns three counts: the active fill leases (ranges being fetched), the blocks for which
     /// new leases are temporarily rejected, and the waiting readers.
     #[cfg(test)]

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_block_client::cache::fill_demand::FillDemand;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::ReadStats;
 use arustio_meta_client::mounts::OpenedMount;
@@ -52,8 +51,6 @@ pub(crate) struct OpenContent {
     pub(crate) block_size: BlockSize,
     /// The number of nodes that cache each block.
     pub(crate) replicas: usize,
-    /// Tracks whether other readers are waiting for data that this handle fetches.
-    pub(super) fill_demand: Arc<FillDemand>,
     /// The latest load order. The lock is held while one is requested, and before `object`.
     order: AsyncMutex<Option<CachedOrder>>,
 }
@@ -119,7 +116,6 @@ impl OpenContent {
             lookup_body: LookupBody::default(),
             block_size: status.block_size,
             replicas: status.replica_count(),
-            fill_demand: Arc::default(),
             status: Arc::new(status),
         })
     }
@@ -139,7 +135,6 @@ impl OpenContent {
             lookup_body: LookupBody::default(),
             block_size: self.block_size,
             replicas: self.replicas,
-            fill_demand: Arc::clone(&self.fill_demand),
         })
     }
 

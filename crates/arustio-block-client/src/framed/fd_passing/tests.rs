@@ -166,7 +166,7 @@ async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
             .fill(&info, 7, complete_block(), TEST_TIMEOUT)
             .await
             .unwrap();
-        assert_eq!(filled.write_result, BlockWriteResult::Stored);
+        assert_eq!(filled, BlockWriteResult::Stored);
     };
     tokio::join!(server_side, client_side);
 }

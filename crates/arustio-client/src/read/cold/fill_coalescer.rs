@@ -1,9 +1,8 @@
 //! Coalesces data from the store into larger cache fill requests.
 //!
-//! With a fast store, a block is filled in one request, which a node on this host can receive as a
-//! file descriptor. With a slow store, partial blocks are sent after a short delay, so that other
-//! readers do not wait for the whole block. If no reader is waiting, the delay is longer, because
-//! sending a block in parts costs twice as much as sending it whole.
+//! A block that is filled in one request reaches a node on this host, and the readers that wait
+//! there, as a file descriptor. In parts it is copied three more times, so parts are sent only if the
+//! store is slow.
 
 use std::time::Duration;
 
@@ -11,11 +10,9 @@ use tokio::time::Instant;
 
 use crate::read::fetch::BlockPiece;
 
-/// How long data is buffered to be coalesced with the data that follows it.
-pub(crate) const COALESCE_DELAY: Duration = Duration::from_millis(20);
-/// How long data is buffered if no other reader is waiting for it. A reader that arrives in that
-/// time is delayed by at most this much.
-pub(crate) const COALESCE_DELAY_WITHOUT_WAITERS: Duration = Duration::from_millis(200);
+/// How long data is buffered at most, which delays the readers that wait for it. A block takes
+/// hundreds of milliseconds to arrive when dozens of requests share the host's link.
+pub(super) const COALESCE_DELAY: Duration = Duration::from_secs(1);
 /// Buffered data is flushed once it reaches this many bytes.
 const MAX_COALESCED_BYTES: u64 = 8 << 20;
 

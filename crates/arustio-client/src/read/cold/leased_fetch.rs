@@ -13,7 +13,7 @@ use arustio_types::client_usage::BypassReason;
 use futures::pin_mut;
 use tokio::time::{Instant, sleep_until};
 
-use super::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
+use super::fill_coalescer::{COALESCE_DELAY, FillCoalescer};
 use super::{FillError, FillLeaseGuard, FillPurpose, Sender, bypass_error};
 use crate::read::fetch::source::RangeSource;
 use crate::read::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece};
@@ -28,15 +28,9 @@ pub(super) async fn run_leased_fetch(
     leases: Vec<FillLeaseGuard>,
     sender: Sender,
 ) {
-    let has_no_waiters =
-        |guard: &FillLeaseGuard| fetcher.content.fill_demand.has_no_waiters(guard.lease.ttl);
-    // The client of a delegated fill reads the data only when it is complete or slow.
-    let is_delegated = matches!(purpose, FillPurpose::Delegated);
-    let max_delay = if is_delegated || leases.first().is_some_and(has_no_waiters) {
-        COALESCE_DELAY_WITHOUT_WAITERS
-    } else {
-        COALESCE_DELAY
-    };
+    // If the store stalls, the buffered data must reach the node before its lease expires.
+    let delays = leases.iter().map(|guard| guard.lease.ttl / 3);
+    let max_delay = delays.fold(COALESCE_DELAY, Ord::min);
     let is_load = purpose.is_load();
     let mut fetch = LeasedFetch {
         leases: leases.into(),
@@ -82,7 +76,7 @@ impl LeasedFetch {
         source.is_load = self.purpose.is_load();
         while !source.is_done() {
             let Some(piece) = self.next(&mut source).await? else {
-                return Ok(());
+                return self.flush().await;
             };
             if !source.cacheable {
                 self.end_leases(LeaseAction::Uncacheable);
@@ -163,7 +157,7 @@ impl LeasedFetch {
                     .cache
                     .write_local_copy(&lease.node, &write)
                     .await;
-                lease.fill(write, &fetcher.content.fill_demand).await
+                lease.fill(write).await
             };
             fetcher.record_fill(renewing(&held, fill).await);
         }

@@ -7,7 +7,6 @@ use arustio_block_client::{
 };
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
 use arustio_server::ServerConfig;
-use arustio_testkit::test_cluster::TestServer;
 use arustio_types::client_usage::BypassReason;
 use arustio_types::cluster::NodeInfo;
 use arustio_types::{BlockKey, Checksum, ErrorKind};
@@ -72,7 +71,7 @@ impl Fixture<'_> {
     ) -> BlockWriteResult {
         let write = write(key, LENGTH, range);
         let stored = self.client.fill(&self.node, lease.id, write, TEST_TIMEOUT);
-        stored.await.unwrap().write_result
+        stored.await.unwrap()
     }
 
     async fn update_lease(&self, lease: &BlockLease, update: LeaseAction) -> bool {
@@ -106,7 +105,6 @@ async fn one_lease_is_granted_and_its_fills_reach_the_waiters() {
             node: server.node(),
         };
         waiters_receive_bytes_as_they_arrive(&fixture).await;
-        holder_is_notified_of_waiters(&server, &fixture).await;
         unleased_ranges_are_granted_immediately(&fixture).await;
         waiting_ends_after_the_requested_time(&fixture).await;
         lease_updates_are_forwarded_to_waiters(&fixture).await;
@@ -152,34 +150,6 @@ async fn waiters_receive_bytes_as_they_arrive(fixture: &Fixture<'_>) {
         !fixture.update_lease(&lease, LeaseAction::Renew).await,
         "a completed lease should not be renewable"
     );
-}
-
-async fn holder_is_notified_of_waiters(server: &TestServer, fixture: &Fixture<'_>) {
-    let key = key(7, 0);
-    let lease = fixture.lease(key).await;
-    let fill = |range| {
-        let write = write(key, LENGTH, range);
-        fixture
-            .client
-            .fill(&fixture.node, lease.id, write, TEST_TIMEOUT)
-    };
-    assert!(!fill(0..CHUNK).await.unwrap().has_waiters);
-    let waited = async || server.metric("arustio_block_fills_waited_total").await;
-    let before = waited().await;
-    let last = LENGTH - CHUNK..LENGTH;
-    let filling = async {
-        while waited().await == before {
-            tokio::task::yield_now().await;
-        }
-        fill(CHUNK..LENGTH).await.unwrap()
-    };
-    let waiting = fixture.want(key, last.clone(), LONG_TIMEOUT);
-    let (offer, filled) = tokio::join!(waiting, filling);
-    assert_eq!(
-        (filled.write_result, filled.has_waiters),
-        (BlockWriteResult::Stored, true)
-    );
-    assert_eq!(bytes(offer), bytes_of(&key, LENGTH)[last]);
 }
 
 async fn unleased_ranges_are_granted_immediately(fixture: &Fixture<'_>) {
@@ -250,7 +220,7 @@ async fn corrupt_fill_releases_the_lease(fixture: &Fixture<'_>) {
     let stored = fixture
         .client
         .fill(&fixture.node, lease.id, wrong, TEST_TIMEOUT);
-    let BlockWriteResult::Rejected(reason) = stored.await.unwrap().write_result else {
+    let BlockWriteResult::Rejected(reason) = stored.await.unwrap() else {
         panic!("the node accepted corrupt bytes")
     };
     assert!(reason.contains("checksum"), "{reason}");
@@ -299,10 +269,7 @@ async fn slow_holder_loses_its_lease_and_late_fills_are_compared() {
         let other = fixture
             .client
             .fill(&fixture.node, slow.id, other, TEST_TIMEOUT);
-        assert_eq!(
-            other.await.unwrap().write_result,
-            BlockWriteResult::LeaseLost
-        );
+        assert_eq!(other.await.unwrap(), BlockWriteResult::LeaseLost);
         let cached = bytes(fixture.want(key, 0..LENGTH, TEST_TIMEOUT).await);
         assert_eq!(cached, bytes_of(&key, LENGTH));
         server.stop().await;

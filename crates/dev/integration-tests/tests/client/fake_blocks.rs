@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use arustio_block_client::{
-    BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
-    BlockWriteResult, LeaseAction, NodeError, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
+    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, LeaseAction,
+    NodeError, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::cluster::NodeInfo;
 use arustio_client::types::{BlockKey, EvictionHint};
@@ -117,7 +117,7 @@ impl<A: ResponseOverrides, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         lease: u64,
         request: NodeWrite,
         deadline: Duration,
-    ) -> Result<BlockFillResult, NodeError> {
+    ) -> Result<BlockWriteResult, NodeError> {
         self.nodes.fill(node, lease, request, deadline).await
     }
 
