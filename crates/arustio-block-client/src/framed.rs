@@ -11,6 +11,7 @@
 //! - `auth`: which token a connection presents, and whether it uses TLS.
 //! - `connection`: one connection and its in-flight requests.
 //! - `fd_passing`: sends blocks to a node on this host as file descriptors.
+//! - `memory_charge`: whether a cgroup's memory limit rules that out.
 //! - `pool`: the connection pool of one node, with reconnect backoff.
 //! - `watchdog`: distinguishes a busy node from a silent or trickling one.
 //!
@@ -20,6 +21,7 @@
 mod auth;
 mod connection;
 pub mod fd_passing;
+mod memory_charge;
 mod pool;
 #[cfg(test)]
 pub(crate) mod tests;

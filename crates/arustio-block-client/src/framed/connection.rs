@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use arustio_client_core::runtime::read_memory::cgroup_limit;
 use arustio_frames::{
     Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf, split_tls,
 };
@@ -38,6 +39,7 @@ use tokio_util::io::InspectReader;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::auth::{NodeAuth, NodeToken, check_socket_owner};
+use super::memory_charge::may_pass_memfds;
 use super::watchdog::NodeActivity;
 use crate::tokens::{BlockToken, BlockTokens};
 use crate::{BlockPart, PartSink};
@@ -210,7 +212,7 @@ pub(super) struct Dialer {
 #[derive(Debug)]
 pub(super) struct Connection {
     shared: Arc<Shared>,
-    /// The optional protocol features that the node supports, as the feature bits of its `Hello`
+    /// The optional protocol features that both sides can use, as the feature bits of a `Hello`
     /// handshake message.
     features: u32,
     /// Renews the connection's block token, if it uses one.
@@ -365,11 +367,17 @@ impl Dialer {
                     }
                     NodeToken::Block(_) => check_socket_owner(&socket, *owner)?,
                 }
+                let node_pid = socket.peer_cred().ok().and_then(|peer| peer.pid());
                 let (read, write) = socket.into_split();
                 let read = FdReader::new(read, descriptors.clone());
                 let write = WriteHalf::Unix(write);
                 let hello = with_token(&token);
-                let opened = self.handshake(read, write, descriptors, hello).await;
+                let mut opened = self.handshake(read, write, descriptors, hello).await;
+                if let Ok(connection) = &mut opened
+                    && !may_pass_memfds(cgroup_limit(), node_pid)
+                {
+                    connection.features &= !body::FILES;
+                }
                 Ok((token, opened))
             }
         }
@@ -452,7 +460,7 @@ impl Connection {
         self.shared.in_flight.lock().entries.len()
     }
 
-    /// Returns whether the node accepts the data of a write in a memfd on this connection.
+    /// Returns whether the data of a write can be passed in a memfd on this connection.
     pub(super) fn accepts_memfds(&self) -> bool {
         self.features & body::FILES != 0
     }

@@ -6,19 +6,15 @@
 //! only done for complete blocks of a minimum size, because the node would have to copy a partial
 //! block anyway.
 //!
-//! If a memfd cannot be created, the node has no UNIX socket, or it does not accept files, the
-//! client silently falls back to sending a payload.
-//!
-//! The kernel charges a file's pages to the cgroup of the process that wrote them, and cached
-//! blocks outlive their writer. A client with a cgroup memory limit would use up that limit with
-//! the node's cache, so it never passes descriptors.
+//! Other writes to such a node are sent as payloads over its UNIX socket, which needs no TLS. If
+//! that socket is unreachable, the client silently falls back to TCP.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_proto::frame::{Flags, Header, Status};
+use arustio_proto::frame::{Flags, Status};
 use arustio_types::cluster::NodeInfo;
 use tokio::task::spawn_blocking;
 
@@ -57,8 +53,8 @@ impl FramedBlocks {
         self
     }
 
-    /// Sends a write to `node` as a file descriptor if possible, and otherwise falls back to
-    /// sending `request` with its payload.
+    /// Sends `request`, which has the data of `write` as its payload, in the cheapest way that `node`
+    /// supports.
     pub(super) async fn send_write(
         &self,
         node: &NodeInfo,
@@ -66,60 +62,30 @@ impl FramedBlocks {
         request: FrameRequest,
         timeout: Duration,
     ) -> Result<FrameResponse, NodeError> {
-        if let Some(endpoint) = self.fd_passing_socket(node, write) {
-            let response = self
-                .send_as_file(endpoint, node, write, &request, timeout)
-                .await?;
-            if let Some(response) = response {
-                return Ok(response);
+        if let Some(config) = &self.fd_passing
+            && node.data.host.as_ref() == Some(&config.host)
+            && let Some(endpoint) = NodeEndpoint::unix(node)
+            && let pool = self.pool(endpoint.clone())
+            && let Ok(connection) = pool.connection(node.id, Route::Any, timeout).await
+        {
+            let mut request = request.clone();
+            if write.len() == write.block_length
+                && write.len() >= config.min_block_bytes
+                && connection.accepts_memfds()
+                && let Some(file) = write_to_memfd(write).await
+            {
+                request.header.flags = request.header.flags.with(Flags::IN_FILE);
+                request.header.payload_length = 0;
+                request.payload.clear();
+                request.file = Some(Arc::new(file));
+            }
+            match self.request_at(endpoint, node, request, timeout).await {
+                Ok(response) if response.header.status == Status::Unsupported => {}
+                Err(NodeError::Unreachable { .. }) => {}
+                result => return result,
             }
         }
         self.request(node, request, timeout).await
-    }
-
-    /// Returns the node's UNIX socket if `write` can be passed to it as a file
-    /// descriptor.
-    fn fd_passing_socket(&self, node: &NodeInfo, write: &NodeWrite) -> Option<NodeEndpoint> {
-        let config = self.fd_passing.as_ref()?;
-        let same_host = node.data.host.as_ref() == Some(&config.host);
-        let is_eligible_block =
-            write.len() == write.block_length && write.len() >= config.min_block_bytes;
-        NodeEndpoint::unix(node).filter(|_| same_host && is_eligible_block)
-    }
-
-    /// Sends `write` as a memfd. Returns `None` if that is not possible and the caller must send a
-    /// payload instead.
-    async fn send_as_file(
-        &self,
-        endpoint: NodeEndpoint,
-        node: &NodeInfo,
-        write: &NodeWrite,
-        request: &FrameRequest,
-        timeout: Duration,
-    ) -> Result<Option<FrameResponse>, NodeError> {
-        let pool = self.pool(endpoint.clone());
-        match pool.connection(node.id, Route::Any, timeout).await {
-            Ok(connection) if connection.accepts_memfds() => {}
-            Ok(_) | Err(_) => return Ok(None),
-        }
-        let Some(file) = write_to_memfd(write).await else {
-            return Ok(None);
-        };
-        let request = FrameRequest {
-            header: Header {
-                flags: request.header.flags.with(Flags::IN_FILE),
-                payload_length: 0,
-                ..request.header
-            },
-            payload: Vec::new(),
-            file: Some(Arc::new(file)),
-            ..request.clone()
-        };
-        match self.request_at(endpoint, node, request, timeout).await {
-            Ok(response) => Ok(Some(response).filter(|it| it.header.status != Status::Unsupported)),
-            Err(NodeError::Unreachable { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 }
 

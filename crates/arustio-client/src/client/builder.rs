@@ -17,7 +17,6 @@ use arustio_client_core::error::Result;
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::cancellation::CanceledChanges;
 use arustio_client_core::runtime::entropy::Entropy;
-use arustio_client_core::runtime::read_memory::cgroup_limit;
 use arustio_client_core::runtime::shared_buffers::SharedBuffers;
 use arustio_client_core::runtime::store_retry::FIRST_CONTACT_TIMEOUT;
 use arustio_client_core::runtime::tasks::ClientTasks;
@@ -506,11 +505,8 @@ fn default_block_client(
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {
         Some(system_id) => {
-            let framed = if cgroup_limit().is_some() {
-                framed
-            } else {
-                framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES)
-            };
+            let framed =
+                framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES);
             let framed = Box::new(framed);
             Arc::new(LocalBlocks::new(framed, system_id, &config.local, buffers))
         }

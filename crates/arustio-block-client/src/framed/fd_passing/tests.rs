@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 
 use arustio_frames::{BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf};
 use arustio_meta_client::ClusterIdentity;
-use arustio_proto::frame::FrameOperation;
 use arustio_proto::frame::body::{self, Hello};
+use arustio_proto::frame::{FrameOperation, Header};
 use arustio_types::cluster::DataEndpoints;
 use arustio_types::{BlockKey, BlockSize, ContentId, MountId, NodeId};
 use bytes::Bytes;
@@ -172,7 +172,7 @@ async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
 }
 
 #[tokio::test]
-async fn partial_small_and_remote_writes_are_sent_as_payloads() {
+async fn partial_and_small_writes_use_the_unix_socket_and_remote_ones_tcp() {
     let node = Node::start().await;
     let client = client();
     let mut remote_node = node.info();
@@ -182,14 +182,15 @@ async fn partial_small_and_remote_writes_are_sent_as_payloads() {
         (node.info(), write(MIN_BLOCK_BYTES - 1, MIN_BLOCK_BYTES - 1)),
         (remote_node, complete_block()),
     ];
-    let count = cases.len();
     let server_side = async {
-        let mut peer = node.accept().await;
-        for _ in 0..count {
-            let request = peer.respond(Status::Ok).await;
+        let mut local = node.accept_local(body::FILES).await;
+        let partial = local.respond(Status::Ok).await;
+        let small = local.respond(Status::Ok).await;
+        let mut remote = node.accept().await;
+        for request in [partial, small, remote.respond(Status::Ok).await] {
             assert!(!request.flags.has(Flags::IN_FILE) && request.payload_length > 0);
         }
-        peer
+        (local, remote)
     };
     let client_side = async {
         for (node, write) in cases {
@@ -206,11 +207,10 @@ async fn falls_back_to_a_payload_if_the_node_does_not_support_files() {
     let client = client();
     let info = node.info();
     let server_side = async {
-        let local = node.accept_local(0).await;
-        let mut peer = node.accept().await;
+        let mut peer = node.accept_local(0).await;
         let request = peer.respond(Status::Ok).await;
         assert_eq!(u64::from(request.payload_length), LENGTH);
-        (local, peer)
+        peer
     };
     let client_side = async {
         let stored = client
