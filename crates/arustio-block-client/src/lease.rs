@@ -11,7 +11,7 @@ use std::time::Duration;
 use arustio_types::BlockKey;
 use arustio_types::client_usage::BypassReason;
 
-use super::BlockPart;
+use super::{BlockPart, BlockRead};
 
 /// A request to read a block range and, for the bytes that are not cached, to get fill leases (the
 /// right to fetch them from the store while other readers wait).
@@ -30,8 +30,29 @@ pub struct ReadOrLeaseRequest {
     pub epoch: u64,
     /// The maximum time that the node may wait for data that other readers are fetching.
     pub wait: Duration,
-    /// Whether the response omits the cached parts, which the caller reads through another node.
+    /// Whether the response omits the cached parts, which the caller gets from a node on its host.
     pub omit_data: bool,
+}
+
+impl ReadOrLeaseRequest {
+    /// Returns this request with [`omit_data`](Self::omit_data) set.
+    #[must_use]
+    pub fn without_data(&self) -> Self {
+        Self {
+            omit_data: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a request for only the cached parts of the same range.
+    pub fn to_read(&self) -> BlockRead {
+        BlockRead {
+            key: self.key,
+            range: self.range.clone(),
+            epoch: self.epoch,
+            lane: None,
+        }
+    }
 }
 
 /// A fill lease: the obligation to fetch a byte range of a block from the store and send it to the

@@ -133,7 +133,8 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
     ) -> Result<u64, NodeError>;
 
     /// Returns the parts of the requested range that `node` has cached, and fill leases on the
-    /// missing bytes that the caller should fetch from the store.
+    /// missing bytes that the caller should fetch from the store. A response with leases may omit the
+    /// cached parts, which the caller then requests again.
     ///
     /// If other clients are already fetching the whole range, the node waits for their data for up
     /// to [`ReadOrLeaseRequest::wait`]. The default implementation does not support leases and

@@ -51,6 +51,9 @@ use fd_cache::{FdCache, Lookup};
 /// larger copy would delay the worker's other tasks for longer than it takes to switch to a
 /// blocking thread.
 const MAX_INLINE_READ_BYTES: usize = 1 << 20;
+/// For a read of at least this many bytes, another request to a node on this host costs little
+/// compared with a copy of the data.
+const LARGE_READ_BYTES: u64 = 1 << 20;
 
 /// A [`BlockClient`] that reads blocks on this host through shared file descriptors, and delegates
 /// everything else to an inner client.
@@ -120,7 +123,7 @@ impl LocalBlocks {
                 Lookup::Hit(cached) => break cached,
                 Lookup::Request => {
                     let _guard = FdRequestGuard(self, request.key);
-                    break self.request_fd(node, request.key, timeout).await?;
+                    break self.request_fd(node, request, timeout).await?;
                 }
                 // Waiting for the descriptor is much cheaper than copying the data from the socket.
                 Lookup::InFlight => {
@@ -131,33 +134,35 @@ impl LocalBlocks {
                 Lookup::Skip => return None,
             }
         };
-        match cached.read(request.range.clone(), &self.buffers).await {
-            Ok(parts) => Some(parts),
-            Err(error) => {
-                tracing::debug!(%error, block = %request.key, "failed to read a block from its shared descriptor");
-                let evicted = self
-                    .fd_cache
-                    .lock()
-                    .remove_matching(|key| *key == request.key);
-                drop(evicted);
-                None
-            }
+        let result = cached.read(request.range.clone(), &self.buffers).await;
+        // A node shares at most half of each tier. If a scan retained its blocks, it would get the
+        // rest of a large file through the socket.
+        let length = cached.length();
+        let is_scanned =
+            is_scan(request, length) && request.range.end >= length && length > LARGE_READ_BYTES;
+        if is_scanned || result.is_err() {
+            let _released = self.fd_cache.lock().remove(&request.key);
         }
+        if let Err(error) = &result {
+            tracing::debug!(%error, block = %request.key, "failed to read a block from its shared descriptor");
+        }
+        result.ok()
     }
 
-    /// Requests and caches the file descriptor of the block `key`. Returns `None` on a cache miss,
+    /// Requests and caches the file descriptor that `read` needs. Returns `None` on a cache miss,
     /// which suspends such requests for this block, or on an error, which suspends them for the node.
     async fn request_fd(
         &self,
         node: &NodeInfo,
-        key: BlockKey,
+        read: &BlockRead,
         timeout: Duration,
     ) -> Option<CachedBlock> {
+        let key = read.key;
         let timeout = fd_request_timeout(timeout);
         match self.inner.open_shared_file(node, key, timeout).await {
             Ok(Some(shared_file)) => {
-                let cached = CachedBlock::from_shared_file(shared_file);
-                let length = cached.length();
+                let length = shared_file.length;
+                let cached = CachedBlock::from_shared_file(shared_file, is_scan(read, length));
                 // Dropping an evicted block sends a `Release` frame, so that follows the unlock.
                 let _evicted = self.fd_cache.lock().insert(key, cached.clone(), length);
                 return Some(cached);
@@ -175,6 +180,11 @@ impl LocalBlocks {
     fn is_local(&self, node: &NodeInfo) -> bool {
         node.data.socket.is_some() && node.data.host.as_ref() == Some(&self.host)
     }
+}
+
+/// Returns whether `read` belongs to a stream, or covers all `length` bytes of its block.
+fn is_scan(read: &BlockRead, length: u64) -> bool {
+    read.lane.is_some() || (read.range.start == 0 && read.range.end >= length)
 }
 
 /// Returns how long a read waits for a block's file descriptor before it falls back to the socket:
@@ -195,8 +205,8 @@ impl Drop for FdRequestGuard<'_> {
 }
 
 impl CachedBlock {
-    fn from_shared_file(shared_file: SharedBlockFile) -> Self {
-        match map::map_if_sealed(&shared_file) {
+    fn from_shared_file(shared_file: SharedBlockFile, populate: bool) -> Self {
+        match map::map_if_sealed(&shared_file, populate) {
             // Close the descriptor: the mapping does not need it, and descriptors are scarce.
             Some(mapping) => Self::Mapped(Bytes::from_owner(MappedBlock {
                 mapping,
@@ -381,12 +391,28 @@ impl BlockClient for LocalBlocks {
         Ok(stored)
     }
 
+    /// Waits for another client's fill without receiving its data, and then requests the descriptor.
     async fn read_or_lease(
         &self,
         node: &NodeInfo,
-        request: ReadOrLeaseRequest,
+        mut request: ReadOrLeaseRequest,
         timeout: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let is_large = request.range.end - request.range.start >= LARGE_READ_BYTES;
+        if is_large && !request.omit_data && self.is_local(node) {
+            let wait = self
+                .inner
+                .read_or_lease(node, request.without_data(), timeout);
+            let response = wait.await?;
+            if !response.leases.is_empty() {
+                return Ok(response);
+            }
+            self.fd_cache.lock().clear_miss(request.key);
+            if let Some(parts) = self.read_local(node, &request.to_read(), timeout).await {
+                return Ok(ReadOrLeaseResponse { parts, ..response });
+            }
+            request.wait = Duration::ZERO;
+        }
         self.inner.read_or_lease(node, request, timeout).await
     }
 

@@ -170,7 +170,8 @@ impl FdCache {
         }
     }
 
-    fn remove(&mut self, key: &BlockKey) -> Option<CachedBlock> {
+    /// Removes a block and returns it for the caller to drop.
+    pub(super) fn remove(&mut self, key: &BlockKey) -> Option<CachedBlock> {
         let (block, bytes) = self.blocks.pop(key)?;
         self.files.pop(key);
         self.bytes -= bytes;

@@ -12,16 +12,23 @@ use crate::SharedBlockFile;
 
 /// Maps a block that is stored in a sealed memfd. Returns `None` for any other file, or if `mmap`
 /// fails.
-pub(super) fn map_if_sealed(shared_file: &SharedBlockFile) -> Option<Mmap> {
+///
+/// `populate` prefaults all pages. That is cheaper than a fault for every few pages, and writing
+/// unmapped pages to a file makes the file system zero its page cache and copy a second time.
+pub(super) fn map_if_sealed(shared_file: &SharedBlockFile, populate: bool) -> Option<Mmap> {
     let sealed = is_sealed(&shared_file.file);
     let length = usize::try_from(shared_file.length).ok()?;
     let long_enough = shared_file.file.metadata().ok()?.len() >= shared_file.length;
     if !sealed || !long_enough || shared_file.offset != 0 || length == 0 {
         return None;
     }
+    let mut options = MmapOptions::new();
+    if populate {
+        options.populate();
+    }
     // SAFETY: the file was sealed against writing and shrinking before its length was checked, and
     // seals cannot be removed. The mapped bytes therefore exist and never change.
-    unsafe { MmapOptions::new().len(length).map(&shared_file.file) }.ok()
+    unsafe { options.len(length).map(&shared_file.file) }.ok()
 }
 
 /// Returns whether `file` is sealed against writing and shrinking. Only a memfd has seals.

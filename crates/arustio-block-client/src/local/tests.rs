@@ -368,9 +368,41 @@ fn shared_file(file: File) -> SharedBlockFile {
 async fn writable_memfd_is_read_instead_of_mapped() {
     for seals in [SealFlags::empty(), SealFlags::GROW | SealFlags::SHRINK] {
         assert!(matches!(
-            CachedBlock::from_shared_file(shared_file(in_memory(seals))),
+            CachedBlock::from_shared_file(shared_file(in_memory(seals)), false),
             CachedBlock::File(_)
         ));
+    }
+}
+
+/// Returns how many KiB of the mapping that starts at `bytes` have page table entries.
+fn resident_kib(bytes: &[u8]) -> u64 {
+    let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+    let start = format!("{:08x}-", bytes.as_ptr().addr());
+    let mut lines = mappings.lines().skip_while(|it| !it.starts_with(&start));
+    let size = lines.find_map(|line| line.strip_prefix("Rss:")).unwrap();
+    size.trim_end_matches("kB").trim().parse().unwrap()
+}
+
+#[tokio::test]
+async fn a_block_is_prefaulted_for_a_scan_but_not_for_a_random_read() {
+    for (end, lane, is_prefaulted) in [(10, Some(1), true), (LENGTH, None, true), (10, None, false)]
+    {
+        let node = Node::start();
+        let client = client(8);
+        let info = node.info();
+        let server_side = async {
+            let mut peer = node.accept().await;
+            let request = peer.receiver.next_request().await;
+            peer.pass(pass_response(&request, 0), &sealed());
+            peer
+        };
+        let request = BlockRead {
+            lane,
+            ..read(0, 0..end)
+        };
+        let (_peer, parts) = tokio::join!(server_side, client.read(&info, request, TEST_TIMEOUT));
+        let resident = resident_kib(&parts.unwrap()[0].bytes) << 10;
+        assert_eq!(resident >= LENGTH, is_prefaulted, "{end}, {lane:?}");
     }
 }
 
@@ -495,7 +527,7 @@ fn missing_blocks_and_node_errors_start_a_backoff() {
 
 #[test]
 fn fd_cache_evicts_in_lru_order_at_its_descriptor_and_byte_limits() {
-    let file = || CachedBlock::from_shared_file(shared_file(on_disk()));
+    let file = || CachedBlock::from_shared_file(shared_file(on_disk()), false);
     let mapped = || CachedBlock::Mapped(Bytes::from_static(b"x"));
     let mut fd_cache = FdCache::new(3, 100);
     let node = NodeId::new(1);

@@ -25,9 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_block_client::cache::fill::{Lease, renewing};
-use arustio_block_client::{
-    BlockRead, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
-};
+use arustio_block_client::{LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse};
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::telemetry::timing;
 use arustio_types::block::{BlockSlice, CHUNK, slices};
@@ -503,20 +501,12 @@ impl Fetcher {
         owner: &NodeInfo,
         mut request: ReadOrLeaseRequest,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        let without_data = ReadOrLeaseRequest {
-            omit_data: true,
-            ..request.clone()
-        };
+        let without_data = request.without_data();
         let mut response = self.read_or_lease_from(owner, without_data).await?;
         if !response.leases.is_empty() {
             return Ok(response);
         }
-        let read = BlockRead {
-            key: request.key,
-            range: request.range.clone(),
-            epoch: request.epoch,
-            lane: None,
-        };
+        let read = request.to_read();
         let copy = self.read_path.cache.read_local_copy(view, local, &read, 1);
         response.parts = copy.await.unwrap_or_default();
         if response.parts.is_empty() {

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use arustio_block_client::{
-    BlockClient as _, BlockRead, BlockSelector, LocalBlocks, SharedBlockFile,
+    BlockClient as _, BlockRead, BlockSelector, LocalBlocks, ReadOrLeaseRequest, SharedBlockFile,
 };
 use arustio_client::config::LocalConfig;
 use arustio_frames::BufferPool;
@@ -15,7 +15,7 @@ use arustio_server::config::Passing;
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{BlockKey, ByteSize};
+use arustio_types::{BlockKey, BlockSize, ByteSize};
 use bytes::Bytes;
 use tokio::net::UnixStream;
 
@@ -287,6 +287,53 @@ async fn client_descriptor_cache_is_bounded_and_outlives_the_node() {
     store(&server, key(2, 0), LENGTH).await;
     let all = bytes_of(&key(2, 0), LENGTH);
     assert!(read(&client, &server.node(), key(2, 0)).await == all);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_waiter_gets_a_complete_block_as_a_descriptor_and_a_partial_one_as_bytes() {
+    const BLOCK: usize = 2 << 20;
+    let mut server = start(|config| config.block.fill.lease = TEST_TIMEOUT).await;
+    let node = server.node();
+    let holder = framed();
+    let waiter = local();
+    let waits = async || server.metric("arustio_block_fills_waited_total").await as u64;
+    for (index, filled, wire) in [(0, BLOCK, "passed"), (1, BLOCK / 2, "tcp")] {
+        let key = BlockKey {
+            size: BlockSize::from_log2(21).unwrap(),
+            ..key(1, index)
+        };
+        let request = ReadOrLeaseRequest {
+            key,
+            range: 0..BLOCK as u64,
+            block_length: BLOCK as u64,
+            epoch: 0,
+            wait: TEST_TIMEOUT,
+            omit_data: false,
+        };
+        let miss = waiter.read(&node, request.to_read(), TEST_TIMEOUT).await;
+        assert!(miss.unwrap().is_empty());
+        let offer = holder.read_or_lease(&node, request.clone(), TEST_TIMEOUT);
+        let lease = offer.await.unwrap().leases[0].id;
+        let data = write(key, BLOCK, 0..filled);
+        let earlier_waits = waits().await;
+        let filling = async {
+            while waits().await == earlier_waits {
+                tokio::task::yield_now().await;
+            }
+            holder.fill(&node, lease, data, TEST_TIMEOUT).await.unwrap();
+        };
+        let (offer, ()) = tokio::join!(waiter.read_or_lease(&node, request, TEST_TIMEOUT), filling);
+        let parts = offer.unwrap().parts.into_iter().map(|part| part.bytes);
+        assert!(Vec::from_iter(parts).concat() == bytes_of(&key, filled));
+        let sent = format!(r#"arustio_server_block_bytes_total{{wire="{wire}",direction="out"}}"#);
+        assert_eq!(server.metric(&sent).await as usize, filled);
+    }
+    assert_eq!(
+        waiter.cached_block_count(),
+        0,
+        "a scan retains no large block"
+    );
     server.stop().await;
 }
 
