@@ -14,8 +14,8 @@
 //!   insertion, or were reinserted soon after an eviction. When the disk cannot keep up, the blocks
 //!   that are used only once are the ones that are skipped. Small blocks may use that half too,
 //!   because each saves a store request with few bytes.
-//! - A read is served from memory and in-flight spills first. The rest is read from disk and cached
-//!   in memory.
+//! - A read is served from memory and in-flight spills first. The rest is read from disk, and is
+//!   cached in memory if it is small.
 //! - A removal also cancels in-flight spills. A concurrent write may leave its block cached, but
 //!   its bytes are still correct.
 //!
@@ -61,6 +61,9 @@ const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 /// A block is small if this many of its length fit in its block size: up to 256 KiB by default.
 const SMALL_BLOCKS_PER_BLOCK: u64 = 16;
+/// The largest disk read that is cached in memory, which saves opening its file again. For a larger
+/// one, the copy costs more than another read from the page cache.
+const MAX_PROMOTED_BYTES: u64 = 256 << 10;
 
 /// A [`BlockStore`] that uses a memory tier as a write-back cache in front of a disk tier.
 #[derive(Debug)]
@@ -521,7 +524,9 @@ impl Inner {
             self.disk.counters().record_read(false, 0);
             return parts;
         };
-        self.store_in_memory(&from_disk, WriteBack::NotNeeded);
+        if from_disk.present_bytes() <= MAX_PROMOTED_BYTES {
+            self.store_in_memory(&from_disk, WriteBack::NotNeeded);
+        }
         let disk_parts = from_disk.parts(&missing_span).unwrap_or_default();
         let counters = self.disk.counters();
         counters.record_read(disk_parts.covers(&missing_span), disk_parts.len());

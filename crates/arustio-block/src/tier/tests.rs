@@ -116,6 +116,27 @@ async fn complete_blocks_are_written_to_disk_and_read_back_into_memory() {
 }
 
 #[tokio::test]
+async fn only_small_disk_hits_are_promoted_to_memory() {
+    let length = 2 * MAX_PROMOTED_BYTES;
+    let key = BlockKey {
+        size: arustio_types::BlockSize::from_log2(20).unwrap(),
+        ..small_key(1, 0)
+    };
+    let disk = MemDisk::new();
+    let before = store(disk.clone(), 0).await;
+    let block = BlockWrite {
+        block_len: length,
+        ..write(key, 0..length)
+    };
+    before.write(block).await.unwrap();
+    let after = store(disk.after_kill(), 4 << 20).await;
+    for (end, is_promoted) in [(length, false), (CHUNK, true)] {
+        assert_eq!(cached_bytes(&after, key, 0..end).await, end);
+        assert_eq!(after.try_read_memory(key, 0..CHUNK).is_some(), is_promoted);
+    }
+}
+
+#[tokio::test]
 async fn evicted_partial_blocks_are_written_to_disk_and_merged() {
     let disk = MemDisk::new();
     let store = store(disk.clone(), 110 << 10).await;

@@ -9,7 +9,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arustio_types::ByteSize;
 use arustio_types::block::FILE_WRITE_BYTES;
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::{Errno, pread};
 
 use super::{DiskBackend, DiskFile, InodeCounts};
 use crate::config::{free_space, read_number};
@@ -104,7 +106,7 @@ fn lock(root: &Path) -> Result<File, BlockError> {
         .map_err(failed)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
+        Err(Errno::WOULDBLOCK) => {
             return Err(BlockError::Locked {
                 dir: root.to_owned(),
                 pid: read_number(&mut file).and_then(|pid| u32::try_from(pid).ok()),
@@ -197,20 +199,17 @@ impl DiskFile for LocalFile {
     }
 
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut buffer = vec![0; len];
-        let mut filled = 0;
-        while filled < len {
-            match self
-                .0
-                .read_at(&mut buffer[filled..], offset + filled as u64)
-            {
+        // Reading into spare capacity avoids zeroing the buffer first.
+        let mut buffer = Vec::with_capacity(len);
+        while buffer.len() < len {
+            let position = offset + buffer.len() as u64;
+            match pread(&self.0, spare_capacity(&mut buffer), position) {
                 Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+                Ok(_) | Err(Errno::INTR) => {}
+                Err(error) => return Err(error.into()),
             }
         }
-        buffer.truncate(filled);
+        buffer.truncate(len);
         Ok(buffer.into())
     }
 
