@@ -12,6 +12,7 @@ use s3s::StdError;
 
 use super::exchange::Exchange;
 use super::faults::FaultAction;
+use super::stats::Transfer;
 
 /// A request body that counts the bytes received. If it is dropped early, the unread part moves to
 /// the [`Remainder`].
@@ -106,6 +107,7 @@ pub(crate) async fn discard(remainder: &Remainder, limit: u64) {
 pub(crate) struct ResponseBody {
     inner: s3s::Body,
     exchange: Arc<Exchange>,
+    _transfer: Transfer,
     truncation: Truncation,
 }
 
@@ -122,10 +124,16 @@ pub(crate) enum Truncation {
 }
 
 impl ResponseBody {
-    pub(crate) fn new(inner: s3s::Body, exchange: Arc<Exchange>, truncation: Truncation) -> Self {
+    pub(crate) fn new(
+        inner: s3s::Body,
+        exchange: Arc<Exchange>,
+        transfer: Transfer,
+        truncation: Truncation,
+    ) -> Self {
         Self {
             inner,
             exchange,
+            _transfer: transfer,
             truncation,
         }
     }

@@ -20,7 +20,7 @@ use super::body::{CountedBody, ResponseBody, Truncation, discard};
 use super::exchange::Exchange;
 use super::faults::{FaultAction, FaultDecision, Faults};
 use super::operation::S3Operation;
-use super::stats::{RequestOutcome, Stats};
+use super::stats::{RequestOutcome, Stats, Transfer};
 
 /// Maximum number of bytes of a rejected request's body that are drained to keep its connection
 /// open.
@@ -51,6 +51,8 @@ impl Frontend {
         reset_flag: Arc<ResetFlag>,
     ) -> Result<Response<ResponseBody>, NoResponse> {
         let _in_flight = self.stats.enter();
+        let request_bytes = http_body::Body::size_hint(request.body()).lower();
+        let transfer = self.stats.start_transfer(request_bytes);
         let exchange = Exchange::new(self.stats.clone(), self.stopping.clone());
         let mut guard = RequestGuard::new(&exchange);
         let is_head = request.method() == Method::HEAD;
@@ -84,7 +86,7 @@ impl Frontend {
         }
         guard.outcome = RequestOutcome::Responded(response.status());
         drop(guard);
-        Ok(wrap_response(response, exchange, is_head))
+        Ok(wrap_response(response, exchange, transfer, is_head))
     }
 
     /// Executes the request in a separate task, which keeps running if the connection closes and is
@@ -130,10 +132,12 @@ impl Drop for RequestGuard {
 fn wrap_response(
     response: HttpResponse,
     exchange: Arc<Exchange>,
+    mut transfer: Transfer,
     is_head: bool,
 ) -> Response<ResponseBody> {
     let (mut parts, body) = response.into_parts();
     let body_len = http_body::Body::size_hint(&body).exact().unwrap_or(0);
+    transfer.bytes += body_len;
     let truncation = match exchange.action() {
         _ if is_head || body_len == 0 || !parts.status.is_success() => Truncation::Disabled,
         Some(FaultAction::TruncateBody) => Truncation::Abort {
@@ -146,7 +150,10 @@ fn wrap_response(
     if let Truncation::Short(len) = truncation {
         parts.headers.insert(CONTENT_LENGTH, len.into());
     }
-    Response::from_parts(parts, ResponseBody::new(body, exchange, truncation))
+    Response::from_parts(
+        parts,
+        ResponseBody::new(body, exchange, transfer, truncation),
+    )
 }
 
 /// Records whether a connection must end with a TCP reset.

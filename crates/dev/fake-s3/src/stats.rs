@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::operation::S3Operation;
@@ -23,6 +24,9 @@ struct Counters {
     connections: AtomicU64,
     in_flight: AtomicU64,
     peak_in_flight: AtomicU64,
+    round_trips: AtomicU64,
+    peak_bytes_in_flight: AtomicU64,
+    transfers: Mutex<OpenTransfers>,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +71,12 @@ pub struct StatsSnapshot {
     pub connections: u64,
     /// The highest number of requests that were in flight concurrently.
     pub peak_in_flight: u64,
+    /// The length of the longest chain of requests in which each arrived after the response to the
+    /// previous one had started.
+    pub round_trips: u64,
+    /// The highest total size of the request and response bodies of concurrent requests. A request
+    /// is counted once its response has been sent.
+    pub peak_bytes_in_flight: u64,
 }
 
 impl StatsSnapshot {
@@ -117,6 +127,9 @@ impl Stats {
             connections: AtomicU64::new(0),
             in_flight: AtomicU64::new(0),
             peak_in_flight: AtomicU64::new(0),
+            round_trips: AtomicU64::new(0),
+            peak_bytes_in_flight: AtomicU64::new(0),
+            transfers: Mutex::default(),
         }))
     }
 
@@ -130,6 +143,7 @@ impl Stats {
     /// exactly one such snapshot.
     #[must_use = "this resets the counters; call `reset` if the values are not needed"]
     pub fn snapshot_and_reset(&self) -> StatsSnapshot {
+        self.0.transfers.lock().peaks.clear();
         self.snapshot_with(|counter, order| counter.swap(0, order))
     }
 
@@ -159,6 +173,8 @@ impl Stats {
                 .collect(),
             connections: read(&self.0.connections),
             peak_in_flight: read(&self.0.peak_in_flight),
+            round_trips: read(&self.0.round_trips),
+            peak_bytes_in_flight: read(&self.0.peak_bytes_in_flight),
         }
     }
 
@@ -174,7 +190,19 @@ impl Stats {
     pub(crate) fn enter(&self) -> InFlight {
         let now = self.0.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.0.peak_in_flight.fetch_max(now, Ordering::Relaxed);
-        InFlight(self.clone())
+        InFlight {
+            stats: self.clone(),
+            earlier_round_trips: self.0.round_trips.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Counts the bodies of a request as in flight until the returned guard is dropped.
+    pub(crate) fn start_transfer(&self, request_bytes: u64) -> Transfer {
+        Transfer {
+            stats: self.clone(),
+            id: self.0.transfers.lock().start(),
+            bytes: request_bytes,
+        }
     }
 
     pub(crate) fn record_request(&self, operation: S3Operation) {
@@ -215,10 +243,100 @@ fn bump(counter: &AtomicU64, by: u64) {
 
 /// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
-pub(crate) struct InFlight(Stats);
+pub(crate) struct InFlight {
+    stats: Stats,
+    earlier_round_trips: u64,
+}
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        let counters = &self.stats.0;
+        counters.in_flight.fetch_sub(1, Ordering::Relaxed);
+        // Of the requests that overlap, only the first to finish extends the chain.
+        let _ = counters.round_trips.compare_exchange(
+            self.earlier_round_trips,
+            self.earlier_round_trips + 1,
+            Ordering::Relaxed,
+            Ordering::Relaxed,
+        );
+    }
+}
+
+/// A guard that counts `bytes` as in flight for its whole lifetime.
+#[derive(Debug)]
+pub(crate) struct Transfer {
+    stats: Stats,
+    id: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        let counters = &self.stats.0;
+        let peak = counters.transfers.lock().finish(self.id, self.bytes);
+        counters
+            .peak_bytes_in_flight
+            .fetch_max(peak, Ordering::Relaxed);
+    }
+}
+
+/// Tracks the bytes in flight retroactively, because the size of a response is not known when its
+/// request arrives.
+#[derive(Debug, Default)]
+struct OpenTransfers {
+    last_id: u64,
+    /// For each open transfer, the most bytes that finished transfers had in flight between its
+    /// start and that of the next open one.
+    peaks: BTreeMap<u64, u64>,
+}
+
+impl OpenTransfers {
+    fn start(&mut self) -> u64 {
+        self.last_id += 1;
+        self.peaks.insert(self.last_id, 0);
+        self.last_id
+    }
+
+    /// Adds `bytes` to the time since transfer `id` started, and returns the peak of that time.
+    fn finish(&mut self, id: u64, bytes: u64) -> u64 {
+        let mut highest = 0;
+        for (_, peak) in self.peaks.range_mut(id..) {
+            *peak += bytes;
+            highest = highest.max(*peak);
+        }
+        if let Some(peak) = self.peaks.remove(&id)
+            && let Some((_, previous)) = self.peaks.range_mut(..id).next_back()
+        {
+            *previous = peak.max(*previous);
+        }
+        highest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlapping_requests_are_one_round_trip() {
+        let stats = Stats::new();
+        let slow = stats.enter();
+        drop([stats.enter(), stats.enter()]);
+        drop(stats.enter());
+        drop(slow);
+        assert_eq!(stats.snapshot().round_trips, 2);
+    }
+
+    #[test]
+    fn a_response_is_in_flight_from_the_arrival_of_its_request() {
+        let stats = Stats::new();
+        let mut slow = stats.start_transfer(0);
+        drop([stats.start_transfer(10), stats.start_transfer(20)]);
+        drop(stats.start_transfer(25));
+        slow.bytes = 100;
+        drop(slow);
+        assert_eq!(stats.snapshot_and_reset().peak_bytes_in_flight, 130);
+        drop(stats.start_transfer(5));
+        assert_eq!(stats.snapshot().peak_bytes_in_flight, 5);
     }
 }
