@@ -16,6 +16,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
+use crate::cpu::Role;
 use crate::namespace_loader::NamespaceLoader;
 use crate::report::StoreTraffic;
 use crate::service::Service;
@@ -219,19 +220,16 @@ impl Fixture {
         self.service().measure(arguments).await
     }
 
-    /// Returns the CPU seconds used so far by the servers and by all child processes that have
-    /// exited.
-    pub(crate) fn cpu_seconds(&self) -> Result<f64> {
-        self.service().cpu_seconds()
-    }
-
     /// Returns the CLI together with the processes whose CPU time is measured: the Arustio and S3
     /// servers.
     pub(crate) fn service(&self) -> Service<'_> {
-        let servers = self.server.iter().chain(&self.s3);
+        let store = self.s3.as_ref().and_then(Process::id);
+        let mut processes = vec![(Role::Store, store.unwrap_or_else(std::process::id))];
+        let server = self.server.as_ref().and_then(Process::id);
+        processes.extend(server.map(|id| (Role::Server, id)));
         Service {
             cli: &self.cli,
-            processes: servers.filter_map(Process::id).collect(),
+            processes,
             servers: 1,
         }
     }

@@ -10,6 +10,7 @@ mod benchmarks;
 mod catalog;
 mod cluster;
 mod copier;
+mod cpu;
 mod engine;
 mod etcd;
 mod file_jobs;

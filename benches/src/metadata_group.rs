@@ -10,6 +10,7 @@ use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::ArustioCommand;
 use tokio::time::{Instant, sleep};
 
+use crate::cpu::Role;
 use crate::service::Service;
 
 /// The number of metadata servers in the group.
@@ -56,7 +57,7 @@ impl MetadataGroup {
         let processes = processes.filter_map(|node| u32::try_from(node.process?.pid).ok());
         Service {
             cli: &self.cli,
-            processes: processes.collect(),
+            processes: processes.map(|id| (Role::Server, id)).collect(),
             servers: SERVERS,
         }
     }

@@ -1,5 +1,6 @@
 //! Benchmark results: ratios to a baseline, their spread, and how they are printed.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context, Result};
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::catalog::Benchmark;
+use crate::cpu::CpuTimes;
 
 /// One result of a benchmark, printed as a line of text or JSON.
 #[derive(Debug, Clone, Serialize)]
@@ -36,12 +38,9 @@ pub(crate) struct ReportLine {
     pub(crate) ratio: Option<f64>,
     /// Half the interquartile range of the per-round ratios, divided by their median.
     pub(crate) spread: f64,
-    /// The CPU seconds per GiB of the client and servers combined, if measured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) cpu_s_per_gib: Option<f64>,
-    /// The CPU microseconds per operation of the client and servers combined, if measured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) cpu_us_per_op: Option<f64>,
+    /// The CPU time of each process, by its unit: `s_per_gib`, `ms_per_file` or `us_per_op`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cpu: BTreeMap<&'static str, CpuTimes>,
     /// The minimum ratio of Arustio's result to the baseline, below which the benchmark fails.
     /// `None` if the result is only reported.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -116,8 +115,7 @@ impl ReportLine {
             peers: Vec::new(),
             ratio: None,
             spread: 0.0,
-            cpu_s_per_gib: None,
-            cpu_us_per_op: None,
+            cpu: BTreeMap::new(),
             threshold: None,
             goal: None,
             noisy: false,
@@ -184,21 +182,19 @@ impl ReportLine {
             }
             _ => String::new(),
         };
-        let cpu = match (self.cpu_s_per_gib, self.cpu_us_per_op) {
-            (Some(cpu), _) => format!("  {cpu:.2} CPU s/GiB"),
-            (None, Some(cpu)) => format!("  {cpu:.1} CPU us/op"),
-            (None, None) => String::new(),
-        };
         let verdict = if self.failed() { "  FAILED" } else { "" };
         let noise = if self.noisy { "  NOISY" } else { "" };
         let mut text = format!(
-            "{}: {}  {rate}{baseline}{ratio}{cpu}{noise}{verdict}{}",
+            "{}: {}  {rate}{baseline}{ratio}{noise}{verdict}{}",
             self.benchmark,
             self.workload,
             format_params(&self.params)
         );
         if let Some(store) = self.store {
             text += &format!("\n    store: {store}");
+        }
+        for (unit, times) in &self.cpu {
+            text += &format!("\n    CPU {unit}: {times:.2?}");
         }
         for peer in &self.peers {
             if let (Some(name), Some(rate)) = (peer["name"].as_str(), peer["rate"].as_f64())
@@ -256,6 +252,15 @@ pub(crate) fn quantile(values: &[f64], fraction: f64) -> Result<f64> {
 /// Returns the median of `values`. Fails if `values` is empty.
 pub(crate) fn median(values: &[f64]) -> Result<f64> {
     quantile(values, 0.5)
+}
+
+/// Returns the median CPU time of each process over `rounds`.
+pub(crate) fn median_cpu(rounds: &[CpuTimes]) -> Result<CpuTimes> {
+    let mut medians = rounds.first().cloned().unwrap_or_default();
+    for (role, time) in &mut medians {
+        *time = median(&Vec::from_iter(rounds.iter().map(|round| round[role])))?;
+    }
+    Ok(medians)
 }
 
 fn spread(values: &[f64]) -> Result<f64> {

@@ -11,11 +11,12 @@ use serde_json::json;
 use super::RunOptions;
 use super::transfer::number;
 use crate::catalog::Benchmark;
+use crate::cpu::{self, CpuMeter, CpuTimes};
 use crate::etcd::{Etcd, EtcdOperation, MessageSizes};
 use crate::fixture::Fixture;
 use crate::load_generator::LoadShape;
 use crate::metadata_group::MetadataGroup;
-use crate::report::{ReportLine, median};
+use crate::report::{ReportLine, median, median_cpu};
 use crate::service::Service;
 
 /// An operation of Arustio, and its equivalent in etcd.
@@ -34,7 +35,7 @@ struct Rounds {
     ours: Vec<f64>,
     p50: Vec<f64>,
     p99: Vec<f64>,
-    cpu: Vec<f64>,
+    cpu: Vec<CpuTimes>,
     etcd: Vec<f64>,
     connections: u64,
 }
@@ -119,7 +120,7 @@ impl Comparison {
         let mut line = ReportLine::new(self.benchmark, self.op, params, rate, "op/s");
         line.p50_us = Some(median(&rounds.p50)?);
         line.p99_us = Some(median(&rounds.p99)?);
-        line.cpu_us_per_op = Some(median(&rounds.cpu)?);
+        line.cpu.insert("us_per_op", median_cpu(&rounds.cpu)?);
         if etcd.is_none() {
             return Ok(line);
         }
@@ -151,12 +152,11 @@ impl Rounds {
             "--keep",
             "/",
         ];
-        let before = service.cpu_seconds()?;
+        let meter = CpuMeter::start(service.processes.clone())?;
         let output = service.measure(&command).await?;
-        let cpu = service.cpu_seconds()? - before;
         let rate = number(&output, "rate")?;
-        self.cpu
-            .push(cpu * 1e6 / (rate * number(&output, "seconds")?));
+        let operations = rate * number(&output, "seconds")?;
+        self.cpu.push(cpu::per(&meter.seconds()?, operations / 1e6));
         self.ours.push(rate);
         self.p50.push(number(&output, "p50_us")?);
         self.p99.push(number(&output, "p99_us")?);

@@ -9,8 +9,9 @@ use arustio_testkit::processes::StoreLink;
 use serde_json::{Value, json};
 
 use crate::catalog::Benchmark;
+use crate::cpu::{self, CpuMeter, CpuTimes};
 use crate::fixture::Fixture;
-use crate::report::{ReportLine, median};
+use crate::report::{ReportLine, median, median_cpu};
 
 const GIB: &str = "1073741824";
 /// The link to a store in another region.
@@ -52,23 +53,22 @@ pub(crate) async fn write(fixture: &Fixture, rounds: usize) -> Result<Vec<Report
     ])
 }
 
-/// The throughput of each round, and its cost in CPU seconds per GiB for the servers and client
-/// combined.
+/// The throughput of each round, and its cost in CPU seconds per GiB.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     rates: Vec<f64>,
-    costs: Vec<f64>,
+    costs: Vec<CpuTimes>,
 }
 
 impl Series {
     /// Runs an `arustio bench` command, records its throughput and CPU cost, and returns bytes per
     /// second.
     pub(super) async fn measure(&mut self, fixture: &Fixture, command: &[&str]) -> Result<f64> {
-        let before = fixture.cpu_seconds()?;
+        let meter = CpuMeter::start(fixture.service().processes)?;
         let output = fixture.measure(command).await?;
         let rate = number(&output, "rate")?;
         let gibs = rate * number(&output, "seconds")? / f64::from(1 << 30);
-        self.costs.push((fixture.cpu_seconds()? - before) / gibs);
+        self.costs.push(cpu::per(&meter.seconds()?, gibs));
         self.rates.push(rate);
         Ok(rate)
     }
@@ -80,7 +80,7 @@ impl Series {
         params: Value,
     ) -> Result<ReportLine> {
         let mut line = ReportLine::new(benchmark, workload, params, median(&self.rates)?, "B/s");
-        line.cpu_s_per_gib = Some(median(&self.costs)?);
+        line.cpu.insert("s_per_gib", median_cpu(&self.costs)?);
         Ok(line)
     }
 }
