@@ -46,13 +46,14 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// The number of files in the trees (default 3,000), mount (5,000), reader (5,000), workloads
-    /// (2,000), metadata-size (1,000,000), training (1,280,000) and accelerators benchmarks
+    /// (2,000), metadata-size (1,000,000), training (1,280,000), data-path (at most 100) and
+    /// accelerators benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
-    /// cold-read, concurrent-cold-read, reader, trees, mount, workloads, metadata-size, training and
-    /// accelerators benchmarks. By default, trees runs with both 0 and 30 ms, and reader, workloads,
-    /// training and accelerators with 30 ms
+    /// cold-read, concurrent-cold-read, reader, trees, mount, workloads, metadata-size, training,
+    /// accelerators and data-path benchmarks. By default, trees runs with both 0 and 30 ms, and
+    /// reader, workloads, training, accelerators and data-path with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
@@ -62,7 +63,8 @@ pub(crate) struct RunOptions {
     /// The data size in MiB. For the mount benchmark, this is the large file to read (default
     /// 1,024), and the file to write is half as large. For the workloads benchmark, this is the
     /// model (default 512), and the other files scale with it. For the trees benchmark,
-    /// this is the large file (default 1,024)
+    /// this is the large file (default 1,024). For the data-path benchmark, this is the data of one
+    /// run (default 512)
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
     /// A multiplier for the number of files in the rename, list and metadata-size benchmarks
@@ -90,9 +92,10 @@ impl RunOptions {
 pub(crate) struct Selection {
     /// Run only these parts of a benchmark. The mount benchmark has large, small, list, write and
     /// create. The workloads benchmark has model, query, epoch, records and checkpoint. The training
-    /// benchmark has walk, cold, warm, and the controls direct and never. The accelerators
-    /// benchmark has unet3d, resnet50 and cosmoflow. The flood benchmark has a part for each load,
-    /// such as queries, block-reads, s3-gets and clients
+    /// benchmark has walk, cold, epoch, load, warm, and the controls direct and never. The
+    /// accelerators benchmark has unet3d, resnet50 and cosmoflow. The data-path benchmark has small,
+    /// medium and large. The flood benchmark has a part for each load, such as queries, block-reads,
+    /// s3-gets and clients
     #[arg(
         long,
         value_name = "PART,...",
@@ -242,6 +245,7 @@ async fn measure(
         Benchmark::Accelerators => {
             training::accelerators::measure(bin_dir, options, selection).await
         }
+        Benchmark::DataPath => training::data_path::measure(bin_dir, options, selection).await,
         _ => measure_with_fixture(bin_dir, benchmark, options).await,
     }
 }

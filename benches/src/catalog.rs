@@ -51,6 +51,8 @@ pub(crate) enum Benchmark {
     Training,
     /// Simulated accelerator utilization for the workloads of MLPerf Storage (needs root)
     Accelerators,
+    /// CPU time per process, round trips and bytes in flight for whole files (needs root)
+    DataPath,
 }
 
 impl fmt::Display for Benchmark {

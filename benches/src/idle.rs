@@ -9,12 +9,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
 
+use crate::cpu::CpuMeter;
+
 /// How long the machine must be idle before a measurement starts. This is longer than a block node
 /// waits before it writes cached blocks to disk.
 const IDLE_WINDOW: Duration = Duration::from_millis(1_250);
 /// The machine counts as idle only if all cores together use at most this much CPU time during one
 /// `IDLE_WINDOW`. The unit is ticks of 10 ms.
 const MAX_BUSY_TICKS: u64 = 15;
+/// Arustio's processes count as idle if they use at most this much CPU time during one
+/// `IDLE_WINDOW`.
+const MAX_IDLE_CPU_SECONDS: f64 = 0.05;
 /// The maximum number of pages that may be dirtied during one `IDLE_WINDOW` for the machine to
 /// count as idle.
 const MAX_DIRTIED_PAGES: u64 = 1_024;
@@ -31,6 +36,19 @@ pub(crate) async fn wait_for_idle() -> Result<()> {
         sleep(IDLE_WINDOW).await;
         if busy_ticks()? <= ticks + MAX_BUSY_TICKS && dirtied_pages()? <= pages + MAX_DIRTIED_PAGES
         {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the processes of `meter` are idle, for at most [`MAX_IDLE_CHECKS`] checks.
+pub(crate) async fn wait_for_processes(meter: &CpuMeter) -> Result<()> {
+    let used = || anyhow::Ok(meter.seconds()?.values().sum::<f64>());
+    for _ in 0..MAX_IDLE_CHECKS {
+        let before = used()?;
+        sleep(IDLE_WINDOW).await;
+        if used()? <= before + MAX_IDLE_CPU_SECONDS {
             break;
         }
     }

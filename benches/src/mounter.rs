@@ -167,10 +167,15 @@ async fn is_mounted(dir: &Path) -> Result<bool> {
 }
 
 impl Mounted {
+    /// Returns the ID of the FUSE process.
+    pub(crate) fn process_id(&self) -> Result<u32> {
+        let id = self.process.as_ref().and_then(Process::id);
+        id.context("the FUSE process has exited")
+    }
+
     /// Returns the peak resident memory of the FUSE process, in bytes.
     pub(crate) fn peak_memory(&self) -> Result<u64> {
-        let id = self.process.as_ref().and_then(Process::id);
-        fixture::peak_memory_of(id.context("the FUSE process has exited")?)
+        fixture::peak_memory_of(self.process_id()?)
     }
 
     /// Kills the FUSE process, unmounts the directory and deletes the local cache.

@@ -123,6 +123,21 @@ impl ReportLine {
         }
     }
 
+    /// Combines the results of one case in several `rounds` into their median rate and CPU times,
+    /// with the counts of the round in the middle.
+    pub(crate) fn median_of(rounds: &[Self]) -> Result<Self> {
+        let rate = median(&Vec::from_iter(rounds.iter().map(|round| round.rate)))?;
+        let mut by_rate = rounds.to_vec();
+        by_rate.sort_by(|one, other| one.rate.total_cmp(&other.rate));
+        let mut line = by_rate.swap_remove(rounds.len() / 2);
+        line.rate = rate;
+        for (unit, times) in &mut line.cpu {
+            let all = rounds.iter().map(|round| round.cpu[unit].clone());
+            *times = median_cpu(&Vec::from_iter(all))?;
+        }
+        Ok(line)
+    }
+
     /// Compares this result with the baseline called `name`. `baselines` and `ratios` have one
     /// value per round.
     pub(crate) fn with_baseline(
@@ -271,6 +286,28 @@ fn spread(values: &[f64]) -> Result<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cpu::Role;
+
+    #[test]
+    fn the_rate_and_the_cpu_time_of_each_process_have_their_own_medians() {
+        let round = |rate, client, server| {
+            let mut line = ReportLine::new(Benchmark::Write, "write", Value::Null, rate, "B/s");
+            let times = CpuTimes::from([(Role::Client, client), (Role::Server, server)]);
+            line.cpu.insert("s_per_gib", times);
+            line
+        };
+        let rounds = [
+            round(2.0, 9.0, 1.0),
+            round(9.0, 3.0, 9.0),
+            round(1.0, 1.0, 4.0),
+        ];
+        let line = json!(ReportLine::median_of(&rounds).unwrap());
+        assert_eq!(line["rate"], 2.0);
+        assert_eq!(
+            line["cpu"]["s_per_gib"],
+            json!({"client": 3.0, "server": 4.0})
+        );
+    }
 
     #[test]
     fn the_spread_is_half_the_interquartile_range_over_the_median() {

@@ -50,7 +50,7 @@ const MOUNTS: &[Peer] = &[peer("rclone", "version"), peer("s3fs", "--version")];
 
 /// The published benchmarks, with the most important ones first. The last two measure no times, so
 /// they do not need an idle machine.
-const PUBLISHED: [Benchmark; 12] = [
+const PUBLISHED: [Benchmark; 14] = [
     Benchmark {
         name: "training",
         options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
@@ -58,6 +58,22 @@ const PUBLISHED: [Benchmark; 12] = [
         smoke_options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
                         --duration 4 --working-set 200 --files 2000",
         seconds: 720,
+        peers: &[],
+    },
+    Benchmark {
+        name: "first-epoch",
+        options: "training --only direct,epoch,load --layouts classes --interfaces fuse,s3 \
+                  --duration 20 --working-set 100000",
+        smoke_options: "training --only direct,epoch,load --layouts classes --interfaces fuse,s3 \
+                        --duration 4 --working-set 200",
+        seconds: 330,
+        peers: &[],
+    },
+    Benchmark {
+        name: "data-path",
+        options: "data-path --interfaces fuse,s3 --rounds 3",
+        smoke_options: "data-path --interfaces fuse,s3 --rounds 1 --only small --files 10",
+        seconds: 240,
         peers: &[],
     },
     Benchmark {
@@ -69,8 +85,8 @@ const PUBLISHED: [Benchmark; 12] = [
     },
     Benchmark {
         name: "accelerators",
-        options: "accelerators",
-        smoke_options: "accelerators --only cosmoflow --files 20",
+        options: "accelerators --rounds 1",
+        smoke_options: "accelerators --only cosmoflow --files 20 --rounds 1",
         seconds: 125,
         peers: &[],
     },

@@ -5,27 +5,26 @@
 //! has fetched. The warm runs of a layout share one server.
 
 pub(super) mod accelerators;
+pub(super) mod data_path;
 mod job;
+mod source;
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use arustio_client::{CacheControl as _, FsPath, LoadEvent, LoadOptions};
 use arustio_testkit::s3::{DataSetLayout, SyntheticDataSet};
 use clap::{Args, ValueEnum};
-use futures::TryStreamExt as _;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::job::{JobResult, store_source};
+use self::job::JobResult;
+use self::source::{Interface, Source};
 use super::{RunOptions, Selection};
 use crate::catalog::Benchmark;
 use crate::fixture::synthetic::{DATA_SET_DIR, SyntheticFixture};
-use crate::mounter::{Host, Mounter};
 use crate::report::ReportLine;
 use crate::workload::{SCRIPT_TIMEOUT, run_python};
 
@@ -38,22 +37,18 @@ const STORE_DELAY_MILLIS: u64 = 30;
 const MAX_WALKED_FILES: u32 = 20_000;
 /// The maximum number of files that a cold run reads, which bounds the memory of their keys.
 const MAX_COLD_FILES: u32 = 2_000_000;
+/// The time after which a whole epoch is stopped, which fails the benchmark.
+const MAX_EPOCH_SECONDS: u64 = 3 * 3600;
+/// The number of paths for each `fs load`, which fit into a command line.
+const PATHS_PER_LOAD: usize = 10_000;
 const SET_NEVER: [&str; 4] = ["fs", "set-conf", "/data", "sync.interval=never"];
 const UNSET_NEVER: [&str; 5] = ["fs", "set-conf", "--unset", "sync.interval", "/data"];
 
-/// How the workers read from Arustio.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
-#[serde(rename_all = "lowercase")]
-enum Interface {
-    Fuse,
-    Python,
-    S3,
-}
-
-/// The options that only this benchmark has.
+/// The options of the worker processes.
 #[derive(Debug, Args)]
 pub(crate) struct TrainingOptions {
-    /// The interfaces that the training benchmark reads through [default: all that are installed]
+    /// The interfaces that the training and data-path benchmarks use [default: all that are
+    /// installed]
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     interfaces: Vec<Interface>,
     /// The duration of each run of the training benchmark. Rates are reported for each minute, or
@@ -67,8 +62,8 @@ pub(crate) struct TrainingOptions {
     #[arg(long, value_name = "RATE")]
     pace: Option<NonZeroU32>,
     /// The number of files that a warm run of the training benchmark caches and reads. They are a
-    /// random sample of the data set
-    #[arg(long, value_name = "FILES", default_value = "120000")]
+    /// random sample of the data set. The parts epoch and load have a data set of this size
+    #[arg(long, value_name = "FILES", default_value = "100000")]
     working_set: NonZeroU32,
 }
 
@@ -97,7 +92,9 @@ impl TrainingOptions {
 #[derive(Debug, Clone, Copy)]
 enum Reads {
     /// Any files, each at most once.
-    FirstEpoch,
+    StartOfEpoch,
+    /// All files once, after listing them.
+    WholeEpoch,
     /// The working set, in a new order for each epoch.
     WorkingSet,
 }
@@ -116,7 +113,7 @@ pub(crate) async fn measure(
     options: RunOptions,
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
-    selection.check(&["walk", "direct", "cold", "warm", "never"])?;
+    selection.check(&["walk", "direct", "cold", "epoch", "load", "warm", "never"])?;
     let interfaces = selection.training.available_interfaces().await?;
     let mut lines = Vec::new();
     // The whole benchmark takes hours, so each result is also shown as progress.
@@ -138,7 +135,7 @@ pub(crate) async fn measure(
             store_delay_millis: options.store_delay.unwrap_or(STORE_DELAY_MILLIS),
         };
         if selection.includes("walk") && interfaces.contains(&Interface::Fuse) {
-            record(vec![training.walk().await?]);
+            record(vec![training.with_files(MAX_WALKED_FILES).walk().await?]);
         }
         let mut direct_rate = None;
         if selection.includes("direct") {
@@ -150,6 +147,15 @@ pub(crate) async fn measure(
             for &interface in &interfaces {
                 record(training.cold(interface, direct_rate).await?);
             }
+        }
+        let whole = training.with_files(selection.training.working_set.get());
+        if selection.includes("epoch") {
+            for &interface in &interfaces {
+                record(whole.epoch(interface, direct_rate).await?);
+            }
+        }
+        if selection.includes("load") {
+            record(vec![whole.load().await?]);
         }
         if selection.includes("warm") || selection.includes("never") {
             let servers = training.start_warm().await?;
@@ -163,36 +169,37 @@ pub(crate) async fn measure(
 }
 
 impl Training<'_> {
-    /// Measures the first `os.walk` through a FUSE mount.
-    async fn walk(&self) -> Result<ReportLine> {
-        let objects = self.data_set.objects.min(MAX_WALKED_FILES);
+    /// Returns the same runs on a data set of at most `max_files` files.
+    fn with_files(&self, max_files: u32) -> Self {
         let data_set = SyntheticDataSet {
-            objects,
+            objects: self.data_set.objects.min(max_files),
             ..self.data_set
         };
-        let servers = SyntheticFixture::start(self.bin_dir, data_set).await?;
+        Self { data_set, ..*self }
+    }
+
+    /// Measures the first `os.walk` through a FUSE mount.
+    async fn walk(&self) -> Result<ReportLine> {
+        let objects = self.data_set.objects;
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
         servers.set_store_delay(self.store_delay_millis);
-        let mounted = Mounter::Arustio
-            .mount(&servers.fixture, Host::BlockNode)
-            .await?;
-        let job = json!({"walk": mounted.dir.join("set")});
-        let walk = JobResult::measure(&servers.store, &job, Duration::ZERO).await?;
-        mounted.unmount().await?;
+        let source = Source::open(&servers.fixture, Interface::Fuse).await?;
+        let job = json!({"kind": "walk"});
+        let walk = JobResult::measure(&servers, source, job, Duration::ZERO).await?;
         servers.stop().await?;
         ensure!(
             walk.files == u64::from(objects),
             "the walk found {} of {objects} files",
             walk.files
         );
-        let mut line = self.line("first walk", Some(Interface::Fuse), walk.seconds, "s");
-        line.params["files"] = objects.into();
+        let line = self.line("first walk", Some(Interface::Fuse), walk.seconds, "s");
         walk.describe(line).with_budget(5.0)
     }
 
     /// Measures reads from the store itself. Their rate is constant, so one interval is enough.
     async fn direct(&self) -> Result<ReportLine> {
         let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
-        let source = store_source(&servers.store);
+        let source = Source::store(&servers.fixture);
         let seconds = self.selection.training.interval_seconds();
         let direct = self
             .run_workers(&servers, source, Reads::WorkingSet, seconds)
@@ -201,21 +208,55 @@ impl Training<'_> {
         Ok(direct.describe(self.line("direct", None, direct.mean_rate(), "files/s")))
     }
 
-    /// Measures a first epoch, with neither data nor metadata in the cache.
+    /// Measures the start of a first epoch, with neither data nor metadata in the cache.
     async fn cold(
         &self,
         interface: Interface,
         direct_rate: Option<f64>,
     ) -> Result<Vec<ReportLine>> {
         let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
-        let cold = self.read(&servers, interface, Reads::FirstEpoch).await?;
+        let cold = self.read(&servers, interface, Reads::StartOfEpoch).await?;
         servers.stop().await?;
         let rate = self.line("cold", Some(interface), cold.mean_rate(), "files/s");
         let cost = self.line("cold, cost", Some(interface), cold.cost(), "GETs/file");
         Ok(vec![
-            compare(cold.describe(rate), "direct", direct_rate)?,
+            compare(cold.describe(rate), "direct", direct_rate, 0.9)?,
             cost.with_budget(1.5)?,
         ])
+    }
+
+    /// Measures a whole first epoch, with neither data nor metadata in the cache.
+    async fn epoch(
+        &self,
+        interface: Interface,
+        direct_rate: Option<f64>,
+    ) -> Result<Vec<ReportLine>> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let source = Source::open(&servers.fixture, interface).await?;
+        let epoch = self
+            .run_workers(&servers, source, Reads::WholeEpoch, MAX_EPOCH_SECONDS)
+            .await?;
+        servers.stop().await?;
+        ensure!(
+            epoch.files == u64::from(self.data_set.objects),
+            "the epoch ended after {} files; use a smaller --working-set",
+            epoch.files
+        );
+        let rate = self.line("epoch", Some(interface), epoch.mean_rate(), "files/s");
+        let cost = self.line("epoch, cost", Some(interface), epoch.cost(), "GETs/file");
+        Ok(vec![
+            compare(epoch.describe(rate), "direct", direct_rate, 3.0)?,
+            cost.with_budget(1.1)?,
+        ])
+    }
+
+    /// Measures `fs load`, with neither data nor metadata in the cache.
+    async fn load(&self) -> Result<ReportLine> {
+        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        servers.set_store_delay(self.store_delay_millis);
+        let load = JobResult::measure_load(&servers).await?;
+        servers.stop().await?;
+        Ok(load.describe(self.line("load", None, load.mean_rate(), "files/s")))
     }
 
     /// Measures reads of cached files, with default settings and with `sync.interval=never`.
@@ -246,6 +287,7 @@ impl Training<'_> {
                 rate_line("warm", &warm),
                 "sync.interval=never",
                 control,
+                0.9,
             )?);
             let cost = warm.cost_after_scan(self.data_set.objects);
             let cost = self.line(
@@ -267,18 +309,12 @@ impl Training<'_> {
         // The setting shortens the preparation.
         cli.run(&SET_NEVER).await?;
         cli.run(&["fs", "sync", "-r", DATA_SET_DIR]).await?;
-        let keys = self.keys(Reads::WorkingSet);
-        let paths = keys.iter().map(|key| FsPath::new(&format!("/data/{key}")));
-        let client = servers.connect().await?;
-        let mut events = client.load(paths.collect::<Result<_, _>>()?, LoadOptions::new());
-        while let Some(event) = events.try_next().await? {
-            if let LoadEvent::File(file) = event
-                && let Some(error) = file.error
-            {
-                return Err(error.into());
-            }
+        for keys in self.keys(Reads::WorkingSet).chunks(PATHS_PER_LOAD) {
+            let paths: Vec<_> = keys.iter().map(|key| format!("/data/{key}")).collect();
+            let mut arguments = vec!["fs", "load"];
+            arguments.extend(paths.iter().map(String::as_str));
+            cli.output(&arguments).await?;
         }
-        client.close().await?;
         cli.run(&UNSET_NEVER).await?;
         Ok(servers)
     }
@@ -290,31 +326,15 @@ impl Training<'_> {
         interface: Interface,
         reads: Reads,
     ) -> Result<JobResult> {
-        let fixture = &servers.fixture;
+        let source = Source::open(&servers.fixture, interface).await?;
         let seconds = self.selection.training.duration.get();
-        let run = |source| self.run_workers(servers, source, reads, seconds);
-        match interface {
-            Interface::Fuse => {
-                let mounted = Mounter::Arustio.mount(fixture, Host::BlockNode).await?;
-                let result = run(json!({"root": mounted.dir})).await?;
-                mounted.unmount().await?;
-                Ok(result)
-            }
-            Interface::Python => {
-                run(json!({"server": fixture.cli().server(), "root": "/data"})).await
-            }
-            Interface::S3 => {
-                let mut source = fixture.measure(&["s3", "credentials"]).await?;
-                source["root"] = "/data".into();
-                run(source).await
-            }
-        }
+        self.run_workers(servers, source, reads, seconds).await
     }
 
     async fn run_workers(
         &self,
         servers: &SyntheticFixture,
-        source: Value,
+        source: Source,
         reads: Reads,
         seconds: u64,
     ) -> Result<JobResult> {
@@ -322,23 +342,24 @@ impl Training<'_> {
         let keys = servers.fixture.path("keys");
         std::fs::write(&keys, self.keys(reads).join("\n"))?;
         let job = json!({
-            "source": source,
+            "kind": "train",
             "keys": keys,
             "repeats": matches!(reads, Reads::WorkingSet),
-            "file_bytes": FILE_BYTES,
+            "lists": matches!(reads, Reads::WholeEpoch),
             "workers": options.workers,
             "pace": options.pace,
             "seconds": seconds,
             "interval_seconds": options.interval_seconds(),
         });
         servers.set_store_delay(self.store_delay_millis);
-        JobResult::measure(&servers.store, &job, Duration::from_secs(seconds)).await
+        JobResult::measure(servers, source, job, Duration::from_secs(seconds)).await
     }
 
     /// Returns the keys of `reads`.
     fn keys(&self, reads: Reads) -> Vec<String> {
         let count = match reads {
-            Reads::FirstEpoch => MAX_COLD_FILES,
+            Reads::StartOfEpoch => MAX_COLD_FILES,
+            Reads::WholeEpoch => self.data_set.objects,
             Reads::WorkingSet => self.selection.training.working_set.get(),
         };
         shuffled_keys(self.data_set, count)
@@ -382,12 +403,17 @@ fn shuffled_keys(data_set: SyntheticDataSet, count: u32) -> Vec<String> {
 }
 
 /// Compares the rate in `line` with that of the control `name`, if it was measured.
-fn compare(line: ReportLine, name: &str, control: Option<f64>) -> Result<ReportLine> {
+fn compare(
+    line: ReportLine,
+    name: &str,
+    control: Option<f64>,
+    threshold: f64,
+) -> Result<ReportLine> {
     let Some(control) = control else {
         return Ok(line);
     };
     let ratio = line.rate / control;
     Ok(line
         .with_baseline(name, &[control], &[ratio])?
-        .with_threshold(0.9, 1.0))
+        .with_threshold(threshold, threshold.max(1.0)))
 }

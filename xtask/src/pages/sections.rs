@@ -18,8 +18,10 @@ const INTERFACES: [(&str, &str); 2] = [("fuse", "FUSE"), ("s3", "S3")];
 type Render = fn(&[Value], &mut Section) -> Result<()>;
 
 /// The section of each published benchmark.
-pub(super) const SECTIONS: [(&str, Render); 12] = [
+pub(super) const SECTIONS: [(&str, Render); 14] = [
     ("training", training),
+    ("first-epoch", first_epoch),
+    ("data-path", data_path),
     ("direct", direct),
     ("accelerators", accelerators),
     ("workloads", workloads),
@@ -127,6 +129,76 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
         &rows,
     );
     Ok(())
+}
+
+fn first_epoch(lines: &[Value], section: &mut Section) -> Result<()> {
+    let direct_rate = number(find(lines, &[("/workload", "direct")])?, "/rate")?;
+    let mut rows = Vec::new();
+    for line in lines.iter().filter(|line| line["unit"] == "files/s") {
+        let label = match text(line, "/workload") {
+            "load" => "`fs load`",
+            _ => interface_label(line).unwrap_or("The store"),
+        };
+        let rate = number(line, "/rate")?;
+        section.compare(
+            format!("`training`: {label}, whole epoch"),
+            "the store",
+            rate / direct_rate,
+        );
+        rows.push(vec![
+            label.to_owned(),
+            count(rate),
+            rounded(rate / direct_rate),
+            request_cost(line)?,
+            count(number(line, "/params/peak_requests_in_flight")?),
+            cpu_times(line, "ms_per_file"),
+        ]);
+    }
+    section.text = table(
+        "Source | Files per second | Speedup | Request cost | Requests in flight | CPU ms per file",
+        &rows,
+    );
+    Ok(())
+}
+
+fn data_path(lines: &[Value], section: &mut Section) -> Result<()> {
+    let mut rows = Vec::new();
+    for line in lines {
+        let case = interface_label(line).map(|it| format!("{it}, {}", text(line, "/workload")));
+        let files = number(line, "/params/files_read")?;
+        rows.push(vec![
+            megabytes(number(line, "/params/size")?),
+            case.unwrap_or_else(|| "The store".to_owned()),
+            cpu_times(line, "s_per_gib"),
+            cpu_times(line, "ms_per_file"),
+            rounded(number(line, "/params/round_trips")? / files),
+            megabytes(number(line, "/params/peak_bytes_in_flight")?),
+        ]);
+    }
+    section.text = table(
+        "File | Case | CPU s per GiB | CPU ms per file | Round trips per file | In flight",
+        &rows,
+    );
+    Ok(())
+}
+
+fn interface_label(line: &Value) -> Option<&'static str> {
+    let interface = text(line, "/params/interface");
+    let mut interfaces = INTERFACES.into_iter();
+    interfaces.find_map(|(name, label)| (name == interface).then_some(label))
+}
+
+/// Formats the CPU times of the client, the mount if there is one, and the server as a sum.
+fn cpu_times(line: &Value, unit: &str) -> String {
+    // The server is idle while a client reads from the store.
+    let roles: &[&str] = match text(line, "/workload") {
+        "direct" => &["client"],
+        _ => &["client", "mount", "server"],
+    };
+    let times = roles
+        .iter()
+        .filter_map(|role| line["cpu"][unit][*role].as_f64());
+    times.map(rounded).collect::<Vec<_>>().join(" + ")
 }
 
 fn files_per_second(line: &Value) -> Result<f64> {

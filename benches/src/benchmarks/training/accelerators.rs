@@ -12,20 +12,18 @@ use std::time::Duration;
 use anyhow::Result;
 use arustio_testkit::s3::{DataSetLayout, SyntheticDataSet};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::job::{JobResult, store_source};
+use super::STORE_DELAY_MILLIS;
+use super::job::JobResult;
+use super::source::Source;
 use crate::benchmarks::{RunOptions, Selection};
 use crate::catalog::Benchmark;
 use crate::fixture::synthetic::SyntheticFixture;
-use crate::idle::drop_page_cache;
-use crate::mounter::{Host, Mounter};
+use crate::mounter::Host;
 use crate::report::ReportLine;
 
-const STORE_DELAY_MILLIS: u64 = 30;
 const STORE_BYTES_PER_SECOND: u64 = 90_000_000;
-/// How long a mount has to complete its cache fills after an epoch.
-const FILL_TIME: Duration = Duration::from_secs(1);
 /// The node's memory tier holds the largest data set.
 const CACHE_SETTINGS: [(&str, &str); 2] = [
     ("ARUSTIO_BLOCK__MEMORY__CAPACITY", "8GiB"),
@@ -98,21 +96,27 @@ pub(crate) async fn measure(
             object_bytes: model.samples_per_file * model.sample_bytes,
         };
         let bandwidth = NonZeroU64::new(STORE_BYTES_PER_SECOND);
-        let servers =
-            SyntheticFixture::with_settings(bin_dir, data_set, &CACHE_SETTINGS, bandwidth).await?;
-        servers.set_store_delay(store_delay_millis);
-        lines.push(epoch(&servers, model, "direct", store_source(&servers.store)).await?);
-        for phase in ["cold", "warm"] {
-            // A new mount and an empty page cache leave only the shared cache.
-            let mounted = Mounter::Arustio
-                .mount(&servers.fixture, Host::Remote)
-                .await?;
-            drop_page_cache()?;
-            lines.push(epoch(&servers, model, phase, json!({"root": mounted.dir})).await?);
-            tokio::time::sleep(FILL_TIME).await;
-            mounted.unmount().await?;
+        let [mut direct, mut cold, mut warm]: [Vec<ReportLine>; 3] = Default::default();
+        for _ in 0..options.rounds {
+            let servers =
+                SyntheticFixture::with_settings(bin_dir, data_set, &CACHE_SETTINGS, bandwidth)
+                    .await?;
+            servers.set_store_delay(store_delay_millis);
+            let mount = || Source::mount(&servers.fixture, Host::Remote);
+            direct.push(epoch(&servers, model, "direct", Source::store(&servers.fixture)).await?);
+            cold.push(epoch(&servers, model, "cold", mount().await?).await?);
+            warm.push(epoch(&servers, model, "warm", mount().await?).await?);
+            servers.stop().await?;
         }
-        servers.stop().await?;
+        lines.push(ReportLine::median_of(&direct)?);
+        let baselines: Vec<_> = direct.iter().map(|line| line.rate).collect();
+        for rounds in [cold, warm] {
+            let pairs = rounds.iter().zip(&baselines);
+            let ratios: Vec<_> = pairs.map(|(line, baseline)| line.rate / baseline).collect();
+            let line =
+                ReportLine::median_of(&rounds)?.with_baseline("direct", &baselines, &ratios)?;
+            lines.push(line.with_threshold(0.95, 1.0));
+        }
     }
     for line in &mut lines {
         line.params["store_delay_ms"] = store_delay_millis.into();
@@ -124,11 +128,11 @@ async fn epoch(
     servers: &SyntheticFixture,
     model: Model,
     phase: &'static str,
-    source: Value,
+    source: Source,
 ) -> Result<ReportLine> {
     let keys = super::shuffled_keys(servers.data_set, model.files);
-    let job = json!({"model": model, "source": source, "keys": keys});
-    let result = JobResult::measure(&servers.store, &job, Duration::ZERO).await?;
+    let job = json!({"kind": "accelerator", "model": model, "keys": keys});
+    let result = JobResult::measure(servers, source, job, Duration::ZERO).await?;
     let line = ReportLine::new(
         Benchmark::Accelerators,
         phase,

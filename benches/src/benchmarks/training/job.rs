@@ -1,15 +1,17 @@
-//! Runs `workers.py`, and counts and prices the store requests that it causes.
+//! Runs `workers.py`, and measures the CPU time and the store requests that it causes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
-use arustio_testkit::s3::{S3Operation, S3Server, StatsSnapshot};
+use arustio_testkit::s3::{S3Operation, StatsSnapshot};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::fixture::BUCKET;
+use super::source::Source;
+use crate::cpu::{self, CpuMeter, CpuTimes, Role};
+use crate::fixture::synthetic::{DATA_SET_DIR, SyntheticFixture};
+use crate::idle;
 use crate::report::{ReportLine, StoreTraffic};
 use crate::workload::{SCRIPT_TIMEOUT, run_python};
 
@@ -18,7 +20,7 @@ const SCRIPT: &str = include_str!("workers.py");
 const LIST_PRICE: f64 = 12.5;
 const KEYS_PER_LIST: u32 = 1000;
 
-/// What the script measured, and the store's counters for that time.
+/// What the script measured, and the CPU times and the store's counters for that time.
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct JobResult {
     pub(super) files: u64,
@@ -31,18 +33,73 @@ pub(super) struct JobResult {
     rates: Vec<f64>,
     p50_us: Option<f64>,
     p99_us: Option<f64>,
+    /// The script's CPU time without the start of the interpreter, if the job is short enough for
+    /// that to matter.
+    client_cpu_seconds: Option<f64>,
+    #[serde(skip)]
+    cpu_seconds: CpuTimes,
+    #[serde(skip)]
+    file_bytes: u32,
     #[serde(skip)]
     store: StatsSnapshot,
 }
 
 impl JobResult {
-    /// Runs `job`, which is expected to take `duration`.
-    pub(super) async fn measure(store: &S3Server, job: &Value, duration: Duration) -> Result<Self> {
-        store.stats().reset();
+    /// Runs `job`, which is expected to take `duration`, and then closes `source`.
+    pub(super) async fn measure(
+        servers: &SyntheticFixture,
+        source: Source,
+        mut job: Value,
+        duration: Duration,
+    ) -> Result<Self> {
+        job["source"] = source.address;
+        job["file_bytes"] = servers.data_set.object_bytes.into();
         let job = job.to_string();
-        let result = run_python(SCRIPT, &[job.as_ref()], duration + SCRIPT_TIMEOUT).await?;
+        let mut processes = servers.fixture.service().processes;
+        if let Some(mounted) = &source.mounted {
+            processes.push((Role::Mount, mounted.process_id()?));
+        }
+        let work = async { run_python(SCRIPT, &[job.as_ref()], duration + SCRIPT_TIMEOUT).await };
+        let result = Self::observe(servers, processes, work).await?;
+        if let Some(mounted) = source.mounted {
+            mounted.unmount().await?;
+        }
+        Ok(result)
+    }
+
+    /// Runs `fs load` on the whole data set.
+    pub(super) async fn measure_load(servers: &SyntheticFixture) -> Result<Self> {
+        let fixture = &servers.fixture;
+        let work = async {
+            let start = Instant::now();
+            fixture.cli().output(&["fs", "load", DATA_SET_DIR]).await?;
+            anyhow::Ok(Self {
+                files: servers.data_set.objects.into(),
+                seconds: start.elapsed().as_secs_f64(),
+                ..Self::default()
+            })
+        };
+        Self::observe(servers, fixture.service().processes, work).await
+    }
+
+    async fn observe(
+        servers: &SyntheticFixture,
+        processes: Vec<(Role, u32)>,
+        work: impl Future<Output = Result<Self>>,
+    ) -> Result<Self> {
+        servers.store.stats().reset();
+        let meter = CpuMeter::start(processes)?;
+        let result = work.await?;
+        // Cache fills and disk writes that outlast the work are a part of its cost.
+        idle::wait_for_processes(&meter).await?;
+        let mut cpu_seconds = meter.seconds()?;
+        if let Some(seconds) = result.client_cpu_seconds {
+            cpu_seconds.insert(Role::Client, seconds);
+        }
         Ok(Self {
-            store: store.stats().snapshot(),
+            cpu_seconds,
+            file_bytes: servers.data_set.object_bytes,
+            store: servers.store.stats().snapshot(),
             ..result
         })
     }
@@ -71,7 +128,7 @@ impl JobResult {
         self.cost() - scan as f64 * LIST_PRICE / self.files as f64
     }
 
-    /// Adds the rates, latencies and store requests to `line`.
+    /// Adds the rates, latencies, CPU times and store requests to `line`.
     pub(super) fn describe(&self, mut line: ReportLine) -> ReportLine {
         let operations = self.store.operations.iter();
         let requests = operations.map(|(operation, stats)| (operation, stats.requests));
@@ -80,6 +137,15 @@ impl JobResult {
         line.params["seconds"] = self.seconds.into();
         line.params["requests"] = json!(requests);
         line.params["gets_per_file"] = json!((self.cost() * 1e3).round() / 1e3);
+        line.params["round_trips"] = self.store.round_trips.into();
+        line.params["peak_requests_in_flight"] = self.store.peak_in_flight.into();
+        line.params["peak_bytes_in_flight"] = self.store.peak_bytes_in_flight.into();
+        let files = self.files as f64;
+        let gibs = files * f64::from(self.file_bytes) / f64::from(1 << 30);
+        line.cpu = BTreeMap::from([
+            ("ms_per_file", cpu::per(&self.cpu_seconds, files / 1e3)),
+            ("s_per_gib", cpu::per(&self.cpu_seconds, gibs)),
+        ]);
         if let Some(p99_us) = self.p99_us {
             line.params["p99_ms"] = json!(p99_us / 1e3);
             line.params["rates"] = json!(self.rates);
@@ -93,16 +159,6 @@ impl JobResult {
         });
         line
     }
-}
-
-/// Returns the `source` of a job that reads from `store` directly.
-pub(super) fn store_source(store: &S3Server) -> Value {
-    json!({
-        "endpoint": store.endpoint(),
-        "access_key_id": ACCESS_KEY,
-        "secret_access_key": SECRET_KEY,
-        "root": format!("/{BUCKET}"),
-    })
 }
 
 /// Returns the price of one request of a reader, in GET requests.

@@ -1,4 +1,4 @@
-"""The data loaders of the training and accelerators benchmarks.
+"""The data loaders of the training, accelerators and data-path benchmarks.
 
 The script takes a job as JSON, and prints its result as JSON. Each worker reads one file at a time
 and verifies it. Only the interface `python` needs a package outside the standard library.
@@ -10,6 +10,7 @@ import hashlib
 import hmac
 import http.client
 import json
+import mmap
 import multiprocessing
 import os
 import queue
@@ -18,18 +19,21 @@ import sys
 import threading
 import time
 import urllib.parse
+from xml.etree import ElementTree
 
 EMPTY_SHA256 = hashlib.sha256().hexdigest()
+IO_BYTES = 1 << 20
 
 
-def sign_get(host, path, source):
+def sign_get(host, target, source):
     """Returns the headers of a GET request with AWS Signature Version 4."""
+    path, _, query = target.partition("?")
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     scope = f"{now[:8]}/us-east-1/s3/aws4_request"
     headers = {"host": host, "x-amz-content-sha256": EMPTY_SHA256, "x-amz-date": now}
     names = ";".join(headers)
     lines = [f"{name}:{value}" for name, value in headers.items()]
-    request = "\n".join(["GET", path, "", *lines, "", names, EMPTY_SHA256])
+    request = "\n".join(["GET", path, query, *lines, "", names, EMPTY_SHA256])
     text = f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{hashlib.sha256(request.encode()).hexdigest()}"
     digest = f"AWS4{source['secret_access_key']}".encode()
     for message in [*scope.split("/"), text]:
@@ -46,8 +50,16 @@ def read_file(path):
         return file.read()
 
 
+def python_client(source):
+    import arustio
+
+    return arustio.connect(source["server"])
+
+
 def opener(source):
-    """Returns a function that opens a path of a file system or an S3 server as a stream."""
+    """Returns a function that opens a path of `source` as a stream."""
+    if "server" in source:
+        return python_client(source).open
     if "endpoint" not in source:
         return lambda path: open(path, "rb")
     host = urllib.parse.urlsplit(source["endpoint"]).netloc
@@ -63,9 +75,7 @@ def opener(source):
 def connect(source):
     """Returns a function that reads a path from `source`."""
     if "server" in source:
-        import arustio
-
-        return arustio.connect(source["server"]).read
+        return python_client(source).read
     open_stream = opener(source)
 
     def read(path):
@@ -73,6 +83,24 @@ def connect(source):
             return stream.read()
 
     return read
+
+
+def count_files(source):
+    """Lists the data set, and returns its number of files."""
+    root = source["root"]
+    if "server" in source:
+        return sum(not entry.is_dir for entry in python_client(source).find(f"{root}/set"))
+    if "endpoint" not in source:
+        return sum(len(names) for _, _, names in os.walk(f"{root}/set"))
+    read = connect(source)
+    files = 0
+    position = ""
+    while True:
+        page = ElementTree.fromstring(read(f"{root}?{position}list-type=2&prefix=set%2F"))
+        files += len(page.findall("{*}Contents"))
+        if not (token := page.findtext("{*}NextContinuationToken")):
+            return files
+        position = f"continuation-token={urllib.parse.quote(token, safe='')}&"
 
 
 def epochs(keys, repeats):
@@ -117,6 +145,9 @@ def quantile(histogram, fraction):
 
 def train(job):
     keys = read_file(job["keys"]).decode().split()
+    listing = walk(job) if job["lists"] else {"files": len(keys), "seconds": 0}
+    if listing["files"] != len(keys):
+        raise ValueError(f"the listing has {listing['files']} of {len(keys)} files")
     workers = job["workers"]
     shards = [keys[worker::workers] for worker in range(workers)]
     context = multiprocessing.get_context("fork")
@@ -128,7 +159,7 @@ def train(job):
     complete_intervals = int(min(max(elapsed), job["seconds"]) / interval)
     return {
         "files": sum(by_interval.values()),
-        "seconds": max(elapsed),
+        "seconds": listing["seconds"] + max(elapsed),
         "rates": [round(by_interval[n] / interval, 1) for n in range(complete_intervals)],
         "p50_us": round(quantile(by_latency, 0.5) * 1e6),
         "p99_us": round(quantile(by_latency, 0.99) * 1e6),
@@ -186,15 +217,59 @@ def simulate_accelerator(job):
     }
 
 
-def walk(directory):
+def walk(job):
     start = time.monotonic()
-    files = sum(len(names) for _, _, names in os.walk(directory))
-    return {"files": files, "seconds": time.monotonic() - start}
+    return {"files": count_files(job["source"]), "seconds": time.monotonic() - start}
 
+
+def transfer_each(job, transfer):
+    """Measures `transfer`, which takes a key and a buffer, on each key of the job."""
+    # A mapping is aligned to a page. Some CPUs copy to other addresses several times slower.
+    buffer = memoryview(mmap.mmap(-1, IO_BYTES))
+    buffer[:] = os.urandom(IO_BYTES)
+    start = time.monotonic()
+    cpu_start = time.process_time()
+    for key in job["keys"]:
+        transfer(key, buffer)
+    return {
+        "files": len(job["keys"]),
+        "seconds": time.monotonic() - start,
+        "client_cpu_seconds": time.process_time() - cpu_start,
+    }
+
+
+def read_files(job):
+    open_stream = opener(job["source"])
+
+    def read(key, buffer):
+        with open_stream(f"{job['source']['root']}/{key}") as stream:
+            size = stream.readinto(buffer)
+            start = bytes(buffer[:300])
+            while count := stream.readinto(buffer):
+                size += count
+        if size != job["file_bytes"] or not start.startswith(key.encode()):
+            raise ValueError(f"{key} has the wrong contents: {size} bytes, {start!r}")
+
+    return transfer_each(job, read)
+
+
+def write_files(job):
+    def write(key, buffer):
+        with open(f"{job['source']['root']}/{key}.new", "wb") as file:
+            for remaining in range(job["file_bytes"], 0, -IO_BYTES):
+                file.write(buffer[:remaining])
+
+    return transfer_each(job, write)
+
+
+JOBS = {
+    "accelerator": simulate_accelerator,
+    "read": read_files,
+    "train": train,
+    "walk": walk,
+    "write": write_files,
+}
 
 if __name__ == "__main__":
     job = json.loads(sys.argv[1])
-    if "walk" in job:
-        print(json.dumps(walk(job["walk"])))
-    else:
-        print(json.dumps(simulate_accelerator(job) if "model" in job else train(job)))
+    print(json.dumps(JOBS[job["kind"]](job)))
