@@ -94,8 +94,8 @@ pub(crate) struct Selection {
     /// create. The workloads benchmark has model, query, epoch, records and checkpoint. The training
     /// benchmark has walk, cold, epoch, load, warm, and the controls direct and never. The
     /// accelerators benchmark has unet3d, resnet50 and cosmoflow. The data-path benchmark has small,
-    /// medium and large. The flood benchmark has a part for each load, such as queries, block-reads,
-    /// s3-gets and clients
+    /// medium and large. The trees benchmark has small, large and count. The flood benchmark has a
+    /// part for each load, such as queries, block-reads, s3-gets and clients
     #[arg(
         long,
         value_name = "PART,...",

@@ -36,6 +36,10 @@ pub(crate) struct Options {
     #[arg(long, value_delimiter = ',', default_value = "1,2,4,8")]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
     nodes: Vec<u8>,
+    /// The sizes of the data set in `epochs`, in percent of the cache
+    #[arg(long, value_delimiter = ',', default_value = "125,200")]
+    #[arg(value_parser = clap::value_parser!(u16).range(100..=1000))]
+    data_percent: Vec<u16>,
     /// The number of processes in `clients`
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u16).range(1..))]
     clients: u16,
@@ -125,7 +129,7 @@ impl Scenario {
             Self::DeadNode => membership::dead_node(setup, report).await,
             Self::Scaling => throughput::scaling(setup, &options.nodes, report).await,
             Self::Clients => sharing::clients(setup, options.clients.into(), report).await,
-            Self::Epochs => capacity::epochs(setup, report).await,
+            Self::Epochs => capacity::epochs(setup, &options.data_percent, report).await,
             Self::ColdEpoch => capacity::cold_epoch(setup, report).await,
             Self::Membership => membership::changes(setup, report).await,
             Self::Local => sharing::local(setup, report).await,

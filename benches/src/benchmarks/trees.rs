@@ -41,13 +41,16 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The suffix that the rename job appends to each tool's key prefix.
 const RENAMED_SUFFIX: &str = "-moved";
+const FILL_CACHE: &[&str] = &["fs", "load", "--wait"];
+const EMPTY_CACHE: &[&str] = &["fs", "free"];
 
-/// Runs all jobs with the configured store delay, or with each of [`STORE_DELAYS_MS`] by default.
+/// Runs the selected jobs with the configured store delay, or else with each of [`STORE_DELAYS_MS`].
 pub(crate) async fn measure(
     bin_dir: &Path,
     run_options: RunOptions,
     selection: &Selection,
 ) -> Result<Vec<ReportLine>> {
+    selection.check(&["small", "large", "count"])?;
     let s5cmd = Copier::find_s5cmd().await?;
     let mut lines = Vec::new();
     for delay in run_options
@@ -73,77 +76,31 @@ async fn compare_tools(
 ) -> Result<Vec<ReportLine>> {
     let files = run_options.files.unwrap_or(DEFAULT_FILES);
     let large_bytes = usize::try_from(run_options.size.unwrap_or(DEFAULT_LARGE_MIB) << 20)?;
-    let counted = files * 46 / 3;
-    let directories = files * 2;
-    let tree = fixture.path("tree");
-    let file = fixture.path("file");
-    let mut rng = SmallRng::seed_from_u64(46);
-    for first in (0..files).step_by(FILES_PER_DIR as usize) {
-        let dir = tree.join(format!("from-{first:06}"));
-        tree::generate(&dir, FILES_PER_DIR.min(files - first), FILE_SIZES, &mut rng)?;
-    }
-    tree::generate(&file, 1, large_bytes..=large_bytes, &mut rng)?;
-    let objects = counted.to_string();
-    let dir_count = directories.to_string();
-    fixture
-        .plain("fill", &["many", &objects, &dir_count])
-        .await?;
-
+    let rounds = run_options.rounds;
     let mut comparison = Comparison {
         fixture,
         selection,
         order: [s5cmd, &Copier::Arustio],
         store: processes::bucket(fixture.endpoint(), BUCKET)?,
     };
-    let [mut up, mut cold, mut warm, mut count]: [Times; 4] = Default::default();
-    let [mut file_up, mut file_warm, mut file_down, mut file_uncached]: [Times; 4] =
-        Default::default();
-    let [mut renamed, mut removed]: [RemovalTimes; 2] = Default::default();
-    let fill: &[_] = &["fs", "load", "--wait"];
-    let empty: &[_] = &["fs", "free"];
-    for _ in 0..run_options.rounds {
-        comparison.upload(&tree, &mut up).await?;
-        comparison.download(&tree, fill, &[], &mut warm).await?;
-        comparison.download(&tree, empty, &[], &mut cold).await?;
-        comparison.rename(files, &mut renamed).await?;
-        comparison.remove(RENAMED_SUFFIX, &mut removed).await?;
-        comparison.upload(&file, &mut file_up).await?;
-        comparison
-            .download(&file, fill, &[], &mut file_warm)
-            .await?;
-        comparison
-            .download(&file, empty, &[], &mut file_down)
-            .await?;
-        comparison
-            .download(&file, empty, &["--no-cache"], &mut file_uncached)
-            .await?;
-        comparison.remove("", &mut RemovalTimes::default()).await?;
-        comparison.count(counted, &mut count).await?;
-        comparison.order.rotate_right(1);
+    let mut lines = Vec::new();
+    if selection.includes("small") {
+        lines.extend(comparison.small_files(files, rounds).await?);
     }
-    let small = json!({"files": files, "store_delay_ms": delay});
-    let large = json!({"files": 1, "size": large_bytes, "store_delay_ms": delay});
-    let many = json!({"files": counted, "directories": directories, "store_delay_ms": delay});
-    let with_threshold = |line: ReportLine| line.with_threshold(1.0, 1.0);
-    Ok(vec![
-        with_threshold(up.line("upload", &small)?),
-        with_threshold(cold.line("download, cold", &small)?),
-        with_threshold(warm.line("download, cached", &small)?),
-        with_threshold(renamed.returned.line("rename", &small)?),
-        renamed
-            .finished
-            .line("rename, until all objects moved", &small)?,
-        with_threshold(removed.returned.line("remove", &small)?),
-        removed
-            .finished
-            .line("remove, until all objects deleted", &small)?,
-        with_threshold(count.line("count, cold", &many)?),
-        with_threshold(file_up.line("upload", &large)?),
-        // This run also fills the cache (ADR 0039), so the threshold applies to `--no-cache` instead.
-        file_down.line("download, cold", &large)?,
-        with_threshold(file_warm.line("download, cached", &large)?),
-        with_threshold(file_uncached.line("download, --no-cache", &large)?),
-    ])
+    if selection.includes("count") {
+        lines.push(comparison.large_tree(files, rounds).await?);
+    }
+    if selection.includes("large") {
+        lines.extend(comparison.large_file(large_bytes, rounds).await?);
+    }
+    for line in &mut lines {
+        line.params["store_delay_ms"] = delay.into();
+    }
+    Ok(lines)
+}
+
+fn with_threshold(line: ReportLine) -> ReportLine {
+    line.with_threshold(1.0, 1.0)
 }
 
 /// The tools under comparison and the store that they share. Each tool uses its name as its key
@@ -158,6 +115,80 @@ struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
+    async fn small_files(&mut self, files: u64, rounds: usize) -> Result<Vec<ReportLine>> {
+        let tree = self.fixture.path("tree");
+        let mut rng = SmallRng::seed_from_u64(46);
+        for first in (0..files).step_by(FILES_PER_DIR as usize) {
+            let dir = tree.join(format!("from-{first:06}"));
+            tree::generate(&dir, FILES_PER_DIR.min(files - first), FILE_SIZES, &mut rng)?;
+        }
+        let [mut up, mut cold, mut warm]: [Times; 3] = Default::default();
+        let [mut renamed, mut removed]: [RemovalTimes; 2] = Default::default();
+        for _ in 0..rounds {
+            self.upload(&tree, &mut up).await?;
+            self.download(&tree, FILL_CACHE, &[], &mut warm).await?;
+            self.download(&tree, EMPTY_CACHE, &[], &mut cold).await?;
+            self.rename(files, &mut renamed).await?;
+            self.remove(RENAMED_SUFFIX, &mut removed).await?;
+            self.order.rotate_right(1);
+        }
+        let params = json!({"files": files});
+        Ok(vec![
+            with_threshold(up.line("upload", &params)?),
+            with_threshold(cold.line("download, cold", &params)?),
+            with_threshold(warm.line("download, cached", &params)?),
+            with_threshold(renamed.returned.line("rename", &params)?),
+            renamed
+                .finished
+                .line("rename, until all objects moved", &params)?,
+            with_threshold(removed.returned.line("remove", &params)?),
+            removed
+                .finished
+                .line("remove, until all objects deleted", &params)?,
+        ])
+    }
+
+    async fn large_tree(&mut self, copied_files: u64, rounds: usize) -> Result<ReportLine> {
+        let files = copied_files * 46 / 3;
+        let directories = copied_files * 2;
+        self.fixture
+            .plain(
+                "fill",
+                &["many", &files.to_string(), &directories.to_string()],
+            )
+            .await?;
+        let mut times = Times::default();
+        for _ in 0..rounds {
+            self.count(files, &mut times).await?;
+            self.order.rotate_right(1);
+        }
+        let params = json!({"files": files, "directories": directories});
+        times.line("count, cold", &params).map(with_threshold)
+    }
+
+    async fn large_file(&mut self, bytes: usize, rounds: usize) -> Result<Vec<ReportLine>> {
+        let file = self.fixture.path("file");
+        tree::generate(&file, 1, bytes..=bytes, &mut SmallRng::seed_from_u64(46))?;
+        let [mut up, mut cold, mut warm, mut uncached]: [Times; 4] = Default::default();
+        for _ in 0..rounds {
+            self.upload(&file, &mut up).await?;
+            self.download(&file, FILL_CACHE, &[], &mut warm).await?;
+            self.download(&file, EMPTY_CACHE, &[], &mut cold).await?;
+            self.download(&file, EMPTY_CACHE, &["--no-cache"], &mut uncached)
+                .await?;
+            self.remove("", &mut RemovalTimes::default()).await?;
+            self.order.rotate_right(1);
+        }
+        let params = json!({"files": 1, "size": bytes});
+        Ok(vec![
+            with_threshold(up.line("upload", &params)?),
+            // This run also fills the cache, so the threshold applies to `--no-cache` instead.
+            cold.line("download, cold", &params)?,
+            with_threshold(warm.line("download, cached", &params)?),
+            with_threshold(uncached.line("download, --no-cache", &params)?),
+        ])
+    }
+
     fn all(&self) -> impl Iterator<Item = &Copier> {
         self.order.iter().copied()
     }

@@ -27,20 +27,23 @@ enum Order {
     Shuffled,
 }
 
-pub(super) async fn epochs(setup: &Setup, report: &mut Report) -> Result<()> {
+pub(super) async fn epochs(setup: &Setup, data_percent: &[u16], report: &mut Report) -> Result<()> {
     let shape = Shape {
         memory_mib: 4,
         disk_mib: CACHE_FILES * FILE_BYTES / MIB,
         store_delay: Duration::ZERO,
         ..Shape::default()
     };
-    for count in [CACHE_FILES * 5 / 4, CACHE_FILES * 2] {
+    for &percent in data_percent {
+        let count = CACHE_FILES * usize::from(percent) / 100;
         let ratio = count as f64 / CACHE_FILES as f64;
         for (order, name) in [(Order::Fixed, "fixed"), (Order::Shuffled, "shuffled")] {
             let fleet = Fleet::start(setup, shape).await?;
             let old = fleet.put("old", count, FILE_BYTES).await?;
             let label = format!("{ratio} times the cache, {name}");
             let hits = run_epochs(&fleet, &label, old, order, 6, report).await?;
+            let second = format!("{label}, hit ratio in epoch 2");
+            report.check_bytes(&second, hits[1], AtLeast(0.75 / ratio));
             let lowest = hits[3..].iter().copied().fold(1.0, f64::min);
             let label = format!("{label}, lowest hit ratio from epoch 4");
             report.check_bytes(&label, lowest, AtLeast(0.8 / ratio));
