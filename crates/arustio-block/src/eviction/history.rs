@@ -65,6 +65,11 @@ impl ReadHistory {
         self.previous_tick != 0 && now.tick.wrapping_sub(self.previous_tick) < other.age_ticks(now)
     }
 
+    /// Returns whether only one insertion of the key is known.
+    pub(super) fn has_missed_once(&self) -> bool {
+        self.previous_tick == 0
+    }
+
     /// Returns whether the key's next read is long overdue.
     pub(super) fn is_idle(&self, now: PolicyTime) -> bool {
         let timeout = self.longest_interval_minutes.saturating_mul(IDLE_INTERVALS);

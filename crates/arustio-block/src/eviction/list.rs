@@ -20,7 +20,7 @@ pub(super) struct Node {
     pub(super) fingerprint: KeyFingerprint,
     pins: u16,
     pub(super) history: ReadHistory,
-    /// Whether the key was read after its insertion, or was cached before.
+    /// Whether the key was loaded, was read after its insertion, or was cached before.
     pub(super) reused: bool,
     /// How many more times eviction skips the key. Nonzero only if it was loaded and not read since.
     pub(super) second_chances: u8,

@@ -13,6 +13,10 @@
 //! retains a fixed part of it. A new data set displaces an unused one in its third epoch, or in its
 //! first if the old one is idle.
 //!
+//! A first epoch looks like a scan, and leaves its last keys in probation. The second epoch would
+//! evict them just before it reads them. So while most misses are the second ones of their keys, the
+//! main queue also accepts keys that were read once. At other times, it evicts those first.
+//!
 //! The probationary queue and the ghosts follow S3-FIFO (Yang et al., SOSP 2023). Comparing a key's
 //! earlier reads with the victim's last read follows LIRS (Jiang and Zhang, SIGMETRICS 2002).
 //!
@@ -43,6 +47,11 @@ const MAX_MAIN_PERCENT: u64 = 95;
 /// The share that local copies get in a full cache while they are in use, so that the processes
 /// of a host can share one transfer.
 const MIN_COPIES_PERCENT: u64 = 5;
+/// By how many the recent second misses must outnumber the others to indicate a second epoch. Each
+/// miss until then costs a hit.
+const SECOND_EPOCH_LEAD: u8 = 3;
+/// The limit of that lead, which bridges the keys whose ghosts were dropped.
+const MAX_SECOND_MISS_LEAD: u8 = 8;
 /// How many times eviction skips a loaded key, so that a load displaces keys that are in use
 /// instead of its own start.
 const LOADED_SECOND_CHANCES: u8 = 3;
@@ -67,6 +76,8 @@ pub struct EvictionPolicy {
     /// The total weight above which protected keys are evicted, in bytes.
     max_protected: u64,
     is_overcommitted: bool,
+    /// A saturating counter that each second miss of a key raises, and any other miss lowers.
+    second_miss_lead: u8,
 }
 
 impl EvictionPolicy {
@@ -79,7 +90,13 @@ impl EvictionPolicy {
     pub fn insert(&mut self, fingerprint: KeyFingerprint, weight: u64) -> Slot {
         self.now.tick = self.now.tick.wrapping_add(1);
         let slot = self.queues.insert(fingerprint, weight, PROBATION);
-        let Some(mut history) = self.ghosts.take(fingerprint) else {
+        let ghost = self.ghosts.take(fingerprint);
+        self.second_miss_lead = if ghost.is_some_and(|history| history.has_missed_once()) {
+            (self.second_miss_lead + 1).min(MAX_SECOND_MISS_LEAD)
+        } else {
+            self.second_miss_lead.saturating_sub(1)
+        };
+        let Some(mut history) = ghost else {
             self.queues.node(slot).history = ReadHistory::new(self.now);
             return slot;
         };
@@ -113,6 +130,7 @@ impl EvictionPolicy {
         let node = self.queues.node(slot);
         if node.queue != PROTECTED {
             node.history.record_hit(self.now);
+            node.reused = true;
             node.second_chances = LOADED_SECOND_CHANCES;
             self.queues.move_to_back(slot, MAIN);
         }
@@ -234,20 +252,26 @@ impl EvictionPolicy {
             return Some(slot);
         }
         while let Some(slot) = self.queues.oldest(PROBATION) {
-            if let Some(idle) = self.idle_key_older_than(slot) {
-                return Some(idle);
+            if let Some(unused) = self.unused_key_older_than(slot) {
+                return Some(unused);
             }
             if self.main_exceeds(MAX_MAIN_PERCENT, 0) {
                 return self.main_victim().or(Some(slot));
             }
             let node = self.queues.node(slot);
             let weight = u64::from(node.weight);
-            if !node.reused || self.main_exceeds(MAIN_OPEN_PERCENT, weight) {
+            let is_accepted = node.reused || self.is_second_epoch();
+            if !is_accepted || self.main_exceeds(MAIN_OPEN_PERCENT, weight) {
                 return Some(slot);
             }
             self.queues.move_to_back(slot, MAIN);
         }
         self.main_victim()
+    }
+
+    /// Returns whether most of the recent misses were the second ones of their keys.
+    fn is_second_epoch(&self) -> bool {
+        self.second_miss_lead >= SECOND_EPOCH_LEAD
     }
 
     /// Returns whether local copies are below their minimum share, and no other key was inserted
@@ -278,15 +302,25 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the least recently used key of the main queue if it is idle, and was not read after
-    /// the key in `other`.
-    fn idle_key_older_than(&mut self, other: Slot) -> Option<Slot> {
+    /// Returns the least recently used key of the main queue if it is idle or was read only once,
+    /// and was not read after the key in `other`.
+    fn unused_key_older_than(&mut self, other: Slot) -> Option<Slot> {
         let other_age = self.queues.node(other).history.age_minutes(self.now);
         let slot = self.queues.oldest(MAIN)?;
         let node = self.queues.node(slot);
+        let is_older = node.history.age_minutes(self.now) >= other_age;
+        let is_scanned = !node.reused && !self.is_second_epoch();
+        (is_older && (is_scanned || self.is_idle(slot))).then_some(slot)
+    }
+
+    /// Returns whether the key's next read is overdue, and neither a load nor an epoch predicts one.
+    fn is_idle(&mut self, slot: Slot) -> bool {
+        let is_second_epoch = self.is_second_epoch();
+        let node = self.queues.node(slot);
         let age = node.history.age_minutes(self.now);
         let awaits_reader = node.second_chances > 0 && age < ABANDONED_AFTER_MINUTES;
-        (node.history.is_idle(self.now) && !awaits_reader && age >= other_age).then_some(slot)
+        let awaits_epoch = is_second_epoch && !node.reused;
+        node.history.is_idle(self.now) && !awaits_reader && !awaits_epoch
     }
 
     /// Returns a key that a local copy may displace. Without this exception, a cache that was once

@@ -90,6 +90,31 @@ fn data_larger_than_the_cache_is_near_the_optimum_from_the_third_epoch() {
 }
 
 #[test]
+fn data_slightly_larger_than_the_cache_is_near_the_optimum_from_the_second_epoch() {
+    for (minutes, ranks, old_epochs) in [(0, 1, 0), (0, 8, 0), (0, 1, 3), (600, 1, 1), (600, 1, 0)]
+    {
+        for size in [525, 625, 1000] {
+            for mut job in fixed_and_shuffled_jobs() {
+                job.epochs(OLD_DATA, old_epochs);
+                job.now += 10 * MINUTE;
+                job.epoch_duration = minutes * MINUTE;
+                job.ranks = ranks;
+                assert_near_optimum(&job.epochs(0..size, 3)[1..]);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_few_repeated_reads_do_not_make_a_scan_outlast_a_new_data_set() {
+    for mut job in fixed_and_shuffled_jobs() {
+        job.epochs(OLD_DATA, 1);
+        job.epochs(OLD_DATA.start..OLD_DATA.start + 40, 1);
+        assert_eq!(job.epochs(0..450, 2), [0, 100]);
+    }
+}
+
+#[test]
 fn slow_epochs_and_repeated_reads_do_not_lower_the_hit_ratio() {
     for (minutes, ranks) in [
         (0, 8),
