@@ -123,6 +123,10 @@ pub struct NodeTier {
     pub partial_hits: u64,
     /// The number of reads since the node started that found none of the requested bytes.
     pub misses: u64,
+    /// The bytes that were prefetched into this tier since the node started.
+    pub prefetched_bytes: u64,
+    /// The part of `prefetched_bytes` that was later read.
+    pub prefetched_read_bytes: u64,
 }
 
 impl NodeTier {
@@ -307,6 +311,8 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
         hits: tier.hits,
         partial_hits: tier.partial_hits,
         misses: tier.misses,
+        prefetched_bytes: tier.prefetched_bytes,
+        prefetched_read_bytes: tier.prefetched_read_bytes,
     };
     Ok(BlockNode {
         entry,

@@ -256,6 +256,8 @@ fn write_request(operation: FrameOperation, write: &NodeWrite) -> Option<FrameRe
         header.flags = Flags::COPY;
     } else if write.for_reader {
         header.flags = Flags::FOR_READER;
+    } else if write.prefetched {
+        header.flags = Flags::PREFETCHED;
     }
     Some(FrameRequest {
         payload: write.pieces.clone(),

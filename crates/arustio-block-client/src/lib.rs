@@ -299,6 +299,8 @@ pub struct NodeWrite {
     pub copy: bool,
     /// Whether a writer or a loader sends the data, so that the next read is its first.
     pub for_reader: bool,
+    /// Whether no user has requested the data, so that it may take only free or idle space.
+    pub prefetched: bool,
     /// The number of nodes to which a background fill sends the data. Nodes do not receive it.
     pub replicas: usize,
 }
@@ -317,6 +319,7 @@ impl NodeWrite {
             wanted: false,
             copy: false,
             for_reader: false,
+            prefetched: false,
             replicas: 1,
         }
     }

@@ -82,6 +82,8 @@ pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
             hits: metrics.map_or(0, |metrics| metrics.hits),
             partial_hits: metrics.map_or(0, |metrics| metrics.partial_hits),
             misses: metrics.map_or(0, |metrics| metrics.misses),
+            prefetched_bytes: metrics.map_or(0, |metrics| metrics.prefetched_bytes),
+            prefetched_read_bytes: metrics.map_or(0, |metrics| metrics.prefetched_read_bytes),
         }
     };
     store.usage().into_iter().map(tier).collect()

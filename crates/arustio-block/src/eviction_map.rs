@@ -144,6 +144,12 @@ impl<E> EvictionMap<E> {
         self.policy.is_overcommitted()
     }
 
+    /// Returns whether `weight` bytes fit in `free` bytes, or else would displace an unused entry.
+    pub fn has_spare_space(&mut self, weight: u64, free: u64) -> bool {
+        self.policy.set_time(self.created.elapsed());
+        self.policy.has_spare_space(weight, free)
+    }
+
     /// Returns whether `key` was recently evicted.
     pub fn was_recently_evicted(&self, key: BlockKey) -> bool {
         self.policy
@@ -278,10 +284,10 @@ fn fingerprint(hash: u64) -> KeyFingerprint {
 }
 
 impl<E> EvictionEntry<'_, E> {
-    /// Records a use of the entry for the eviction policy.
-    pub fn touch(&mut self) {
+    /// Records a use of the entry. Returns whether it is the first use of a prefetched entry.
+    pub fn touch(&mut self) -> bool {
         self.policy.set_time(self.map_created.elapsed());
-        self.policy.touch(self.slot);
+        self.policy.touch(self.slot)
     }
 
     /// Applies an eviction hint, which promotes or demotes the entry.
@@ -296,6 +302,11 @@ impl<E> EvictionEntry<'_, E> {
     /// Marks the entry as a copy of another node's block, which is evicted early.
     pub fn mark_local_copy(&mut self) {
         self.policy.mark_local_copy(self.slot);
+    }
+
+    /// Marks the entry as prefetched, so that it is evicted early until it is read.
+    pub fn mark_prefetched(&mut self) {
+        self.policy.mark_prefetched(self.slot);
     }
 
     /// Sets the entry's weight, in bytes.

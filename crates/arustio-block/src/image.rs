@@ -108,6 +108,8 @@ pub(crate) struct BlockImage {
     pub(crate) local_copy: bool,
     /// Whether the block was written [for a reader](BlockWrite::for_reader) that has not read it yet.
     pub(crate) for_reader: bool,
+    /// Whether the block was [prefetched](BlockWrite::prefetched) and has not been read yet.
+    pub(crate) prefetched: bool,
 }
 
 impl BlockImage {
@@ -154,6 +156,7 @@ impl BlockImage {
             runs: vec![run],
             local_copy: write.local_copy && !write.wanted,
             for_reader: write.for_reader,
+            prefetched: write.prefetched,
         }))
     }
 
@@ -165,6 +168,7 @@ impl BlockImage {
             runs: Vec::new(),
             local_copy: false,
             for_reader: false,
+            prefetched: false,
         }
     }
 

@@ -156,7 +156,7 @@ impl MemoryTier {
         let mut entry = state.blocks.entry_mut(key)?;
         let image = entry.image.overlapping(range);
         if !image.runs.is_empty() {
-            record_read(&mut entry, range);
+            record_read(&mut entry, range, &self.counters);
         }
         Some(image)
     }
@@ -338,9 +338,13 @@ impl MemoryTier {
             let mut entry = Entry::new(state.last_entry_id, &incoming);
             entry.reused = state.blocks.was_recently_evicted(incoming.key);
             let mut entry = state.blocks.insert(incoming.key, entry, ENTRY_COST);
-            // In front of a disk, a copy competes like any block, so that it has time to get there.
-            if incoming.local_copy && write_back == WriteBack::NotNeeded {
+            // In front of a disk, all blocks compete alike, so that they have time to get there.
+            let is_slowest_tier = write_back == WriteBack::NotNeeded;
+            if is_slowest_tier && incoming.local_copy {
                 entry.mark_local_copy();
+            } else if is_slowest_tier && incoming.prefetched {
+                entry.mark_prefetched();
+                self.counters.prefetched_bytes.add(incoming.block_len);
             }
         }
         let entry = state.blocks.entry_mut(incoming.key);
@@ -387,7 +391,7 @@ impl MemoryTier {
         // The node may not pass the file after all. The reader then sends a read for the same miss.
         if std::mem::replace(&mut entry.was_shared, true) || !entry.image.for_reader {
             entry.image.for_reader = false;
-            record_read(&mut entry, range);
+            record_read(&mut entry, range, &self.counters);
         }
         let chunks = chunk::overlapping(range);
         let whole = chunk::byte_range(&chunks, block_len) == *range;
@@ -546,6 +550,9 @@ impl BlockStore for MemoryTier {
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
+        if write.prefetched && !self.has_spare_space(write.key, write.payload.len() as u64) {
+            return Ok(WriteOutcome::Rejected(WriteRejection::NoSpace));
+        }
         let write_back = if write.wanted {
             WriteBack::Required
         } else {
@@ -583,6 +590,15 @@ impl BlockStore for MemoryTier {
             blocks: removed.len() as u64,
             bytes: removed.iter().map(weight).sum(),
         })
+    }
+
+    fn has_spare_space(&self, _: BlockKey, bytes: u64) -> bool {
+        let free = self.capacity().saturating_sub(self.budget.used());
+        // A block that arrives in parts briefly exists twice.
+        let weight = bytes
+            .saturating_mul(2)
+            .saturating_add(ENTRY_COST + RUN_COST);
+        self.state.lock().blocks.has_spare_space(weight, free)
     }
 
     /// Applies an eviction hint. A block hinted as unwanted (its file was deleted or replaced) is
@@ -695,13 +711,14 @@ impl Drop for ShareGuard {
     }
 }
 
-fn record_read(entry: &mut EvictionEntry<'_, Entry>, range: &Range<u64>) {
+fn record_read(entry: &mut EvictionEntry<'_, Entry>, range: &Range<u64>, counters: &Counters) {
+    entry.image.prefetched = false;
     let is_sequential = is_sequential_read(&mut entry.last_read_end, range);
     if std::mem::take(&mut entry.image.for_reader) {
         return;
     }
-    if !is_sequential {
-        entry.touch();
+    if !is_sequential && entry.touch() {
+        counters.prefetched_read_bytes.add(entry.image.block_len);
     }
     entry.reused = true;
 }

@@ -65,6 +65,10 @@ counters! {
     evictions = "arustio_block_evictions_total";
     /// Bytes evicted to free space.
     evicted_bytes = "arustio_block_evicted_bytes_total";
+    /// Bytes of the blocks that were prefetched as part of a data set.
+    prefetched_bytes = "arustio_block_prefetched_bytes_total";
+    /// Bytes of the prefetched blocks that were later read.
+    prefetched_read_bytes = "arustio_block_prefetched_read_bytes_total";
     /// Blocks dropped because their data or header failed verification.
     corruptions = "arustio_block_corruptions_total";
     /// Blocks fully verified by the background scrub.

@@ -375,6 +375,11 @@ impl Ledger {
         }
     }
 
+    fn has_spare_space(&mut self, bytes: u64) -> bool {
+        let free = self.quota.saturating_sub(self.blocks.weight());
+        self.blocks.has_spare_space(bytes, free)
+    }
+
     /// Counts the bytes of `write` in advance, and returns the blocks to evict for them. Returns
     /// `None` if the block cannot fit.
     fn reserve(&mut self, write: &BlockWrite) -> Option<Victims> {
@@ -383,6 +388,9 @@ impl Ledger {
         let bytes = block_len.min(self.bytes(key) + write.payload.len() as u64);
         let evictable_quota = self.quota.saturating_sub(self.blocks.protected_weight());
         if bytes > evictable_quota && !self.blocks.protects(key) {
+            return None;
+        }
+        if write.prefetched && !self.has_spare_space(write.payload.len() as u64) {
             return None;
         }
         // After a quota was lowered, a write does not wait until all of the excess is evicted.
@@ -397,6 +405,8 @@ impl Ledger {
             entry.hint(EvictionHint::Wanted);
         } else if write.local_copy && is_new {
             entry.mark_local_copy();
+        } else if write.prefetched && is_new {
+            entry.mark_prefetched();
         }
         entry.pin();
         let victims = self.shrink_to(limit, usize::MAX);
@@ -489,6 +499,12 @@ impl BlockStore for QuotaStore {
             }
         });
         Ok(removed)
+    }
+
+    fn has_spare_space(&self, key: BlockKey, bytes: u64) -> bool {
+        let in_quota =
+            self.with_ledger(key.content.mount(), |ledger| ledger.has_spare_space(bytes));
+        in_quota.unwrap_or(true) && self.tiers.has_spare_space(key, bytes)
     }
 
     fn hint(&self, key: BlockKey, hint: EvictionHint) {

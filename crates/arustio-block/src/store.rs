@@ -77,6 +77,9 @@ pub trait BlockStore: Send + Sync + fmt::Debug {
     /// or a file descriptor, stays readable.
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError>;
 
+    /// Returns whether the slowest tier has free or idle space for `bytes` of the block `key`.
+    fn has_spare_space(&self, key: BlockKey, bytes: u64) -> bool;
+
     /// Applies an eviction hint to a cached block. A hint affects only the eviction order.
     fn hint(&self, key: BlockKey, hint: EvictionHint);
 
@@ -136,6 +139,9 @@ pub struct BlockWrite {
     /// is then the first, not a reuse. Otherwise blocks that were read once would displace those that
     /// are still waiting for their reader.
     pub for_reader: bool,
+    /// Whether no user has requested the data. The write is then rejected unless the cache has
+    /// [spare space](BlockStore::has_spare_space), and the block yields to others until it is read.
+    pub prefetched: bool,
 }
 
 impl BlockWrite {
@@ -152,6 +158,7 @@ impl BlockWrite {
             wanted: false,
             local_copy: false,
             for_reader: false,
+            prefetched: false,
         }
     }
 

@@ -3,6 +3,7 @@
 //! - A write goes to memory. A complete block is written to disk in the background once the cache
 //!   is idle (`write_back_queue`). A partial block is written when it is evicted from memory, and
 //!   is merged with its chunks on disk.
+//! - A prefetched block goes directly to disk, so that it displaces nothing from memory.
 //! - A write from memory to disk is a *spill*. The bytes of in-flight spills are limited. A write
 //!   goes directly to disk if it does not fit in memory at all.
 //! - A block that is evicted beyond that limit *drains*: it occupies memory until it is on disk, and
@@ -448,7 +449,9 @@ impl Inner {
 
     async fn write(self: &Arc<Self>, image: BlockImage, write_back: WriteBack) -> WriteOutcome {
         let on_disk = self.disk.cached_presence(image.key);
-        if on_disk.is_some_and(|presence| presence.is_complete()) {
+        // Parts are assembled in memory, because each would rewrite the block's file.
+        let bypasses_memory = image.prefetched && image.is_complete();
+        if bypasses_memory || on_disk.is_some_and(|presence| presence.is_complete()) {
             return self.write_to_disk(image, write_back).await;
         }
         let mut deadline = Instant::now() + MAX_MEMORY_WAIT;
@@ -611,6 +614,10 @@ impl BlockStore for TieredStore {
             let _ = done.changed().await;
         }
         Ok(removed)
+    }
+
+    fn has_spare_space(&self, _: BlockKey, bytes: u64) -> bool {
+        self.inner.disk.has_spare_space(bytes)
     }
 
     /// Applies an eviction hint to both tiers. For a block hinted as unwanted (its file was deleted

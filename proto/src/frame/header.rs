@@ -231,6 +231,9 @@ impl Flags {
     /// On a `Fill`: a loader has fetched the data for a reader, so the next read is not a reuse.
     /// May be ignored.
     pub const FOR_READER: Self = Self(0x0040);
+    /// On a `Fill`: no user has requested the data, so it may take only free or idle space. May be
+    /// ignored.
+    pub const PREFETCHED: Self = Self(0x0080);
     /// The frame is a response.
     pub const ANSWER: Self = Self(0x0100);
     /// Another frame of the same response follows.
@@ -244,7 +247,7 @@ impl Flags {
     pub const IN_FILE: Self = Self(0x2000);
 
     /// Mask of all defined flags. 0x0002 and 0x0400 were used before and must not be reused.
-    const KNOWN: u16 = 0x3b7d;
+    const KNOWN: u16 = 0x3bfd;
     const MUST_BE_KNOWN: u16 = 0xff00;
 
     /// Creates flags from raw bits, preserving unknown ones.

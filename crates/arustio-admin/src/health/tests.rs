@@ -60,6 +60,8 @@ fn node(id: u64) -> BlockNode {
         hits: 0,
         partial_hits: 0,
         misses: 0,
+        prefetched_bytes: 0,
+        prefetched_read_bytes: 0,
     };
     BlockNode {
         entry: NodeEntry {

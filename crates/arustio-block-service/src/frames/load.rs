@@ -6,7 +6,8 @@ use arustio_proto::codec::RpcMessage as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_proto::loader::LoaderJob;
-use arustio_proto::node::v1::{LoadOrder, LoadRequest};
+use arustio_proto::node::v1::{LoadOrder, LoadRequest, LoadResult};
+use arustio_types::meta::Rejection;
 use arustio_types::{BlockKey, ErrorKind};
 
 use super::Endpoint;
@@ -25,12 +26,15 @@ pub(super) async fn load(
 ) -> Result<Reply, Failure> {
     let key = key(header)?;
     let request = LoadRequest::from_wire(payload.bytes).ok();
+    // The loader would charge such a job for a reader's range, but fetch its blocks.
+    let request = request.filter(|request| !(request.prefetch && request.for_reader));
     let Some(request) = request.filter(|_| payload.crc32c == header.payload_crc32c) else {
         return Err(Failure::new(
             ErrorKind::InvalidArgument,
             "the load request is malformed",
         ));
     };
+    let reply = |result| result_reply(endpoint, send_budget, authorization, header, key, result);
     let id = JobId::new(key, &request);
     let request_id = request.id;
     if !endpoint.loader.has_job(id) {
@@ -42,6 +46,18 @@ pub(super) async fn load(
         let order = verify_order(endpoint, key, &request.order)
             .await
             .map_err(deny)?;
+        let file = order.as_ref().and_then(|order| order.file.as_ref());
+        let block_len = file.map_or(0, |file| key.len_in(file.size));
+        // The cache would reject the data too, but only after the store has sent it.
+        if request.prefetch && !endpoint.store.has_spare_space(key, block_len) {
+            let error = Rejection::new(ErrorKind::NoSpace, "its cache has no free or idle space");
+            let result = LoadResult {
+                error: Some((&error).into()),
+                is_cache_error: true,
+                ..LoadResult::default()
+            };
+            return Ok(reply(result));
+        }
         let job = LoaderJob {
             key,
             hint: super::request::eviction_hint(header),
@@ -50,9 +66,21 @@ pub(super) async fn load(
         };
         endpoint.loader.start(job, permit)?;
     }
-    let Some(mut result) = endpoint.loader.poll(id, request_id).await? else {
+    let Some(result) = endpoint.loader.poll(id, request_id).await? else {
         return Ok(Reply::status(header, Status::Busy));
     };
+    Ok(reply(result))
+}
+
+/// Returns the response with the `result` of the job for `key`. It omits data that exceeds the budget.
+fn result_reply(
+    endpoint: &Endpoint,
+    send_budget: &ByteBudget,
+    authorization: &Authorization,
+    header: &Header,
+    key: BlockKey,
+    mut result: LoadResult,
+) -> Reply {
     let permit = send_budget.try_acquire(result.data.len() as u64);
     if permit.is_none() {
         result.data.clear();
@@ -67,7 +95,7 @@ pub(super) async fn load(
         vec![result],
         permit.into_iter().flatten().collect(),
     );
-    Ok(reply.at_epoch(endpoint.identity.epoch()))
+    reply.at_epoch(endpoint.identity.epoch())
 }
 
 /// Returns the order in `signed`, or `None` if that is empty. It must be for the mount of `key`.

@@ -352,6 +352,7 @@ pub(super) fn to_block_write(
         wanted: eviction_hint(header) == Some(EvictionHint::Wanted),
         local_copy: header.flags.has(Flags::COPY),
         for_reader: header.flags.has(Flags::FOR_READER),
+        prefetched: header.flags.has(Flags::PREFETCHED),
     })
 }
 

@@ -18,7 +18,9 @@ use tokio_util::sync::CancellationToken;
 use super::backend::{DiskBackend, DiskFile};
 use super::format::{self, Header, Unusable};
 use super::index::{Catalog, Claim, Entry};
-use super::space::{MAX_EVICTION_BATCH_BYTES, SuspendReason, WriteGate, files_to_evict};
+use super::space::{
+    MAX_EVICTION_BATCH_BYTES, SuspendReason, WriteGate, eviction_headroom, files_to_evict,
+};
 use crate::chunk;
 use crate::config::CheckedDisk;
 use crate::image::{BlockImage, CachedRun, clip};
@@ -87,7 +89,7 @@ impl BlockFiles {
     /// that range for the eviction policy.
     pub(crate) fn find(&self, key: BlockKey, read: Option<&Range<u64>>) -> Option<Entry> {
         let known = match read {
-            Some(range) => self.catalog.lookup(key, range),
+            Some(range) => self.catalog.lookup(key, range, &self.counters),
             None => self.catalog.peek(key),
         };
         match known {
@@ -238,6 +240,15 @@ impl BlockFiles {
         result.ok()
     }
 
+    /// Returns whether the directory is writable, and has free or idle space for a block of `bytes`.
+    pub(crate) fn has_spare_space(&self, bytes: u64) -> bool {
+        let cost = format::disk_usage(Presence {
+            block_len: bytes,
+            present: bytes,
+        });
+        self.gate.is_open(self.clock.now()) && self.catalog.has_spare_space(cost)
+    }
+
     /// Adds the chunks of `incoming` to a block's file, preserving the chunks that it already has.
     pub(crate) fn put(&self, incoming: &BlockImage) -> WriteOutcome {
         let outcome = self
@@ -302,7 +313,14 @@ impl BlockFiles {
 
     fn write(&self, claim: &Claim<'_>, image: &BlockImage) -> Result<(), WriteRejection> {
         let cost = format::disk_usage(image.presence());
-        self.reserve_space(cost)?;
+        if !image.prefetched {
+            self.reserve_space(cost, eviction_headroom(self.config.capacity))?;
+        } else if self.catalog.has_spare_space(cost) {
+            // A batch of evictions could go beyond the idle blocks.
+            self.reserve_space(cost, 0)?;
+        } else {
+            return Err(WriteRejection::NoSpace);
+        }
         if let Err(error) = self.put_file(image) {
             self.catalog.release_space(cost);
             self.write_failed(&error);
@@ -310,11 +328,9 @@ impl BlockFiles {
         }
         self.gate.resume();
         let entry = claim.publish(image.mount, image.presence());
-        if image.local_copy {
-            claim.mark_local_copy();
-        }
-        if image.for_reader {
-            claim.mark_for_reader();
+        claim.record_purpose(image);
+        if image.prefetched {
+            self.counters.prefetched_bytes.add(image.block_len);
         }
         self.catalog.mark_verified(image.key, entry.generation);
         Ok(())
@@ -342,8 +358,8 @@ impl BlockFiles {
     }
 
     /// Reserves `cost` bytes in the tier, evicting blocks as needed to stay within its capacity and
-    /// to keep `min_free` and some free inodes on the file system.
-    fn reserve_space(&self, cost: u64) -> Result<(), WriteRejection> {
+    /// to keep `min_free` and some free inodes on the file system. A full tier frees `headroom` more.
+    fn reserve_space(&self, cost: u64, headroom: u64) -> Result<(), WriteRejection> {
         if cost > self.config.capacity {
             return Err(WriteRejection::TooLarge);
         }
@@ -352,7 +368,7 @@ impl BlockFiles {
             .ok_or(WriteRejection::WritesOff)?;
         let reserved = self
             .catalog
-            .reserve(cost, &|victim, bytes| self.evict(victim, bytes));
+            .reserve(cost, headroom, &|victim, bytes| self.evict(victim, bytes));
         let reserved = self
             .record_io_result(reserved)
             .ok_or(WriteRejection::WritesOff)?;

@@ -25,6 +25,8 @@ use parking_lot::{Condvar, Mutex};
 use super::format;
 use crate::eviction_map::max_protected_bytes;
 use crate::eviction_map::{EvictionMap, is_sequential_read};
+use crate::image::BlockImage;
+use crate::metrics::Counters;
 use crate::store::Presence;
 
 /// A callback that removes an eviction victim's file, given its key and its size on disk in bytes.
@@ -133,12 +135,17 @@ impl Catalog {
     }
 
     /// Returns a block's entry and records a read of `range` for the eviction policy.
-    pub(crate) fn lookup(&self, key: BlockKey, range: &Range<u64>) -> Option<Entry> {
+    pub(crate) fn lookup(
+        &self,
+        key: BlockKey,
+        range: &Range<u64>,
+        counters: &Counters,
+    ) -> Option<Entry> {
         let mut index = self.index.lock();
         let mut entry = index.blocks.entry_mut(key)?;
         let is_first = std::mem::take(&mut entry.for_reader);
-        if !is_sequential_read(&mut entry.last_read_end, range) && !is_first {
-            entry.touch();
+        if !is_sequential_read(&mut entry.last_read_end, range) && !is_first && entry.touch() {
+            counters.prefetched_read_bytes.add(entry.block_len.into());
         }
         Some(*entry)
     }
@@ -177,6 +184,13 @@ impl Catalog {
     /// Returns whether blocks that are in use are being evicted.
     pub(crate) fn is_overcommitted(&self) -> bool {
         self.index.lock().blocks.is_overcommitted()
+    }
+
+    /// Returns whether `bytes` fit in free space, or else would displace an unused block.
+    pub(crate) fn has_spare_space(&self, bytes: u64) -> bool {
+        let mut index = self.index.lock();
+        let free = self.capacity.saturating_sub(index.used + index.unscanned);
+        index.blocks.has_spare_space(bytes, free)
     }
 
     /// Returns whether the block was recently evicted.
@@ -228,10 +242,15 @@ impl Catalog {
         Claim { catalog: self, key }
     }
 
-    /// Reserves `bytes` of space, evicting blocks as needed. Returns `false` if eviction cannot
-    /// free enough, and an error if a victim's file cannot be removed.
-    pub(crate) fn reserve(&self, bytes: u64, unlink: UnlinkFn<'_>) -> io::Result<bool> {
-        let target = self.capacity - super::space::eviction_headroom(self.capacity);
+    /// Reserves `bytes` of space. If that needs evictions, they free `headroom` more bytes. Returns
+    /// `false` if eviction cannot free enough, and an error if a victim's file cannot be removed.
+    pub(crate) fn reserve(
+        &self,
+        bytes: u64,
+        headroom: u64,
+        unlink: UnlinkFn<'_>,
+    ) -> io::Result<bool> {
+        let target = self.capacity - headroom;
         let mut evicting = false;
         loop {
             let limit = if evicting {
@@ -425,17 +444,15 @@ impl Claim<'_> {
         entry
     }
 
-    /// Marks the claimed block as not read yet, so that its next read does not count as a reuse.
-    pub(crate) fn mark_for_reader(&self) {
+    /// Records for the eviction policy why `image`, the claimed block, was written.
+    pub(crate) fn record_purpose(&self, image: &BlockImage) {
         if let Some(mut entry) = self.catalog.index.lock().blocks.entry_mut(self.key) {
-            entry.for_reader = true;
-        }
-    }
-
-    /// Marks the claimed block as a copy of another node's block, which is evicted early.
-    pub(crate) fn mark_local_copy(&self) {
-        if let Some(mut entry) = self.catalog.index.lock().blocks.entry_mut(self.key) {
-            entry.mark_local_copy();
+            entry.for_reader = image.for_reader;
+            if image.local_copy {
+                entry.mark_local_copy();
+            } else if image.prefetched {
+                entry.mark_prefetched();
+            }
         }
     }
 
@@ -511,7 +528,7 @@ mod tests {
         };
         let cost = format::disk_usage(presence);
         let claim = catalog.claim(key(index));
-        assert!(catalog.reserve(cost, &|_, _| Ok(())).unwrap());
+        assert!(catalog.reserve(cost, 0, &|_, _| Ok(())).unwrap());
         claim.publish(MountId::new(1), presence);
         cost
     }

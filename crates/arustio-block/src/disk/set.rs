@@ -234,6 +234,13 @@ impl Disks {
         self.serving().iter().all(|tier| tier.is_overcommitted())
     }
 
+    /// Returns whether any directory has free or idle space for a block of `bytes`.
+    pub(crate) fn has_spare_space(&self, bytes: u64) -> bool {
+        self.serving()
+            .iter()
+            .any(|tier| tier.files.has_spare_space(bytes))
+    }
+
     /// Returns whether the block was recently evicted from any directory.
     pub(crate) fn was_recently_evicted(&self, key: BlockKey) -> bool {
         self.serving()

@@ -9,7 +9,7 @@ use super::{KeyFingerprint, Slot, push_with_small_growth};
 
 const NONE: u32 = u32::MAX;
 
-const QUEUE_COUNT: usize = 5;
+const QUEUE_COUNT: usize = 6;
 
 /// A cached key's node in one of the eviction policy's linked queues.
 #[derive(Debug)]
@@ -22,6 +22,8 @@ pub(super) struct Node {
     pub(super) history: ReadHistory,
     /// Whether the key was loaded, was read after its insertion, or was cached before.
     pub(super) reused: bool,
+    /// Whether the key was prefetched and not read since, whichever queue it is in now.
+    pub(super) prefetched: bool,
     /// How many more times eviction skips the key. Nonzero only if it was loaded and not read since.
     pub(super) second_chances: u8,
     pub(super) queue: u8,
@@ -74,6 +76,7 @@ impl QueueSet {
             pins: 0,
             history: ReadHistory::default(),
             reused: false,
+            prefetched: false,
             second_chances: 0,
             queue,
             parked: false,

@@ -21,9 +21,10 @@
 //! earlier reads with the victim's last read follows LIRS (Jiang and Zhang, SIGMETRICS 2002).
 //!
 //! Shares are relative to the cached bytes instead of a capacity, because the disk tier may have to
-//! stay below its capacity. Three more queues are outside these shares:
+//! stay below its capacity. Four more queues are outside these shares:
 //!
 //! - Demoted keys are not expected to be read again. They are evicted first, unless they are read.
+//! - Prefetched keys are evicted after idle keys and before all others, until they are read.
 //! - Local copies of other nodes' blocks are evicted next, however often they are read.
 //! - Protected keys are evicted only while they exceed a limit, and hints do not apply to them.
 
@@ -39,6 +40,7 @@ const MAIN: u8 = 1;
 const DEMOTED: u8 = 2;
 const PROTECTED: u8 = 3;
 const LOCAL_COPIES: u8 = 4;
+const PREFETCHED: u8 = 5;
 /// The share up to which the main queue accepts any reused key.
 const MAIN_OPEN_PERCENT: u64 = 90;
 /// The share above which the main queue evicts. Its distance from [`MAIN_OPEN_PERCENT`] exceeds the
@@ -112,17 +114,19 @@ impl EvictionPolicy {
         slot
     }
 
-    /// Records a use of the key.
-    pub fn touch(&mut self, slot: Slot) {
+    /// Records a use of the key. Returns whether it is the first use of a prefetched key.
+    pub fn touch(&mut self, slot: Slot) -> bool {
         let node = self.queues.node(slot);
+        let was_prefetched = std::mem::take(&mut node.prefetched);
         node.history.record_hit(self.now);
-        node.reused = true;
+        node.reused |= !was_prefetched;
         node.second_chances = 0;
         match node.queue {
             PROTECTED => {}
-            DEMOTED => self.queues.move_to_back(slot, PROBATION),
+            DEMOTED | PREFETCHED => self.queues.move_to_back(slot, PROBATION),
             queue => self.queues.move_to_back(slot, queue),
         }
+        was_prefetched
     }
 
     /// Marks the key as loaded, which moves it to the main queue without the admission test.
@@ -148,6 +152,15 @@ impl EvictionPolicy {
     pub fn mark_local_copy(&mut self, slot: Slot) {
         if self.queues.node(slot).queue != PROTECTED {
             self.queues.move_to_back(slot, LOCAL_COPIES);
+        }
+    }
+
+    /// Marks the key as prefetched, so that it yields to the keys in use until it is read.
+    pub fn mark_prefetched(&mut self, slot: Slot) {
+        let node = self.queues.node(slot);
+        node.prefetched = true;
+        if node.queue != PROTECTED {
+            self.queues.move_to_back(slot, PREFETCHED);
         }
     }
 
@@ -231,6 +244,14 @@ impl EvictionPolicy {
         self.is_overcommitted
     }
 
+    /// Returns whether `weight` bytes fit in `free` bytes, or else would displace a key that is not in
+    /// use. Space that was freed by evicting keys in use does not count.
+    pub fn has_spare_space(&mut self, weight: u64, free: u64) -> bool {
+        (weight <= free && !self.is_overcommitted)
+            || self.queues.oldest(DEMOTED).is_some()
+            || self.idle_key().is_some()
+    }
+
     /// Returns whether the key was evicted recently enough to have a ghost.
     pub fn was_recently_evicted(&self, fingerprint: KeyFingerprint) -> bool {
         self.ghosts.contains(fingerprint)
@@ -239,6 +260,10 @@ impl EvictionPolicy {
     fn next_victim(&mut self) -> Option<Slot> {
         if let Some(slot) = self.queues.oldest(DEMOTED) {
             return Some(slot);
+        }
+        // A job that reads in order needs the newest last.
+        if let Some(prefetched) = self.queues.newest(PREFETCHED) {
+            return self.idle_key().or(Some(prefetched));
         }
         if let Some(copy) = self.queues.oldest(LOCAL_COPIES)
             && !self.copies_need_space()
@@ -311,6 +336,16 @@ impl EvictionPolicy {
         let is_older = node.history.age_minutes(self.now) >= other_age;
         let is_scanned = !node.reused && !self.is_second_epoch();
         (is_older && (is_scanned || self.is_idle(slot))).then_some(slot)
+    }
+
+    /// Returns a key that a prefetched one may displace.
+    fn idle_key(&mut self) -> Option<Slot> {
+        [PROBATION, MAIN, LOCAL_COPIES, PREFETCHED]
+            .into_iter()
+            .find_map(|queue| {
+                let slot = self.queues.oldest(queue)?;
+                self.is_idle(slot).then_some(slot)
+            })
     }
 
     /// Returns whether the key's next read is overdue, and neither a load nor an epoch predicts one.

@@ -208,6 +208,7 @@ enum Op {
     Promote,
     Demote,
     MarkLocalCopy,
+    MarkPrefetched,
     SetProtected(bool),
     SetWeight(u64),
     SetTime(u32),
@@ -222,6 +223,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Promote),
         1 => Just(Op::Demote),
         1 => Just(Op::MarkLocalCopy),
+        1 => Just(Op::MarkPrefetched),
         1 => any::<bool>().prop_map(Op::SetProtected),
         2 => (1u64..300).prop_map(Op::SetWeight),
         1 => any::<u32>().prop_map(Op::SetTime),
@@ -248,10 +250,13 @@ fn apply(cache: &mut TestCache, model: &mut HashMap<u32, ModelEntry>, key_id: u3
     let slot = cache.slots[&key_id];
     let policy = &mut cache.policy;
     match op {
-        Op::Touch => policy.touch(slot),
+        Op::Touch => {
+            policy.touch(slot);
+        }
         Op::Promote => policy.promote(slot),
         Op::Demote => policy.demote(slot),
         Op::MarkLocalCopy => policy.mark_local_copy(slot),
+        Op::MarkPrefetched => policy.mark_prefetched(slot),
         Op::SetTime(seconds) => policy.set_time(Duration::from_secs(seconds.into())),
         Op::SetProtected(protected) => {
             policy.set_protected(slot, protected);

@@ -60,6 +60,7 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
         wanted: false,
         local_copy: false,
         for_reader: false,
+        prefetched: false,
     }
 }
 

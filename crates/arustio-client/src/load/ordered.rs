@@ -39,7 +39,7 @@ pub(crate) fn fetch_ordered<'a>(
     // With these values, the client retains what the store's response shows about the file.
     file.maybe_link = true;
     file.headers = None;
-    if request.for_reader {
+    if request.for_reader || request.prefetch {
         Box::pin(fetch_for_reader(read_path, file, first, request, result))
     } else {
         Box::pin(fetch_for_load(read_path, file, first, request, result))
@@ -78,8 +78,8 @@ async fn fetch_for_load(
     fetched
 }
 
-/// Fetches the range of a reader's cache miss. It does not retry if the cache rejects the data,
-/// because the reader can use the store itself.
+/// Fetches the range of a reader's cache miss, or the blocks of a prefetch. It does not retry if the
+/// cache rejects the data, because the reader can use the store itself.
 async fn fetch_for_reader(
     read_path: &Arc<ReadPath>,
     file: FileStatus,
@@ -88,16 +88,21 @@ async fn fetch_for_reader(
     result: &mut LoadResult,
 ) -> Result<()> {
     let base = first.index.saturating_mul(first.size.bytes());
-    let range = base.saturating_add(request.start)..base.saturating_add(request.end);
+    let range = if request.prefetch {
+        let bytes = request.blocks.saturating_mul(first.size.bytes());
+        base..base.saturating_add(bytes).min(file.size)
+    } else {
+        base.saturating_add(request.start)..base.saturating_add(request.end)
+    };
     if range.is_empty()
         || range.end > file.size
-        || request.end > MAX_READER_JOB_BYTES
+        || range.end - base > MAX_READER_JOB_BYTES
         || !range.start.is_multiple_of(CHUNK)
         || !(range.end.is_multiple_of(CHUNK) || range.end == file.size)
     {
         return Err(not_covered(result));
     }
-    let is_inline = file.size <= MAX_INLINE_FILE_BYTES;
+    let is_inline = file.size <= MAX_INLINE_FILE_BYTES && !request.prefetch;
     let fetcher = Fetcher {
         content: Arc::new(OpenContent::new(read_path, file).await?),
         read_path: Arc::clone(read_path),
@@ -107,6 +112,8 @@ async fn fetch_for_reader(
     let purpose = if is_inline {
         read_path.cache.wait_for_fills().await;
         FillPurpose::Read
+    } else if request.prefetch {
+        FillPurpose::Prefetch
     } else {
         FillPurpose::Delegated
     };

@@ -105,6 +105,8 @@ pub(crate) enum FillPurpose {
     Load,
     /// That the data is cached for another client's read. Unlike a load, it has no eviction hint.
     Delegated,
+    /// That the data is cached in free or idle space, because a job will probably read it.
+    Prefetch,
 }
 
 impl FillPurpose {
@@ -245,7 +247,7 @@ impl ColdRangeReader {
     fn extend_deadline(&mut self) {
         let wait = match self.purpose {
             FillPurpose::Read => self.fetcher.read_path.config.fill_wait,
-            FillPurpose::Load | FillPurpose::Delegated => LOAD_FILL_WAIT,
+            FillPurpose::Load | FillPurpose::Delegated | FillPurpose::Prefetch => LOAD_FILL_WAIT,
         };
         self.wait_deadline = Instant::now() + wait;
     }

@@ -54,6 +54,10 @@ impl BlockStore for DiskTier {
         Ok(self.remove_blocks(selector).await)
     }
 
+    fn has_spare_space(&self, _: BlockKey, bytes: u64) -> bool {
+        self.files.has_spare_space(bytes)
+    }
+
     fn hint(&self, key: BlockKey, hint: EvictionHint) {
         self.hint(key, hint);
     }

@@ -46,6 +46,10 @@ impl BlockStore for SlowTier {
         self.memory.write(write).await
     }
 
+    fn has_spare_space(&self, key: BlockKey, bytes: u64) -> bool {
+        self.memory.has_spare_space(key, bytes)
+    }
+
     fn hint(&self, key: BlockKey, hint: EvictionHint) {
         self.memory.hint(key, hint);
     }

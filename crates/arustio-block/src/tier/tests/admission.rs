@@ -44,6 +44,22 @@ fn file(id: u64) -> BlockWrite {
 }
 
 impl TestNode {
+    /// Prefetches each file, and returns how many the node has accepted.
+    async fn prefetch(&self, ids: Range<u64>) -> u64 {
+        let mut stored = 0;
+        for id in ids {
+            let write = BlockWrite {
+                prefetched: true,
+                ..file(id)
+            };
+            let has_space = self.store.has_spare_space(write.key, FILE_LEN);
+            let outcome = self.store.write(write).await.unwrap();
+            assert_eq!(outcome == WriteOutcome::Stored, has_space, "{}", self.name);
+            stored += u64::from(has_space);
+        }
+        stored
+    }
+
     /// Reads each file and writes it on a miss. Returns the number of hits.
     async fn epoch(&self, files: impl Iterator<Item = BlockWrite>) -> u64 {
         let mut hits = 0;
@@ -114,5 +130,41 @@ async fn local_copies_are_evicted_first_even_if_they_are_read_more_often() {
         node.epoch((200..400).map(copy)).await;
         node.epoch((50..90).map(file)).await;
         assert_eq!(node.epoch((0..90).map(file)).await, 90, "{}", node.name);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn most_of_the_second_epoch_hits_if_the_data_slightly_exceeds_the_capacity() {
+    for node in nodes().await {
+        node.epoch((0..125).map(file)).await;
+        let hits = node.epoch((0..125).map(file)).await;
+        assert!(hits >= 80, "{}: {hits} hits", node.name);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prefetch_takes_only_free_and_idle_space() {
+    for node in nodes().await {
+        node.epoch((0..30).map(file)).await;
+        tokio::time::advance(Duration::from_secs(600)).await;
+        node.epoch((100..150).map(file)).await;
+        let stored = node.prefetch(1000..1200).await;
+        assert!((48..=50).contains(&stored), "{}: {stored}", node.name);
+        assert_eq!(node.epoch((100..150).map(file)).await, 50, "{}", node.name);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefetched_blocks_yield_to_readers_and_are_counted_at_their_first_read() {
+    for node in nodes().await {
+        node.epoch((0..20).map(file)).await;
+        assert_eq!(node.prefetch(20..90).await, 70, "{}", node.name);
+        node.epoch((80..140).map(file)).await;
+        assert_eq!(node.prefetch(200..210).await, 0, "{}", node.name);
+        let hits = node.epoch((0..20).chain(80..140).map(file)).await;
+        assert_eq!(hits, 80, "{}", node.name);
+        let metrics = node.store.metrics().pop().unwrap();
+        assert_eq!(metrics.prefetched_bytes, 70 * FILE_LEN);
+        assert_eq!(metrics.prefetched_read_bytes, 10 * FILE_LEN);
     }
 }

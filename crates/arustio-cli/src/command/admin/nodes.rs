@@ -246,11 +246,11 @@ pub(super) fn percent(part: u64, whole: u64) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use arustio_client::types::cluster::{DataEndpoints, NodeEntry, NodeInfo};
 
-    fn node(id: u64, lives: bool, heartbeat_age: Option<u64>) -> BlockNode {
+    pub(crate) fn node(id: u64, lives: bool, heartbeat_age: Option<u64>) -> BlockNode {
         let tier = |name: &str, capacity, used| NodeTier {
             name: name.to_owned(),
             capacity,
@@ -261,6 +261,8 @@ mod tests {
             hits: 3,
             partial_hits: 0,
             misses: if name == "memory" { 1 } else { 0 },
+            prefetched_bytes: 0,
+            prefetched_read_bytes: 0,
         };
         BlockNode {
             entry: NodeEntry {

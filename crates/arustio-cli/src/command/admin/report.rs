@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_admin::{
     Admin, BlockNodes, ClusterOverview, ClusterSummary, GroupMember, HealthReason, HealthStatus,
-    MetadataGroup, MountTraffic,
+    MetadataGroup, MountTraffic, NodeTier,
 };
 use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
 use arustio_client::{ErrorKind, FsError};
@@ -52,6 +52,7 @@ fn lines(overview: &ClusterOverview) -> Vec<(&'static str, String)> {
     );
     if let Some(nodes) = &overview.nodes {
         lines.extend([("blocks", states(nodes)), ("cache", cache(nodes))]);
+        lines.extend(prefetch(nodes).map(|text| ("prefetch", text)));
     }
     let Some(summary) = &overview.summary else {
         return lines;
@@ -121,7 +122,8 @@ fn states(nodes: &BlockNodes) -> String {
 }
 
 fn cache(nodes: &BlockNodes) -> String {
-    let (used, capacity) = used_and_capacity(nodes);
+    let used = sum(nodes, |tier| tier.used);
+    let capacity = sum(nodes, |tier| tier.capacity);
     if capacity == 0 {
         return "none".to_owned();
     }
@@ -129,13 +131,25 @@ fn cache(nodes: &BlockNodes) -> String {
     format!("{} of {} ({part})", size(used, true), size(capacity, true))
 }
 
-fn used_and_capacity(nodes: &BlockNodes) -> (u64, u64) {
-    tiers(nodes).fold((0u64, 0u64), |(used, capacity), (_, tier)| {
-        (
-            used.saturating_add(tier.used),
-            capacity.saturating_add(tier.capacity),
+/// Formats how much the nodes have prefetched since they started, or returns `None` if nothing.
+fn prefetch(nodes: &BlockNodes) -> Option<String> {
+    let total = sum(nodes, |tier| tier.prefetched_bytes);
+    let unread = size(sum(nodes, prefetched_unread_bytes), true);
+    (total > 0).then(|| {
+        format!(
+            "{} prefetched, {unread} of it never read",
+            size(total, true)
         )
     })
+}
+
+fn prefetched_unread_bytes(tier: &NodeTier) -> u64 {
+    tier.prefetched_bytes
+        .saturating_sub(tier.prefetched_read_bytes)
+}
+
+fn sum(nodes: &BlockNodes, field: fn(&NodeTier) -> u64) -> u64 {
+    tiers(nodes).fold(0, |sum, (_, tier)| sum.saturating_add(field(tier)))
 }
 
 fn reads(used: &ClientUsage) -> String {
@@ -231,9 +245,10 @@ fn overview_json(overview: &ClusterOverview) -> Value {
         .filter(|node| node.is_alive)
         .count()
         .into();
-    let (used, capacity) = used_and_capacity(nodes);
-    report["cache_used"] = used.into();
-    report["cache_capacity"] = capacity.into();
+    report["cache_used"] = sum(nodes, |tier| tier.used).into();
+    report["cache_capacity"] = sum(nodes, |tier| tier.capacity).into();
+    report["prefetched_bytes"] = sum(nodes, |tier| tier.prefetched_bytes).into();
+    report["prefetched_unread_bytes"] = sum(nodes, prefetched_unread_bytes).into();
     report["since_seconds"] = summary.period.as_secs().into();
     report["clients"] = summary.active_clients.into();
     report["clients_cache_unreachable"] = summary.cache_unreachable_clients.into();
@@ -281,6 +296,7 @@ pub(super) fn usage_json(usage: &ClientUsage, mut object: Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::admin::nodes::tests::node;
 
     fn summary() -> ClusterSummary {
         let mut used = ClientUsage {
@@ -314,6 +330,24 @@ mod tests {
         assert_eq!(
             stores(&ClientUsage::default()),
             "0 requests, 0 B read, 0 B written"
+        );
+    }
+
+    #[test]
+    fn prefetched_bytes_that_were_never_read_are_summed_over_the_nodes() {
+        let mut nodes = BlockNodes {
+            nodes: vec![node(1, true, Some(0)), node(4, true, Some(0))],
+            epoch: 1,
+            pin_problems: Vec::new(),
+        };
+        assert_eq!(prefetch(&nodes), None);
+        for node in &mut nodes.nodes {
+            node.tiers[0].prefetched_bytes = 4 << 20;
+            node.tiers[0].prefetched_read_bytes = 3 << 20;
+        }
+        assert_eq!(
+            prefetch(&nodes).unwrap(),
+            "8 MiB prefetched, 2 MiB of it never read"
         );
     }
 

@@ -144,7 +144,8 @@ impl LeasedFetch {
         let mut acknowledged = Vec::new();
         if self.purpose.is_load() {
             write.wanted = matches!(self.purpose, FillPurpose::Load);
-            write.for_reader = !write.wanted;
+            write.for_reader = matches!(self.purpose, FillPurpose::Delegated);
+            write.prefetched = matches!(self.purpose, FillPurpose::Prefetch);
             acknowledged.clone_from(&write.pieces);
             let filled = renewing(&held, Box::pin(lease.fill_acknowledged(write))).await;
             filled.map_err(FillError::Cache)?;

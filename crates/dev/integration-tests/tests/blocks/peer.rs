@@ -174,6 +174,7 @@ pub(crate) fn write(key: BlockKey, length: usize, range: std::ops::Range<usize>)
         wanted: false,
         copy: false,
         for_reader: false,
+        prefetched: false,
         replicas: 1,
     }
 }

@@ -76,7 +76,7 @@ async fn unknown_flag_is_ignored_or_rejected_and_the_connection_stays_open() {
         "{}",
         payload_text(&reason)
     );
-    let (response, _) = peer.request(write_with_flags(0x0080)).await.unwrap();
+    let (response, _) = peer.request(write_with_flags(0x0002)).await.unwrap();
     assert_eq!(response.status, Status::Ok);
     server.stop().await;
 }

@@ -272,6 +272,73 @@ async fn the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_spare_space_rejects_a_prefetch_before_it_reads_the_store() {
+    let fixture = Fixture::with_files(20, 1, |config| {
+        config.block.memory.capacity = Some(ByteSize::mib(1));
+        config.block.disk.capacity = Some(ByteSize::mib(1));
+    })
+    .await;
+    let config = fixture.cluster.client_config();
+    let metadata =
+        RemoteMetadata::new(&config, Default::default(), Arc::new(Entropy::from_os())).unwrap();
+    let fs = fixture.cluster.client().await;
+    let view = metadata.cluster_view().await.unwrap();
+    let blocks = FramedBlocks::new(ClusterIdentity::default());
+    let mut loaded_bytes = 0;
+    for id in 0..20 {
+        let file = fs.metadata(&format!("/data/set/{id}")).await.unwrap();
+        let key = BlockKey {
+            content: file.content_id().unwrap(),
+            size: file.block_size,
+            index: 0,
+        };
+        let signed = metadata.sign_load(file.mount.unwrap(), file.source.clone().unwrap());
+        let request = LoadRequest {
+            id,
+            order: signed.await.unwrap().order,
+            blocks: 1,
+            prefetch: true,
+            ..LoadRequest::default()
+        };
+        let ambiguous = LoadRequest {
+            for_reader: true,
+            ..request.clone()
+        };
+        let rejected = blocks.load(&view.nodes[0], key, None, &ambiguous, HANG_TIMEOUT);
+        assert!(
+            rejected
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("malformed")
+        );
+        let result = loop {
+            let poll = blocks.load(&view.nodes[0], key, None, &request, HANG_TIMEOUT);
+            if let Some(result) = poll.await.unwrap() {
+                break result;
+            }
+        };
+        match result.error {
+            None => loaded_bytes += FILE_BYTES,
+            Some(error) => assert!(error.message.contains("no free or idle"), "{error:?}"),
+        }
+    }
+    assert!((FILE_BYTES..1 << 20).contains(&loaded_bytes));
+    assert_eq!(fixture.take_store_bytes(), loaded_bytes);
+
+    fs.read("/data/set/0").await.unwrap();
+    eventually(async || {
+        let nodes = fixture.admin.nodes().await.unwrap().nodes;
+        let tier = nodes[0].tiers.last();
+        let counts = tier.map(|tier| [tier.prefetched_bytes, tier.prefetched_read_bytes]);
+        (counts == Some([loaded_bytes, FILE_BYTES]))
+            .then_some(())
+            .ok_or(format!("{counts:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_loader_rejects_forged_expired_and_misapplied_orders() {
     const LIFETIME: Duration = Duration::from_secs(2);
     let fixture = Fixture::start(1, |config| config.metadata.nodes.token_lifetime = LIFETIME).await;
