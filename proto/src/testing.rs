@@ -167,7 +167,7 @@ fn secrets() -> impl Strategy<Value = SecretOptions> {
 }
 
 fn capabilities() -> impl Strategy<Value = MountCapabilities> {
-    (any::<[bool; 14]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
+    (any::<[bool; 15]>(), TEXT, TEXT).prop_map(|(bits, line, warning)| MountCapabilities {
         create_only: bits[0],
         replace_if: bits[1],
         complete_if: bits[2],
@@ -182,6 +182,7 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
         md5_part_etags: bits[11],
         trailing_checksums: bits[12],
         lists_deleted_prefixes: bits[13],
+        verifies_crc32c: bits[14],
         warning,
         line,
     })

@@ -92,6 +92,8 @@ pub struct Capabilities {
     pub md5_part_etags: bool,
     /// Whether an S3 store supports `x-amz-checksum-*`, also after the data of a streamed part.
     pub trailing_checksums: bool,
+    /// Whether an S3 store is known to reject an object or a part with a wrong CRC32C header.
+    pub verifies_crc32c: bool,
     /// Maximum object size for a single-request write, in bytes. Zero if the store is read-only.
     pub max_write: u64,
     /// Minimum size of every part of a multipart upload except the last, in bytes.
@@ -131,6 +133,7 @@ impl Capabilities {
             unquoted_if_match: false,
             md5_part_etags: false,
             trailing_checksums: false,
+            verifies_crc32c: false,
             max_write: u64::MAX,
             min_part: 1,
             max_part: u64::MAX,
@@ -170,6 +173,7 @@ impl Capabilities {
             unquoted_if_match: self.unquoted_if_match,
             md5_part_etags: self.md5_part_etags,
             trailing_checksums: self.trailing_checksums,
+            verifies_crc32c: self.verifies_crc32c,
             warning: String::new(),
             probed: self.measured,
             line: self.to_string(),
@@ -185,6 +189,7 @@ impl Capabilities {
         self.unquoted_if_match = mount.unquoted_if_match;
         self.md5_part_etags = mount.md5_part_etags;
         self.trailing_checksums = mount.trailing_checksums;
+        self.verifies_crc32c = mount.verifies_crc32c;
         if !mount.probed {
             return self;
         }

@@ -188,6 +188,8 @@ impl<'a> StoreProbe<'a> {
         self.report.capabilities.measured = true;
         if self.request.uri.scheme() == Scheme::S3 {
             self.select_part_checksum().await?;
+            #[cfg(feature = "s3")]
+            self.select_upload_checksum().await?;
         }
         if scope == ProbeScope::Full {
             let ufs = self.reopen(self.report.capabilities)?;
@@ -224,6 +226,28 @@ impl<'a> StoreProbe<'a> {
             .map(|line| format!("with unquoted ETags, {line}"));
         self.report.checks.extend(lines);
         findings.record(&*ufs, &mut self.report.capabilities)
+    }
+
+    /// Determines whether a CRC32C can replace the MD5 of uploads.
+    #[cfg(feature = "s3")]
+    async fn select_upload_checksum(&mut self) -> Result<()> {
+        let ufs = self.reopen(Capabilities {
+            verifies_crc32c: true,
+            ..self.report.capabilities
+        })?;
+        let scratch = self.scratch(&*ufs);
+        let tested = match Box::pin(scratch.test_crc32c(self.request)).await {
+            Err(error) if error.kind() != ErrorKind::PermissionDenied => Ok(false),
+            tested => tested,
+        };
+        let is_verified = scratch.clean_up(tested).await?;
+        self.report.capabilities.verifies_crc32c = is_verified;
+        self.log(if is_verified {
+            "checksum of uploads: CRC32C"
+        } else {
+            "checksum of uploads: MD5"
+        });
+        Ok(())
     }
 
     /// Determines how streamed parts are verified, and whether the store supports checksums.

@@ -11,6 +11,7 @@
 mod ca_bundle;
 mod client;
 mod copy;
+mod crc_probe;
 mod credentials;
 mod delete;
 mod dialect;
@@ -42,6 +43,7 @@ mod vendor;
 mod write;
 mod xml;
 
+pub(crate) use crc_probe::CrcProbe;
 pub use issuer::S3Issuer;
 pub use store::S3Provider;
 #[cfg(any(test, feature = "testing"))]

@@ -220,6 +220,8 @@ pub struct MountCapabilities {
     pub md5_part_etags: bool,
     /// Whether a streamed S3 part is followed by its checksum.
     pub trailing_checksums: bool,
+    /// Whether an S3 store rejects an object or a part with a wrong CRC32C header.
+    pub verifies_crc32c: bool,
     /// The restrictions to report to the user who mounts the store. Empty if there are none.
     pub warning: String,
     /// Whether these values come from probing the store. Otherwise they are the known values for

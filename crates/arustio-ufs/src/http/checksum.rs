@@ -1,4 +1,4 @@
-//! Computes the `Content-MD5` of uploads to S3 and Azure (W7, ADR 0102).
+//! Computes the checksums of uploads to S3 and Azure (W7, ADR 0102).
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
@@ -29,8 +29,13 @@ pub(crate) struct BodyHasher {
 impl BodyHasher {
     /// Returns the value of the `Content-MD5` header for `body`.
     pub(crate) async fn content_md5(&self, body: &Payload) -> String {
+        self.hash(body, content_md5).await
+    }
+
+    /// Returns the result of `checksum` for `body`.
+    pub(crate) async fn hash(&self, body: &Payload, checksum: fn(&Payload) -> String) -> String {
         if body.len() <= MAX_INLINE_BYTES {
-            return content_md5(body);
+            return checksum(body);
         }
         let permits = self.permits.get_or_init(|| {
             let cores = available_parallelism().map_or(1, NonZeroUsize::get);
@@ -41,10 +46,10 @@ impl BodyHasher {
         let shared = body.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            content_md5(&shared)
+            checksum(&shared)
         });
         // A runtime that is shutting down cancels the task.
-        task.await.unwrap_or_else(|_| content_md5(body))
+        task.await.unwrap_or_else(|_| checksum(body))
     }
 }
 

@@ -23,6 +23,18 @@ const MAX_MESSAGE_CHARS: usize = 300;
 /// The error code for a body that does not match its checksum.
 pub(crate) const BAD_DIGEST: &str = "BadDigest";
 
+/// Returns whether an error code means that a request's body does not match its checksum.
+pub(crate) fn is_checksum_mismatch(code: &str) -> bool {
+    matches!(
+        code,
+        BAD_DIGEST
+            | "InvalidDigest"
+            | "XAmzContentChecksumMismatch"
+            | "Md5Mismatch"
+            | "XAmzContentSHA256Mismatch"
+    )
+}
+
 /// Returns the error for a part whose checksum in the store's response is not that of its data.
 pub(crate) fn corrupted_part(at: KeyLocation) -> UfsError {
     let cause = "a part was corrupted in transit; send it again, and check the proxies, the network \
@@ -355,14 +367,7 @@ impl RequestContext {
                 cause: format!("the store did not receive the request in time: {detail}"),
                 in_doubt: false,
             },
-            (
-                BAD_DIGEST
-                | "InvalidDigest"
-                | "XAmzContentChecksumMismatch"
-                | "Md5Mismatch"
-                | "XAmzContentSHA256Mismatch",
-                _,
-            ) => UfsError::Unavailable {
+            (code, _) if is_checksum_mismatch(code) => UfsError::Unavailable {
                 at,
                 cause: format!(
                     "the store rejected data that was corrupted in transit: {detail}; check \

@@ -5,17 +5,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_types::headers::is_link_mode;
-use arustio_types::{ObjectVersion, UfsKey, WriteStamp};
+use arustio_types::{ChecksumAlgorithm, ObjectVersion, UfsKey, WriteStamp};
 use http::{HeaderMap, Method};
 
 use super::credentials::CredentialChain;
 use super::dialect::S3_DIALECT;
 use super::digests::DigestPolicy;
-use super::features::UnsupportedFeatures;
+use super::features::{Feature, UnsupportedFeatures};
 use super::metadata::{HeaderCache, MODE_HEADER, WRITE_ID_HEADER, tag_count};
-use super::request::{S3Request, SigningClient};
+use super::request::{Header, S3Request, SigningClient};
 use super::settings::{S3Settings, client_setup};
 use super::storage::{CHECKSUM_MODE_HEADER, StorageDefaults, attributes, class_in};
+use super::trailer;
 use super::vendor::requires_equal_parts;
 use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::error::{KeyLocation, Result, UfsError};
@@ -29,12 +30,21 @@ use crate::http::metadata::from_http;
 use crate::http::proxy::find_proxy;
 use crate::presign::ReadSigner;
 use crate::provider::OpenRequest;
-use crate::ufs::{ConditionCheck, ObjectEntry, UfsDescription, WriteMode};
+use crate::ufs::{ConditionCheck, ObjectEntry, Payload, UfsDescription, WriteMode};
 
 /// Maximum size of a single PUT, in bytes.
 const MAX_PUT_BYTES: u64 = 5 << 30;
 /// Minimum size of every part of a multipart upload except the last, in bytes.
 const MIN_PART_BYTES: u64 = 5 << 20;
+
+/// The checksum that protects the body of a `PUT`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyChecksum {
+    /// Every store verifies an MD5.
+    Md5,
+    /// A CRC32C costs less than 10% as much, but some stores ignore it.
+    Crc32c,
+}
 
 /// The state shared by all requests to one bucket.
 #[derive(Debug)]
@@ -231,33 +241,60 @@ impl Bucket {
             .await
     }
 
-    /// Sends a PUT of an object or a part and returns the resulting version and the response headers.
-    /// Resends the request with a signed body if the store turns out to require one.
+    /// Sends a PUT of an object or a part, and returns the resulting version and the response headers.
     pub(super) async fn put(
         &self,
         request: S3Request<'_>,
+        checksum: BodyChecksum,
         deadline: Duration,
     ) -> Result<(ObjectVersion, HeaderMap), Fault> {
         with_timeout(deadline, async {
-            let md5 = self.hasher.content_md5(&request.body).await;
-            loop {
-                let unsigned_body = !self.digests.signs_bodies() && !request.body.is_empty();
-                let mut request = S3Request {
-                    method: Method::PUT,
-                    unsigned_body,
-                    ..request.clone()
-                };
-                request.headers.push(("content-md5", md5.clone()));
-                match self.client.send(request).await {
-                    Err(fault) if unsigned_body && self.digests.record_if_required(&fault) => {}
-                    response => {
-                        let headers = response?.into_parts().0.headers;
-                        return Ok((version_from_headers(&headers)?, headers));
-                    }
-                }
+            let crc_header = ChecksumAlgorithm::Crc32c.header();
+            let crc32c = |body: &Payload| trailer::checksum(ChecksumAlgorithm::Crc32c, body);
+            let header = match checksum {
+                BodyChecksum::Md5 => ("content-md5", self.hasher.content_md5(&request.body).await),
+                BodyChecksum::Crc32c => (crc_header, self.hasher.hash(&request.body, crc32c).await),
+            };
+            let response = self.send_put(request, header).await?;
+            // The store behind the endpoint may have been replaced since the probe.
+            if checksum == BodyChecksum::Crc32c && !response.contains_key(crc_header) {
+                self.unsupported.insert(Feature::Crc32c);
+                tracing::warn!(
+                    store = %self.description.root,
+                    "the store has not verified the CRC32C of an upload, so this process now sends \
+                     MD5; run `arustio fs update-mount` on the mount to test the store again"
+                );
             }
+            Ok((version_from_headers(&response)?, response))
         })
         .await
+    }
+
+    /// Returns the cheapest checksum that the store is known to verify.
+    pub(super) fn cheapest_checksum(&self) -> BodyChecksum {
+        if self.capabilities().verifies_crc32c {
+            BodyChecksum::Crc32c
+        } else {
+            BodyChecksum::Md5
+        }
+    }
+
+    /// Sends a PUT with the header `checksum`, and returns the response headers. Resends the request
+    /// with a signed body if the store turns out to require one.
+    pub(super) async fn send_put(
+        &self,
+        mut request: S3Request<'_>,
+        checksum: Header,
+    ) -> Result<HeaderMap, Fault> {
+        request.method = Method::PUT;
+        request.headers.push(checksum);
+        loop {
+            request.unsigned_body = !self.digests.signs_bodies() && !request.body.is_empty();
+            match self.client.send(request.clone()).await {
+                Err(fault) if request.unsigned_body && self.digests.record_if_required(&fault) => {}
+                response => return Ok(response?.into_parts().0.headers),
+            }
+        }
     }
 }
 
@@ -298,6 +335,7 @@ fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
         unquoted_if_match: false,
         md5_part_etags: false,
         trailing_checksums: !settings.is_third_party && !settings.anonymous,
+        verifies_crc32c: false,
         max_write: MAX_PUT_BYTES,
         min_part: MIN_PART_BYTES,
         max_part: MAX_PUT_BYTES,

@@ -29,6 +29,8 @@ pub(super) enum Feature {
     PartSource = 32,
     /// The `DeleteObjects` operation, which deletes several objects in one request.
     DeleteBatch = 64,
+    /// The verification of `x-amz-checksum-crc32c`, which a response confirms by repeating it.
+    Crc32c = 128,
 }
 
 impl Feature {
@@ -115,6 +117,7 @@ impl UnsupportedFeatures {
         capabilities.replace_if = downgrade(capabilities.replace_if, &[Feature::Replace]);
         capabilities.complete_if = downgrade(capabilities.complete_if, &completions);
         capabilities.delete_if = downgrade(capabilities.delete_if, &[Feature::Delete]);
+        capabilities.verifies_crc32c &= !self.contains(Feature::Crc32c);
         capabilities
     }
 }

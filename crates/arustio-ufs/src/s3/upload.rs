@@ -162,8 +162,16 @@ impl Upload for S3Upload {
             body: payload,
             ..S3Request::default()
         };
-        let sent = self.bucket.put(request, deadline).await;
+        let checksum = self.bucket.cheapest_checksum();
+        let sent = self.bucket.put(request, checksum, deadline).await;
         let (version, _) = sent.map_err(|fault| self.bucket.route.write_error(&self.key, fault))?;
+        if checksum != self.bucket.cheapest_checksum() {
+            return Err(UfsError::Unavailable {
+                at: self.bucket.location(&self.key),
+                cause: "the store no longer verifies a CRC32C; send the part again".to_owned(),
+                in_doubt: false,
+            });
+        }
         self.part_etags.lock().insert(number, quoted_etag(&version));
         Ok(())
     }

@@ -6,7 +6,7 @@
 use arustio_types::headers::KeptEncoding;
 use arustio_types::{ObjectHeaders, ObjectVersion, UfsKey};
 
-use super::client::Bucket;
+use super::client::{BodyChecksum, Bucket};
 use super::features::Feature;
 use super::list::is_marker_listed;
 use super::metadata::{LINK_MODE, MODE_HEADER, WRITE_ID_HEADER, WriteHeaders, tag_count};
@@ -19,6 +19,10 @@ use crate::http::fault::{Fault, precondition_failure};
 use crate::http::messages::quoted_etag;
 use crate::http::metadata::to_http;
 use crate::ufs::{ConditionCheck, Payload, UfsWriteOptions, WriteMode, Written};
+
+/// The size up to which an object is always sent with its MD5, which takes 0.5 ms. A CRC becomes an
+/// attribute of the object, and so would enlarge the metadata of every small file.
+const MAX_SMALL_OBJECT_BYTES: u64 = 256 << 10;
 
 /// Writes a whole object with one PUT, storing `object_headers` with it.
 pub(super) async fn write(
@@ -45,6 +49,13 @@ pub(super) async fn write(
         headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
         let checksum = options.storage.checksum.clone();
         let checksum = checksum.filter(|_| capabilities.trailing_checksums);
+        // An object can have only one checksum besides its MD5.
+        let body_checksum =
+            if options.storage.checksum.is_some() || payload.len() <= MAX_SMALL_OBJECT_BYTES {
+                BodyChecksum::Md5
+            } else {
+                bucket.cheapest_checksum()
+            };
         headers.extend(checksum.map(|it| (it.algorithm.header(), it.value)));
         let request = S3Request {
             key: Some(key),
@@ -54,7 +65,11 @@ pub(super) async fn write(
             ..S3Request::default()
         };
         let fault = match bucket
-            .put(request, deadline_timer.check(bucket.location(key))?)
+            .put(
+                request,
+                body_checksum,
+                deadline_timer.check(bucket.location(key))?,
+            )
             .await
         {
             Ok((version, response)) => {

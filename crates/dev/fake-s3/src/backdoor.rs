@@ -193,7 +193,16 @@ impl Backdoor {
         changed.is_ok()
     }
 
-    /// Makes `bucket` verify and store `x-amz-checksum-*`. Returns `false` if it does not exist.
+    /// Makes `operation` ignore `x-amz-checksum-*` in `bucket`. Returns `false` if that does not exist.
+    pub fn ignore_checksums(&self, bucket: &str, operation: crate::S3Operation) -> bool {
+        let changed = self.store.write(bucket, |bucket| {
+            bucket.features.unverified.push(operation);
+            Ok(())
+        });
+        changed.is_ok()
+    }
+
+    /// Makes `bucket` verify and store every `x-amz-checksum-*`. Returns `false` if it does not exist.
     pub fn enable_checksums(&self, bucket: &str) -> bool {
         let changed = self.store.write(bucket, |bucket| {
             bucket.features.has_checksums = true;

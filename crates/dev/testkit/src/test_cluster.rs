@@ -217,6 +217,7 @@ pub fn without_probe(mut request: MountRequest) -> MountRequest {
         identity: IdentityKind::Content,
         md5_part_etags: true,
         trailing_checksums: true,
+        verifies_crc32c: true,
         measured: true,
         ..Capabilities::full()
     };

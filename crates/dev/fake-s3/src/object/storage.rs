@@ -12,6 +12,7 @@ use http::HeaderMap;
 use s3s::crypto::{Checksum, Crc32, Crc32c, Crc64Nvme, Sha1, Sha256};
 use s3s::{S3Error, S3ErrorCode, S3Result, TrailingHeaders, s3_error};
 
+use crate::S3Operation;
 use crate::blob::Blob;
 
 /// Headers by their lowercase names.
@@ -22,14 +23,17 @@ pub(crate) const ALGORITHM: &str = "x-amz-checksum-algorithm";
 const ENCRYPTION: &str = "x-amz-server-side-encryption";
 const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
+const CRC32C: &str = "x-amz-checksum-crc32c";
 const TYPE: &str = "x-amz-checksum-type";
 const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// The optional features of one bucket.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketFeatures {
-    /// Whether checksums are verified and stored, instead of ignored.
+    /// Whether all checksums are verified and stored, instead of only a CRC32C in a header.
     pub(crate) has_checksums: bool,
+    /// The operations that accept any checksum, as on Ceph 16 and SeaweedFS 4.18.
+    pub(crate) unverified: Vec<S3Operation>,
     /// The KMS key for the objects of requests that select no encryption.
     pub(crate) default_kms_key: Option<String>,
 }
@@ -73,13 +77,20 @@ impl BucketFeatures {
     /// Returns the checksum that `request` declares for `body`, after verifying it.
     pub(crate) async fn verified_checksum(
         &self,
+        operation: S3Operation,
         request: &HeaderMap,
         trailers: Option<TrailingHeaders>,
         body: &Blob,
     ) -> S3Result<Headers> {
+        if self.unverified.contains(&operation) {
+            return Ok(Headers::default());
+        }
+        let trailers = trailers.filter(|_| self.has_checksums);
         let mut request = request.clone();
         request.extend(trailers.and_then(|it| it.take()).unwrap_or_default());
-        let declared = select(&request, |name| self.has_checksums && is_checksum(name));
+        let declared = select(&request, |name| {
+            name == CRC32C || (self.has_checksums && is_checksum(name))
+        });
         for (name, value) in &declared {
             if checksum(name, body).await != *value {
                 return Err(s3_error!(BadDigest));

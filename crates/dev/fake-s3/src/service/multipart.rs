@@ -7,6 +7,7 @@ use s3s::{S3Request, S3Result, s3_error};
 
 use super::object::UploadBody;
 use super::{Store, exchange};
+use crate::S3Operation;
 use crate::condition::Conditions;
 use crate::object::storage;
 use crate::object::{ObjectAttributes, parse_tags};
@@ -80,7 +81,12 @@ pub(super) async fn part(
     };
     let (blob, md5) = body.collect().await?;
     let features = store.features(&input.bucket)?;
-    let checksums = features.verified_checksum(&request.headers, request.trailing_headers, &blob);
+    let checksums = features.verified_checksum(
+        S3Operation::UploadPart,
+        &request.headers,
+        request.trailing_headers,
+        &blob,
+    );
     let mut reported = checksums.await?;
     let is_locked = store.read(&input.bucket, |it| Ok(it.reports_default_retention))?;
     if is_locked && !has_md5 && reported.is_empty() {

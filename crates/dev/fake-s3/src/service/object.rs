@@ -8,6 +8,7 @@ use s3s::dto::*;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, StdError, s3_error};
 
 use super::{Store, check_version, exchange, to_i64};
+use crate::S3Operation;
 use crate::blob::{Blob, BlobWriter, Md5Digest};
 use crate::condition::Conditions;
 use crate::faults::FaultAction;
@@ -169,7 +170,12 @@ pub(super) async fn put(
         content_md5: input.content_md5,
     };
     let (blob, md5) = body.collect().await?;
-    let checksum = features.verified_checksum(&request.headers, request.trailing_headers, &blob);
+    let checksum = features.verified_checksum(
+        S3Operation::PutObject,
+        &request.headers,
+        request.trailing_headers,
+        &blob,
+    );
     stored.extend(checksum.await?);
     exchange.report(stored.clone());
     let attributes = ObjectAttributes {

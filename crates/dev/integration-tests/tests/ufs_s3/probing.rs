@@ -323,3 +323,54 @@ async fn a_batch_delete_spares_the_data_that_replaces_a_marker() {
     assert_eq!(server.backdoor().get("bucket", "a/").unwrap(), "data");
     assert!(server.backdoor().get("bucket", "b/").is_none());
 }
+
+#[tokio::test]
+async fn a_crc_replaces_md5_only_if_the_store_verifies_it_for_objects_and_parts() {
+    for ignored in [
+        None,
+        Some(S3Operation::PutObject),
+        Some(S3Operation::UploadPart),
+    ] {
+        let server = start(Profile::Aws).await;
+        if let Some(operation) = ignored {
+            assert!(server.backdoor().ignore_checksums("bucket", operation));
+        }
+        let found = run_probe(&server, "s3://bucket/below").await.unwrap();
+        assert_eq!(found.capabilities.verifies_crc32c, ignored.is_none());
+        assert!(server.backdoor().list("bucket", "").is_empty());
+
+        let ufs = open_measured(&server, "s3://bucket", found.to_mount());
+        let data = Bytes::from(vec![7; 300_000]);
+        server.faults().add(
+            FaultRule::new(FaultAction::CorruptUpload)
+                .on(S3Operation::PutObject)
+                .times(1),
+        );
+        let key = UfsKey::new("k");
+        let options = UfsWriteOptions::new(WriteMode::Replace, WriteId::new(1), DEADLINE);
+        let written = ufs.write(&key, data.clone().into(), options).await.unwrap();
+        assert!(server.backdoor().get("bucket", "k") == Some(data));
+        let has_crc = written.headers.unwrap().storage.checksum.is_some();
+        assert_eq!(has_crc, ignored.is_none());
+    }
+}
+
+#[tokio::test]
+async fn a_part_is_resent_with_its_md5_if_the_store_has_stopped_verifying_crcs() {
+    let server = start(Profile::Aws).await;
+    let found = run_probe(&server, "s3://bucket").await.unwrap();
+    let ufs = open_measured(&server, "s3://bucket", found.to_mount());
+    assert!(
+        server
+            .backdoor()
+            .ignore_checksums("bucket", S3Operation::UploadPart)
+    );
+    let corrupt = FaultRule::new(FaultAction::CorruptUpload).on(S3Operation::UploadPart);
+    server.faults().add(corrupt.times(1));
+    let upload = begin_upload(&*ufs, "k").await;
+    upload.put_part(1, "part".into(), DEADLINE).await.unwrap();
+    let options = CompleteOptions::new(WriteMode::Replace, DEADLINE);
+    upload.complete(options).await.unwrap();
+    assert_eq!(server.backdoor().get("bucket", "k").unwrap(), "part");
+    assert!(!ufs.capabilities().verifies_crc32c);
+}
