@@ -257,7 +257,8 @@ async fn block_bytes_are_counted_by_transport_and_direction() {
     };
     fs(&env, &["load", "--wait", "/data/d/c"]).await.ok();
     let file_size = 5 * MIB as u64;
-    let sent = bytes("tcp", "in").await + bytes("unix", "in").await;
+    assert_eq!(bytes("tcp", "in").await, 0, "the loader used the network");
+    let sent = bytes("unix", "in").await;
     assert_eq!(sent + bytes("passed", "in").await, file_size);
     // Verification compares the bytes with their checksums, so it cannot use shared descriptors.
     fs(&env, &["load", "--verify", "/data/d/c"]).await.ok();

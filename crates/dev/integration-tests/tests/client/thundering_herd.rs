@@ -31,9 +31,6 @@ const MIB: usize = 1 << 20;
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// An effectively unlimited value for `read.fill_wait`, the time that a reader waits for another
 /// client to cache the data.
-///
-/// The value is this large because the client that fetches the data waits only a fraction of it for
-/// buffer space, until it learns that other readers are waiting.
 const UNLIMITED_FILL_WAIT: Duration = Duration::from_secs(24 * 3600);
 const CLIENTS: usize = 8;
 
