@@ -39,7 +39,10 @@ use crate::upload::{AbortOptions, CompleteOptions, PartCopy, UfsUploadOptions, U
 pub struct ManagedUfs {
     inner: Arc<dyn UnderFileSystem>,
     retry: Arc<RetryPolicy>,
-    limiter: Arc<ConcurrencyLimiter>,
+    pub(super) limiter: Arc<ConcurrencyLimiter>,
+    /// A part holds its permit until its data is sent, so on a slow link, hundreds of them would
+    /// delay all other requests for minutes.
+    pub(super) part_limiter: Arc<ConcurrencyLimiter>,
     metrics: Arc<CallRecorder>,
 }
 
@@ -54,6 +57,7 @@ impl ManagedUfs {
             inner,
             retry: Arc::new(retry),
             limiter: Arc::new(ConcurrencyLimiter::new(limit)),
+            part_limiter: Arc::new(ConcurrencyLimiter::new(limit)),
             metrics: Arc::default(),
         }
     }
@@ -686,11 +690,12 @@ impl Upload for ManagedUpload {
             let sent = self.inner.put_part(number, payload.clone(), deadline);
             metrics.count(Operation::Part, sent)
         };
-        let mut retry_state = self.ufs.retry.begin(deadline);
-        let sent = self
-            .ufs
-            .retry_mutation(&mut retry_state, &self.key, put)
-            .await;
+        let ufs = ManagedUfs {
+            limiter: Arc::clone(&self.ufs.part_limiter),
+            ..self.ufs.clone()
+        };
+        let mut retry_state = ufs.retry.begin(deadline);
+        let sent = ufs.retry_mutation(&mut retry_state, &self.key, put).await;
         sent.map_err(map_upload_not_found)
     }
 

@@ -278,16 +278,32 @@ async fn assert_deadline_starts_at_the_call(
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn deadline_includes_the_wait_for_a_permit() {
-    let single_permit = LimitConfig {
+fn with_single_permit(ufs: Arc<dyn UnderFileSystem>) -> ManagedUfs {
+    let limit = LimitConfig {
         min_concurrency: 1,
         initial_concurrency: 1,
         max_concurrency: 1,
     };
+    let retry = RetryPolicy::new(Default::default(), false, 1, None);
+    ManagedUfs::new(ufs, limit, retry)
+}
+
+#[tokio::test(start_paused = true)]
+async fn parts_do_not_share_their_permits_with_other_requests() {
+    let ufs = with_single_permit(RecordingUfs::open().0);
+    let key = UfsKey::new("a");
+    let options = UfsUploadOptions::new(WriteId::new(1), DELAY);
+    let upload = ufs.begin_upload(&key, options).await.unwrap();
+    let (_, sent) = tokio::join!(ufs.head(&key), upload.put_part(1, "x".into(), DELAY / 2));
+    sent.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn deadline_includes_the_wait_for_a_permit() {
     let limit = |ufs| {
-        let retry = RetryPolicy::new(Default::default(), false, 1, None);
-        Arc::new(ManagedUfs::new(ufs, single_permit, retry)) as Arc<dyn UnderFileSystem>
+        let mut ufs = with_single_permit(ufs);
+        ufs.part_limiter = Arc::clone(&ufs.limiter);
+        Arc::new(ufs) as Arc<dyn UnderFileSystem>
     };
     let delay_next = async |ufs: &Arc<dyn UnderFileSystem>| {
         let ufs = Arc::clone(ufs);
