@@ -141,8 +141,8 @@ pub(crate) async fn cold_read(fixture: &Fixture, rounds: usize) -> Result<Vec<Re
     ])
 }
 
-/// Measures a write and a cold read of 1 GiB with default settings over [`SLOW_LINK`]. The control is
-/// a plain client with 8 connections.
+/// Measures a write and a cold read of 1 GiB over [`SLOW_LINK`]. The read has the `buffer_memory` of a
+/// mount on a host with 16 GiB. The control is a plain client with 8 connections.
 pub(crate) async fn slow_connections(bin_dir: &Path, rounds: usize) -> Result<Vec<ReportLine>> {
     let fixture = Fixture::with_link(bin_dir, &[], SLOW_LINK).await?;
     let measured = measure_slow_link(&fixture, rounds).await;
@@ -153,8 +153,15 @@ pub(crate) async fn slow_connections(bin_dir: &Path, rounds: usize) -> Result<Ve
 async fn measure_slow_link(fixture: &Fixture, rounds: usize) -> Result<Vec<ReportLine>> {
     let plain_put = fixture.plain("put", &["cold", GIB]).await?;
     let plain_get = fixture.plain("get", &["cold"]).await?;
+    let settings = tempfile::NamedTempFile::new()?;
+    std::fs::write(&settings, "buffer_memory = \"2GiB\"")?;
+    let config = format!("--config={}", settings.path().display());
     let workloads: [(_, &[&str], _); 2] = [
-        ("cold read", &["bench", "read", "/data/cold"], plain_get),
+        (
+            "cold read",
+            &["bench", "read", &config, "/data/cold"],
+            plain_get,
+        ),
         (
             "write",
             &["bench", "write", "--size", "1GiB", "/data"],

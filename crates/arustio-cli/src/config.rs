@@ -94,9 +94,9 @@ mod tests {
 
     #[test]
     fn printed_settings_are_a_valid_file_with_the_flags_applied() {
-        let file = "addresses = [\"a:1\"]\n[read]\nparallel = 2\n";
+        let file = "addresses = [\"a:1\"]\n[read]\ncache = false\n";
         let mut expected = ClientConfig::default();
-        (expected.addresses, expected.read.parallel) = (vec!["b:2".to_owned()], 2);
+        (expected.addresses, expected.read.cache) = (vec!["b:2".to_owned()], false);
         let text = printed(file, &["--server", "b:2"]).unwrap();
         assert_eq!(toml::from_str::<ClientConfig>(&text).unwrap(), expected);
         let json = printed(file, &["--server", "b:2", "--json"]).unwrap();

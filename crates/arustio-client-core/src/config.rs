@@ -27,6 +27,9 @@ pub use client_kind::ClientKind;
 /// and the metadata service does not accept a longer wait.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(15 * 60);
 
+/// The lower bound for the `buffer_memory` setting. It gives a stream a window of 1 MiB.
+pub(crate) const MIN_BUFFER_MEMORY: ByteSize = ByteSize::mib(8);
+
 /// The settings of a client. [`validate`](Self::validate) checks their constraints.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -82,6 +85,12 @@ pub struct ClientConfig {
     /// or returns 5xx. With 0, a request gets three attempts. Default: 60 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub store_timeout: Duration,
+    /// The memory for data in flight. Read-ahead can use a quarter of it, and the uploads to one
+    /// store half. If this is not set, it is 512 MiB, and a FUSE mount raises that to an eighth of
+    /// the host's memory, up to 8 GiB. At most half of the process's cgroup memory limit is used.
+    /// At least 8 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub buffer_memory: Option<ByteSize>,
     /// Settings for accessing a block node on the same host.
     pub local: LocalConfig,
     /// Settings for reads and the block cache.
@@ -107,6 +116,7 @@ setters!(ClientConfig {
     pending_wait: Duration,
     busy_timeout: impl Into<Option<Duration>>,
     store_timeout: Duration,
+    buffer_memory: impl Into<Option<ByteSize>>,
     local: LocalConfig,
     read: ReadConfig,
     write: WriteConfig,
@@ -276,15 +286,10 @@ pub struct ReadConfig {
     pub whole_object: ByteSize,
     /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
-    /// The largest read-ahead window of one sequential read, in multiples of `part`. Over slow
-    /// connections, it is 25% larger and is split into smaller requests. At least 1. Default: 8.
-    pub parallel: usize,
-    /// The memory for read-ahead, which all readers of the client share. At most one eighth of the
-    /// process's cgroup memory limit is used. Must be at least 16 MiB and at least `part`.
-    /// Default: 128 MiB.
-    pub buffer: ByteSize,
-    /// The maximum amount of data that is being sent to block nodes in the background to be cached.
-    /// When it is reached, uncached reads wait, and written data is not cached. Default: 32 MiB.
+    /// The upper bound for the part of `buffer_memory` that holds data in flight to block nodes. A
+    /// node rejects the data that exceeds its `frames.transfer_buffer`. Default: 128 MiB.
+    #[doc(hidden)]
+    #[serde(skip)]
     pub fill_buffer: ByteSize,
     /// How long closing the client waits without progress for data that is still being sent to the
     /// cache. A block that other readers may be waiting for gets up to 12 times as long.
@@ -315,13 +320,6 @@ pub struct WriteConfig {
     /// The largest file that is uploaded with a single `PUT`, and the part size for multipart
     /// uploads of larger files. At least 5 MiB. Default: 8 MiB.
     pub part: ByteSize,
-    /// The maximum number of parts that one writer uploads concurrently. A client starts with 12
-    /// per store, and adds more while that raises the throughput. At least 1. Default: 32.
-    pub parallel: usize,
-    /// The maximum amount of data that one writer buffers, and that all writers of the client have
-    /// in flight to one store. Parts in flight use at most a quarter of the process's cgroup memory
-    /// limit. Must be at least `part`. Default: 256 MiB.
-    pub buffer: ByteSize,
 }
 
 /// Per-client overrides of the endpoints and credentials that are used to access stores.
@@ -453,6 +451,7 @@ impl Default for ClientConfig {
             pending_wait: Duration::from_secs(90),
             busy_timeout: None,
             store_timeout: Duration::from_secs(60),
+            buffer_memory: None,
             local: LocalConfig::default(),
             read: ReadConfig::default(),
             write: WriteConfig::default(),
@@ -478,9 +477,7 @@ impl Default for ReadConfig {
             min_fetch: ByteSize::kib(256),
             whole_object: ByteSize::mib(16),
             part: ByteSize::mib(8),
-            parallel: 8,
-            buffer: ByteSize::mib(128),
-            fill_buffer: ByteSize::mib(32),
+            fill_buffer: ByteSize::mib(128),
             fill_linger: Duration::from_secs(5),
             node_timeout: Duration::from_secs(2),
             fill_wait: Duration::from_secs(60),
@@ -494,8 +491,6 @@ impl Default for WriteConfig {
     fn default() -> Self {
         Self {
             part: ByteSize::mib(8),
-            parallel: 32,
-            buffer: ByteSize::mib(256),
         }
     }
 }
@@ -519,16 +514,8 @@ impl ClientConfig {
         if self.read.part.get() < 1 << 16 || self.write.part.get() < 5 << 20 {
             return reject("read.part must be at least 64KiB and write.part at least 5MiB");
         }
-        if self.read.parallel == 0 || self.write.parallel == 0 {
-            return reject("read.parallel and write.parallel must be at least 1");
-        }
-        if self.write.buffer < self.write.part {
-            return reject("write.buffer must be at least as large as write.part");
-        }
-        if self.read.buffer < self.read.whole_object || self.read.buffer < self.read.part {
-            return reject(
-                "read.buffer must be at least 16MiB, and at least as large as read.part",
-            );
+        if self.buffer_memory.is_some_and(|it| it < MIN_BUFFER_MEMORY) {
+            return reject("buffer_memory must be at least 8MiB");
         }
         self.ufs.check()
     }

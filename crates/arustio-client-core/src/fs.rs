@@ -328,7 +328,7 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 ///
 /// # Contract
 ///
-/// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full.
+/// [`write`](Self::write) buffers at most half of `buffer_memory`, and waits while that is full.
 /// After a `write` has failed or its future was dropped, the writer can only be
 /// [aborted](Self::abort) or dropped. Dropping a writer without committing, on any thread, aborts it
 /// in the background, and so do `Client::close` and the exit of the process.

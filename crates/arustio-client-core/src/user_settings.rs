@@ -218,7 +218,7 @@ mod tests {
             "write.in_flight",
             "high_latency",
         ] {
-            std::fs::write(&path, format!("read.parallel = 2\n{key} = 1\n")).unwrap();
+            std::fs::write(&path, format!("read.cache = true\n{key} = 1\n")).unwrap();
             let error = read(&path).unwrap_err().to_string();
             assert!(error.contains(&format!("cannot set `{key}`")), "{error}");
         }

@@ -26,7 +26,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_block_client::cache::loaders::COPY_CHUNK_BYTES;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::ListOptions;
 use arustio_client_core::runtime::budget::Budget;
@@ -53,8 +52,9 @@ use crate::read::open_content::Counters;
 
 /// The maximum number of files that are loaded concurrently, and of runs of blocks in each.
 const MAX_CONCURRENCY: usize = 1024;
-/// The maximum number of concurrent store requests of one load.
-const STORE_REQUEST_CONCURRENCY: usize = 16;
+/// The number of files that are loaded concurrently however large they are, so that the end of one
+/// overlaps with the others.
+const MIN_CONCURRENT_FILES: usize = 4;
 /// The number of consecutive files that may outlast `store_timeout`. The load then fails, because
 /// each remaining file would wait as long.
 const MAX_CONSECUTIVE_STORE_TIMEOUTS: u32 = 10;
@@ -135,6 +135,12 @@ async fn run(
     Ok(())
 }
 
+/// Returns about how much memory it takes to fetch `bytes` into the cache: at least the buffers of a
+/// connection, and at most a block of the default size, because the data is sent block by block.
+pub(crate) fn fetch_memory_bytes(bytes: u64) -> u64 {
+    bytes.clamp(256 << 10, 4 << 20)
+}
+
 fn task_panicked_error() -> FsError {
     FsError::new(
         ErrorKind::Internal,
@@ -152,9 +158,10 @@ struct LoadJob {
     /// The number of files, and of runs of blocks in each, that keeps all loaders busy.
     concurrency: usize,
     delegation: Delegation,
-    /// Limits the bytes in flight to nodes.
+    /// Limits the data that passes through this process.
     buffer_budget: Budget,
-    requests: Semaphore,
+    /// A file holds a permit for each of its blocks, so that large files complete one after another.
+    block_permits: Semaphore,
     limiter: Option<BandwidthLimiter>,
     /// Set when a file fails because nodes do not accept blocks, so that later files fail without
     /// waiting as long. Any progress clears it.
@@ -190,15 +197,15 @@ impl LoadJob {
                            arustio admin node list";
             return Err(FsError::new(ErrorKind::Unavailable, message));
         }
+        let concurrency = (nodes * JOBS_PER_LOADER).min(MAX_CONCURRENCY);
         Ok(Self {
             read_path: Arc::clone(read_path),
             replicas,
             options,
-            concurrency: (nodes * JOBS_PER_LOADER).min(MAX_CONCURRENCY),
+            concurrency,
             delegation: Delegation::default(),
-            // The budget must fit the largest single request.
-            buffer_budget: Budget::new(read.fill_buffer.get().max(COPY_CHUNK_BYTES)),
-            requests: Semaphore::new(STORE_REQUEST_CONCURRENCY),
+            buffer_budget: Budget::new(read_path.cache.read_memory().max_window_bytes()),
+            block_permits: Semaphore::new(concurrency),
             limiter: options
                 .bandwidth
                 .map(|bandwidth| BandwidthLimiter::new(bandwidth.get())),
@@ -261,7 +268,9 @@ impl LoadJob {
         let copy = cache.copy_block(target, source.id, key, 0..key.size.bytes(), hint);
         let route = Route::FromNode(target.id, source.id);
         self.delegation
-            .run(route, 0, Box::pin(copy), |error| !is_file_changed(error))
+            .run(route, key.size.bytes(), Box::pin(copy), |error| {
+                !is_file_changed(error)
+            })
             .await
     }
 
@@ -318,6 +327,10 @@ impl LoadJob {
             return Ok(());
         }
         self.check_quota(&status).await?;
+        let blocks = status.size.div_ceil(status.block_size.bytes());
+        let permits = blocks.min((self.concurrency / MIN_CONCURRENT_FILES) as u64);
+        // The semaphore is never closed.
+        let _permits = self.block_permits.acquire_many(permits as u32).await;
         let loader = FileLoad::new(self, status, Arc::clone(counters)).await?;
         loader.load().await?;
         if self.options.verify {

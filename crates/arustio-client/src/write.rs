@@ -28,6 +28,7 @@ use arustio_client_core::config::{ClientConfig, WriteConfig};
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{CreateOptions, FileWriter, Precondition};
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
@@ -178,6 +179,8 @@ pub(crate) struct WritePath {
     entropy: Arc<Entropy>,
     tasks: ClientTasks,
     config: WriteConfig,
+    /// The limit for the data that one writer buffers, and for the parts in flight to one store.
+    upload_bytes: u64,
     /// How long a commit waits for the block nodes to acknowledge the blocks that were sent to them.
     cache_timeout: Duration,
 }
@@ -188,6 +191,7 @@ impl WritePath {
         base: &BaseServices,
         namespace: &NamespaceServices,
         config: &ClientConfig,
+        memory: MemoryBudget,
     ) -> Self {
         Self {
             lookup: Arc::clone(&base.sync.lookup),
@@ -208,6 +212,7 @@ impl WritePath {
             entropy: Arc::clone(&base.entropy),
             tasks: base.tasks.clone(),
             config: config.write.clone(),
+            upload_bytes: memory.upload_bytes(),
             cache_timeout: config.read.node_timeout,
         }
     }

@@ -67,7 +67,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, value_name = "LABELS", requires = "mounter_namespace")]
     pub(crate) mounter_selector: Option<String>,
     /// Memory above which the FUSE process of a new volume is killed
-    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    #[arg(long, value_name = "SIZE", default_value = "4GiB")]
     pub(crate) memory_limit: ByteSize,
     /// Limit for the staging files and the read cache of a new volume
     #[arg(long, value_name = "SIZE", default_value = "10GiB")]

@@ -350,6 +350,7 @@ fn spawn(
     command.envs(record.ca.as_ref().map(|ca| ("ARUSTIO_CA", ca)));
     command.arg("--token-file").arg(token_file);
     command.args(["fuse", "mount", "--foreground", "--fd", "0"]);
+    command.arg(format!("--memory-limit={}", record.limits.memory_bytes));
     command.args(options.fuse_arguments());
     command.args([
         "-o",

@@ -56,6 +56,7 @@ use std::time::Duration;
 use arustio_client::FuseSupport;
 use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::memory_budget::cgroup_limit;
 use arustio_client_core::system_mounts::FUSE_SOURCE_PREFIX;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
@@ -330,7 +331,8 @@ fn compose(
 ) -> Session {
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
     let tasks = Tasks::default();
-    let memory = Budget::new(MEMORY_BYTES);
+    // The client's buffers can take half of a memory limit.
+    let memory = Budget::new(MEMORY_BYTES.min(cgroup_limit().unwrap_or(u64::MAX) / 4));
     let kernel = Arc::new(Kernel::new());
     let locks = Arc::new(NameLocks::new());
     let owners = Arc::new(Owners::new(config.uid, config.gid));

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use arustio_client_core::config::UfsConfig;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::budget::Budget;
 use arustio_client_core::runtime::copy_limits::CopyLimits;
 use arustio_client_core::runtime::tasks::ClientTasks;
-use arustio_client_core::runtime::upload_limits::UploadLimits;
 use arustio_client_core::telemetry::usage_counters::{MountCounters, NO_MOUNT, UsageCounters};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
@@ -103,7 +103,7 @@ pub struct OpenedMount {
     pub delete_batches: tokio::sync::Semaphore,
     /// Limits the upload parts in flight, and is created with the first part. Each mount
     /// has its own budget, so a store that hangs does not block the others.
-    pub upload_limits: OnceLock<UploadLimits>,
+    pub upload_budget: OnceLock<Budget>,
     /// Limits the copies within this store.
     pub copy_limits: CopyLimits,
     /// The bucket that contains the store, if that is in S3.
@@ -479,7 +479,7 @@ impl MountTable {
             usage,
             round_trip: Mutex::default(),
             delete_batches: tokio::sync::Semaphore::new(MAX_DELETE_BATCHES),
-            upload_limits: OnceLock::new(),
+            upload_budget: OnceLock::new(),
             copy_limits: CopyLimits::default(),
             secrets,
             mode,

@@ -37,7 +37,7 @@ def test_wrong_token_is_rejected_and_not_shown(server):
 def test_invalid_settings_are_named(server):
     for settings, message in [
         ({"timeout": 1}, "unknown field `timeout`"),
-        ({"read": {"parallel": 0}}, "read.parallel"),
+        ({"buffer_memory": "1MiB"}, "buffer_memory must be"),
         ({"addresses": ["other:1"]}, "`server`"),
         ({"read": {"whole_object": "1MiB"}}, "`read.whole_object`"),
         ({"sync": {"parallel": 1}}, "`sync.parallel`"),

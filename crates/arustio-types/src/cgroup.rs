@@ -1,7 +1,7 @@
 //! Locates the cgroup files that limit a process's memory on Linux.
 //!
 //! In a container, the machine's total memory does not reflect what a process may use. This module
-//! only computes the file paths, for both cgroup v1 and v2; the caller reads the files.
+//! supports both cgroup v1 and v2. The caller reads the files.
 
 use std::path::{Path, PathBuf};
 
@@ -32,6 +32,16 @@ pub fn memory_limits(groups: &str, root: &Path) -> Vec<PathBuf> {
         files.extend(groups.map(|group| top.join(group).join(file)));
     }
     files
+}
+
+/// Returns the machine's total memory in bytes, which is the limit of the root cgroup. `meminfo` is
+/// the content of `/proc/meminfo`.
+pub fn host_memory(meminfo: &str) -> Option<u64> {
+    let total = meminfo
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib.saturating_mul(1024))
 }
 
 #[cfg(test)]

@@ -222,8 +222,9 @@ csi:
     requests: {cpu: 100m, memory: 256Mi}
   # The limits of one volume of one pod. Changes apply to new volumes.
   mount:
-    # Its process is killed and replaced above this. A multiple of 1Gi, which its buffers can need.
-    memoryLimit: 1Gi
+    # Its process is killed and replaced above this. A multiple of 1Gi. Its transfer buffers follow
+    # the node's memory, up to half of this.
+    memoryLimit: 4Gi
     # For staging files and the read cache, on the node's ephemeral storage.
     cacheSize: 10Gi
   # The pod that creates and deletes the directories of claims. It runs if there is a storage class.

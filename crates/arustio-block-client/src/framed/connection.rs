@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_client_core::runtime::read_memory::cgroup_limit;
+use arustio_client_core::runtime::memory_budget::cgroup_limit;
 use arustio_frames::{
     Buffer, BufferPool, FdReader, FrameReceiver, FrameSender, ReceivedFds, WriteHalf, split_tls,
 };

@@ -92,12 +92,7 @@ pub(crate) fn read_number(file: &mut File) -> Option<u64> {
 }
 
 fn mem_total(meminfo: &str) -> io::Result<u64> {
-    meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))
-        .and_then(|rest| rest.trim().strip_suffix("kB"))
-        .and_then(|number| number.trim().parse::<u64>().ok())
-        .map(|kib| kib.saturating_mul(1024))
+    cgroup::host_memory(meminfo)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no MemTotal in /proc/meminfo"))
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use arustio_types::ByteSize;
 use clap::{Args, Subcommand};
 
 use super::help::{self, examples};
@@ -66,6 +67,9 @@ pub struct FuseMountArgs {
     /// Serve this inherited /dev/fuse descriptor, which the parent process has mounted at DIR
     #[arg(long, value_name = "N")]
     pub fd: Option<i32>,
+    /// Internal: the memory above which the parent process kills this one
+    #[arg(long, hide = true, value_name = "SIZE")]
+    pub memory_limit: Option<ByteSize>,
     /// Internal: identifies the background process that serves the mount
     #[arg(long, hide = true)]
     pub detached: bool,

@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use arustio_client::FsError;
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::{
     Mount, MountConfig, MountPoint, Passthrough, background, flush, has_died, inherited_device,
@@ -154,6 +155,8 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     }
     raise_open_file_limit();
     config.configure_client(&mut client);
+    let memory = MemoryBudget::for_host(&client).within(args.memory_limit.map(ByteSize::get));
+    client.buffer_memory = Some(memory.total());
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
     let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;

@@ -8,13 +8,10 @@
 //! A buffer that a consumer has received cannot be revoked, and may be a whole block. Such buffers
 //! have a second limit of the same size, beyond which consumers receive small copies.
 
-use std::fs;
-use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::cgroup;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -28,8 +25,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// A consumer can hold a buffer of this size without being counted.
 const SMALL_BUFFER_BYTES: usize = 256 << 10;
-/// cgroup v1 reports "no memory limit" as a number above this value.
-const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 
 /// An owner of reservations that can release them without the help of its consumer.
 ///
@@ -45,6 +40,7 @@ pub trait Reclaimable: Send + Sync {
 #[derive(derive_more::Debug)]
 #[debug("ReadMemory {{ free: {free:?}, .. }}")]
 pub struct ReadMemory {
+    capacity: u64,
     free: AtomicU64,
     delivered: Budget,
     owners: Mutex<Owners>,
@@ -83,10 +79,16 @@ impl AsRef<[u8]> for DeliveredBuffer {
 impl ReadMemory {
     pub(crate) fn new(bytes: u64) -> Arc<Self> {
         Arc::new(Self {
+            capacity: bytes,
             free: AtomicU64::new(bytes),
             delivered: Budget::new(bytes),
             owners: Mutex::default(),
         })
+    }
+
+    /// Returns the size limit of one stream's window, in bytes.
+    pub fn max_window_bytes(&self) -> u64 {
+        self.capacity / 2
     }
 
     /// Reserves `bytes` for a stream that already has `held` bytes. Returns `None` if that would
@@ -149,21 +151,6 @@ impl ReadMemory {
     }
 }
 
-/// Returns the lowest memory limit of this process's cgroups in bytes, or `None` if there is none.
-pub fn cgroup_limit() -> Option<u64> {
-    let cgroups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    lowest_limit(&cgroups, Path::new(cgroup::ROOT))
-}
-
-/// Returns the lowest limit of `cgroups` (the contents of `/proc/self/cgroup`) and their ancestors.
-fn lowest_limit(cgroups: &str, root: &Path) -> Option<u64> {
-    cgroup::memory_limits(cgroups, root)
-        .into_iter()
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok())
-        .filter(|limit| *limit < CGROUP_V1_UNLIMITED)
-        .min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -196,37 +183,5 @@ mod tests {
         assert!(streams.iter().all(|held| held.len().abs_diff(200) <= 3));
         drop(streams);
         assert_eq!(memory.free.load(Ordering::Relaxed), 900);
-    }
-
-    #[test]
-    fn memory_limit_of_a_cgroup_or_its_ancestor_is_detected() {
-        let dir = tempfile::tempdir().unwrap();
-        let root = dir.path();
-        let put = |group: &str, name: &str, limit: &str| {
-            fs::create_dir_all(root.join(group)).unwrap();
-            fs::write(root.join(group).join(name), limit).unwrap();
-        };
-        put("free/inner", "memory.max", "max\n");
-        put("tight", "memory.max", "1073741824\n");
-        put("tight/inner", "memory.max", "max\n");
-        put(
-            "memory/old",
-            "memory.limit_in_bytes",
-            "9223372036854771712\n",
-        );
-        put("memory/small", "memory.limit_in_bytes", "4096\n");
-        for (groups, limit) in [
-            ("", None),
-            ("nonsense", None),
-            ("0::/", None),
-            ("0::/free/inner\n", None),
-            ("0::/gone\n", None),
-            ("0::/tight\n", Some(1 << 30)),
-            ("0::/tight/inner\n", Some(1 << 30)),
-            ("5:cpu:/tight\n4:memory:/old\n", None),
-            ("4:blkio,memory:/small\n0::/\n", Some(4096)),
-        ] {
-            assert_eq!(lowest_limit(groups, root), limit, "{groups}");
-        }
     }
 }

@@ -17,6 +17,7 @@ use arustio_client_core::error::Result;
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::cancellation::CanceledChanges;
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::runtime::shared_buffers::SharedBuffers;
 use arustio_client_core::runtime::store_retry::FIRST_CONTACT_TIMEOUT;
 use arustio_client_core::runtime::tasks::ClientTasks;
@@ -70,7 +71,7 @@ pub async fn connect(address: &str) -> Result<Client> {
 ///
 /// # async fn example() -> arustio_client::Result<()> {
 /// let mut config = ClientConfig::new().request_timeout(Duration::from_secs(10));
-/// config.read.parallel = 16;
+/// config.read.node_timeout = Duration::from_secs(5);
 /// let fs = Builder::new()
 ///     .addresses(["meta1:7411", "meta2:7411", "meta3:7411"])
 ///     .config(config)
@@ -253,7 +254,7 @@ impl Builder {
         self
     }
 
-    /// Makes the client use `buffers` instead of its own `read.buffer` and `read.fill_buffer`.
+    /// Makes the client read with `buffers` instead of its own `buffer_memory`.
     #[doc(hidden)]
     #[must_use]
     pub fn shared_buffers(mut self, buffers: SharedBuffers) -> Self {
@@ -368,9 +369,10 @@ impl Builder {
         } else {
             CacheAccess::Unrestricted
         };
+        let memory = MemoryBudget::for_client(&config);
         let buffers = self
             .buffers
-            .unwrap_or_else(|| SharedBuffers::new(&config.read));
+            .unwrap_or_else(|| SharedBuffers::new(memory, &config.read));
         let blocks = match self.blocks {
             Some(blocks) => blocks,
             None => {
@@ -477,7 +479,7 @@ impl Builder {
         let namespace = NamespaceServices::new(&base);
         let services = Arc::new(Services {
             read: Arc::new(ReadPath::new(&base, config.read.clone())),
-            write: Arc::new(WritePath::new(&base, &namespace, &config)),
+            write: Arc::new(WritePath::new(&base, &namespace, &config, memory)),
             namespace,
             metadata: base.metadata,
             sessions: base.sessions,

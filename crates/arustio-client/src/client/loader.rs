@@ -14,6 +14,7 @@ use arustio_client_core::config::ClientConfig;
 use arustio_client_core::config::ClientKind;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::circuit_breaker::{CircuitBreaker, CircuitState};
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::telemetry::warning_throttle::WarningThrottle;
 use arustio_proto::loader::{LoaderContext, LoaderJob};
 use arustio_proto::node::v1::{LoadOrder, LoadRequest, LoadResult};
@@ -33,11 +34,10 @@ use self::shares::{LoaderLimits, LoaderShares};
 use super::Client;
 use super::builder::Builder;
 use crate::load::delegate::is_outage;
+use crate::load::fetch_memory_bytes;
 use crate::load::ordered::fetch_ordered;
 use crate::load::repair::CacheRepair;
 
-/// The most memory that a reader's job takes, because it passes its data to the node block by block.
-const MAX_MISS_BUFFER_BYTES: u64 = 4 << 20;
 /// The number of locks over which the copied blocks are distributed.
 const COPY_LOCKS: usize = 1024;
 /// The time between the probes of a store that does not respond.
@@ -84,8 +84,9 @@ impl NodeLoader {
         // The caller then fetches the blocks itself, with its own timeout.
         config.store_timeout = Duration::from_secs(10);
         config.read.fill_linger = Duration::ZERO;
+        let memory = MemoryBudget::for_host(&config);
         let builder = Builder::new()
-            .config(config)
+            .config(config.buffer_memory(memory.total()))
             .kind(ClientKind::Server)
             .without_status_cache()
             .runtime(Handle::current())
@@ -95,7 +96,7 @@ impl NodeLoader {
         Ok(Arc::new(Self {
             client: builder.connect().await?,
             metadata,
-            limits: LoaderLimits::new(),
+            limits: LoaderLimits::new(memory),
             store_breaker: CircuitBreaker::default(),
             warnings: WarningThrottle::default(),
             copy_locks: (0..COPY_LOCKS).map(|_| Mutex::default()).collect(),
@@ -164,10 +165,7 @@ impl NodeLoader {
         };
         if job.request.for_reader {
             let bytes = job.request.end.saturating_sub(job.request.start);
-            let _permit = shares
-                .miss_bytes
-                .acquire(bytes.min(MAX_MISS_BUFFER_BYTES))
-                .await;
+            let _permit = shares.miss_bytes.acquire(fetch_memory_bytes(bytes)).await;
             return self
                 .fill_miss(
                     job,
@@ -180,7 +178,10 @@ impl NodeLoader {
                 )
                 .await;
         }
-        let _permit = shares.fetches.acquire(1).await;
+        let _permit = shares
+            .load_bytes
+            .acquire(fetch_memory_bytes(file.size))
+            .await;
         let services = &self.client.services;
         self.add_order(&mount, &file, order.url);
         fetch_ordered(&services.read, file, job.key, &job.request, result).await

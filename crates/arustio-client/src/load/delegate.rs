@@ -5,21 +5,23 @@
 //! so that a load of a million files does not wait for it a million times.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::runtime::budget::Budget;
 use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
-use arustio_client_core::runtime::transfer_limit::TransferLimit;
 use arustio_types::{Backoff, ErrorKind, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The number of jobs with which one load starts on each loader. It hides the time to first byte
-/// of small files.
-const INITIAL_JOBS_PER_LOADER: usize = 16;
-/// The number of jobs to which that grows if it raises the throughput from the store.
-pub(super) const JOBS_PER_LOADER: usize = 32;
+/// The number of small jobs that one load runs on each loader. The rest of the 256 requests that a
+/// loader sends to a store concurrently is left for readers.
+pub(super) const JOBS_PER_LOADER: usize = 192;
+/// A job counts as several small ones, one for each of this many bytes. Large requests fill a link
+/// with far fewer connections.
+const SMALL_JOB_BYTES: u64 = 2 << 20;
+/// A larger job counts only as this many bytes, because it still has one connection.
+const LARGE_JOB_BYTES: u64 = 8 << 20;
 /// The minimum time for which a failure suspends its route.
 const MIN_SUSPENSION: Duration = Duration::from_secs(10);
 /// The length of a suspension as a multiple of the time that the failed job took, which limits the
@@ -36,28 +38,33 @@ pub(super) enum Route {
 /// The state of the loaders that one load uses.
 #[derive(Debug, Default)]
 pub(super) struct Delegation {
-    permits: Mutex<HashMap<NodeId, Arc<TransferLimit>>>,
+    budgets: Mutex<HashMap<NodeId, Budget>>,
     breaker: CircuitBreaker<Route, FsError>,
 }
 
 impl Delegation {
-    /// Runs `job` when its loader has capacity, unless `route` is suspended. The job fetches
-    /// `store_bytes` from the store. An error suspends the route if `suspends` returns `true`.
+    /// Runs `job` when its loader has capacity, unless `route` is suspended. The job transfers up
+    /// to `bytes`. An error suspends the route if `suspends` returns `true`.
     pub(super) async fn run<T>(
         &self,
         route: Route,
-        store_bytes: u64,
+        bytes: u64,
         job: impl Future<Output = Result<T>>,
         suspends: impl FnOnce(&FsError) -> bool,
     ) -> Result<T> {
         let (Route::FromStore(node, _) | Route::FromNode(node, _)) = route;
-        let new_permits = || TransferLimit::new(INITIAL_JOBS_PER_LOADER, JOBS_PER_LOADER);
-        let permits = Arc::clone(self.permits.lock().entry(node).or_insert_with(new_permits));
-        let permit = permits.acquire().await;
+        let new_budget = || Budget::new(JOBS_PER_LOADER as u64 * SMALL_JOB_BYTES);
+        let budget = self
+            .budgets
+            .lock()
+            .entry(node)
+            .or_insert_with(new_budget)
+            .clone();
+        let bytes = bytes.clamp(SMALL_JOB_BYTES, LARGE_JOB_BYTES);
+        let _permit = budget.acquire(bytes).await;
         let started = Instant::now();
         self.breaker.check(route)?;
-        let result = job.await.inspect(|_| permit.succeeded(store_bytes));
-        result.inspect_err(|error| {
+        job.await.inspect_err(|error| {
             tracing::debug!(?route, %error, "a loader did not complete its job");
             if suspends(error) {
                 let duration = MIN_SUSPENSION.max(started.elapsed() * SUSPENSION_FACTOR);
@@ -76,4 +83,31 @@ pub(super) fn is_file_changed(error: &FsError) -> bool {
 /// Returns whether `error` means that a store or a node does not respond.
 pub(crate) fn is_outage(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+
+    use futures::future::join_all;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loader_gets_many_small_jobs_or_fewer_large_ones() {
+        let route = Route::FromNode(NodeId::new(1), NodeId::new(2));
+        for (bytes, expected) in [(1, 192), (8 << 20, 48), (256 << 20, 48)] {
+            let delegation = Delegation::default();
+            let started = Cell::new(0);
+            let job = || async {
+                started.set(started.get() + 1);
+                pending::<Result<()>>().await
+            };
+            let jobs = (0..1000).map(|_| delegation.run(route, bytes, job(), |_| false));
+            let _ = timeout(Duration::from_secs(1), join_all(jobs)).await;
+            assert_eq!(started.get(), expected);
+        }
+    }
 }

@@ -12,6 +12,7 @@ use arustio_client_core::error::Result;
 use arustio_types::{BlockKey, ErrorKind};
 use tokio::time::{Instant, sleep};
 
+use super::fetch_memory_bytes;
 use super::file::FileLoad;
 use crate::read::cold::{ColdRangeReader, FillError, FillPurpose};
 
@@ -61,9 +62,9 @@ impl FileLoad<'_> {
 
     /// Tries once to cache the content range `rest`, and advances its start past the cached bytes.
     async fn fill(&self, rest: &mut Range<u64>) -> Result<(), FillError> {
-        // Acquire the permit before any lease, which could otherwise expire during the wait. The
-        // semaphore is never closed.
-        let _permit = self.job.requests.acquire().await;
+        // Acquire the permit before any lease, which could otherwise expire during the wait.
+        let memory = fetch_memory_bytes(rest.end - rest.start);
+        let _permit = self.job.buffer_budget.acquire(memory).await;
         let mut reader =
             ColdRangeReader::new(self.fetcher.clone(), rest.clone(), FillPurpose::Load);
         while let Some(piece) = reader.next().await? {

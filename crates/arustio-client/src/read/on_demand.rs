@@ -1,11 +1,9 @@
 //! Reads a range that the caller is waiting for. Its memory is the caller's, so it needs no budget.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use arustio_client_core::error::Result;
 use arustio_client_core::runtime::read_memory::Reservation;
-use arustio_client_core::runtime::transfer_limit::TransferLimit;
 use arustio_client_core::telemetry::timing;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
@@ -17,8 +15,9 @@ use super::plan;
 
 /// The maximum number of concurrent store requests for the gaps in one partly cached range.
 const GAP_FETCH_CONCURRENCY: usize = 4;
-/// The concurrency of a large read grows to at most this multiple of `read.parallel`.
-const MAX_CONCURRENCY_FACTOR: usize = 4;
+/// The number of concurrent requests of a large read. At 90 MB/s each, they deliver about as much as
+/// one thread can copy.
+const PART_CONCURRENCY: usize = 32;
 
 impl Fetcher {
     /// Returns a fetcher whose requests form a new sequential stream.
@@ -47,22 +46,14 @@ impl Fetcher {
             return Box::pin(self.read_unsplit(range, |_| None));
         }
         let fetcher = self.for_new_stream();
-        let max_requests = config.parallel.saturating_mul(MAX_CONCURRENCY_FACTOR);
-        let limit = TransferLimit::new(config.parallel, max_requests);
         let read = move |part: Range<u64>| {
             let fetcher = fetcher.clone();
-            let limit = Arc::clone(&limit);
-            let read = async move {
-                let bytes = part.end - part.start;
-                let permit = limit.acquire().await;
-                let buffers = fetcher.read_unsplit(part, |_| None).await;
-                buffers.inspect(|_| permit.succeeded(bytes))
-            };
+            let read = async move { fetcher.read_unsplit(part, |_| None).await };
             let task = self.read_path.tasks.spawn(Box::pin(read));
             async move { task?.await }
         };
         let parts = stream::iter(plan::segments(range, config.part.get(), 0));
-        Box::pin(parts.map(read).buffered(max_requests).try_concat())
+        Box::pin(parts.map(read).buffered(PART_CONCURRENCY).try_concat())
     }
 
     /// Returns the bytes of `range`. On a cache miss, `on_miss` receives the first missing offset,

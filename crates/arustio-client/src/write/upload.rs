@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::runtime::read_memory::cgroup_limit;
-use arustio_client_core::runtime::upload_limits::UploadLimits;
+use arustio_client_core::runtime::budget::Budget;
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Command, Outcome};
 use arustio_ufs::{AbortOptions, Payload, UfsUploadOptions, Upload, UploadId};
@@ -16,6 +15,9 @@ use super::PendingWrite;
 use super::commit::is_failed_precondition;
 use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
 
+/// The maximum number of one writer's parts in flight. At 90 MB/s each, they upload more than one
+/// thread can write, so further ones would only hold memory.
+const MAX_PARTS_IN_FLIGHT: usize = 64;
 /// A part size that is derived from the file's length is rounded up to a multiple of this many
 /// bytes.
 const PART_SIZE_ALIGNMENT: u64 = 1 << 20;
@@ -240,7 +242,7 @@ impl PendingWrite {
 
 impl MultipartUpload {
     /// Starts uploading the next part. First waits until the part fits within the limits of
-    /// `max_buffered` bytes in flight, `parallel` requests, and the mount's upload limits. If the
+    /// `max_buffered` bytes, [`MAX_PARTS_IN_FLIGHT`] and the mount's upload budget. If the
     /// object being replaced has the same bytes at the offset `unchanged_at`, the store copies them
     /// from there if it can. A sequential upload has only one part in flight.
     pub(crate) async fn send(
@@ -249,7 +251,6 @@ impl MultipartUpload {
         payload: Payload,
         unchanged_at: Option<u64>,
         max_buffered: u64,
-        parallel: usize,
     ) -> Result<()> {
         let max_parts = write.mounted.ufs.capabilities().max_parts;
         if self.parts_sent >= u64::from(max_parts) {
@@ -263,17 +264,16 @@ impl MultipartUpload {
         let parallel = if self.upload.is_sequential() {
             1
         } else {
-            parallel
+            MAX_PARTS_IN_FLIGHT
         };
         while !self.parts.is_empty()
             && (self.bytes_in_flight + bytes > max_buffered || self.parts.len() >= parallel)
         {
             self.join_one().await?;
         }
-        let config = &write.write_path.config;
-        let limits = &write.mounted.upload_limits;
-        let limits = limits.get_or_init(|| UploadLimits::new(config, cgroup_limit()));
-        let permit = limits.admit(bytes).await;
+        let budget = &write.mounted.upload_budget;
+        let budget = budget.get_or_init(|| Budget::new(write.write_path.upload_bytes));
+        let permit = budget.acquire(bytes).await;
         // Report a failed part now, instead of when the buffer is full.
         while let Some(joined) = self.parts.try_join_next() {
             self.record_part(joined)?;
@@ -303,7 +303,7 @@ impl MultipartUpload {
             };
             let sessions = &write.write_path.sessions;
             sessions.run_under_lease(write.session, send).await??;
-            permit.succeeded();
+            drop(permit);
             Ok(bytes)
         });
         self.bytes_in_flight += bytes;

@@ -528,13 +528,11 @@ impl WriteState {
         let offset = self.stats.bytes - self.buffer.bytes;
         let unchanged_at = (offset >= self.changed_end).then_some(offset);
         let payload = self.buffer.take(part_size);
-        let config = &self.write.write_path.config;
         // The part that is being filled counts toward the buffer limit too.
-        let max_buffered = config.buffer.get().saturating_sub(part_size);
-        let parallel = config.parallel;
+        let max_buffered = self.write.write_path.upload_bytes.saturating_sub(part_size);
         if let Some(multipart) = &mut self.multipart {
             multipart
-                .send(&self.write, payload, unchanged_at, max_buffered, parallel)
+                .send(&self.write, payload, unchanged_at, max_buffered)
                 .await?;
             self.stats.ufs_requests += 1;
         }

@@ -71,7 +71,7 @@ def connect(
         ca: The cluster's CA, as a PEM file or as `sha256:HEX`. Only an OIDC token needs it.
         config: The configuration file. The default is `~/.config/arustio/config.toml`.
         **settings: Keys of the configuration file, such as `request_timeout=10` or
-            `read={"parallel": 16}`. Durations are seconds or strings such as "500ms", and sizes
+            `read={"cache": False}`. Durations are seconds or strings such as "500ms", and sizes
             are bytes or strings such as "8MiB".
 
     Raises:

@@ -9,6 +9,7 @@ use arustio_client::{
     S3KeyControl as _,
 };
 use arustio_client_core::runtime::cancellation::CanceledChanges;
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::runtime::shared_buffers::SharedBuffers;
 use arustio_proto::cluster::v1 as wire;
 use arustio_proto::cluster::v1::cluster_service_client::ClusterServiceClient;
@@ -16,8 +17,8 @@ use arustio_proto::failure::Failure;
 use arustio_service::error::ServerError;
 use arustio_service::net::dial::connect;
 use arustio_transport::credentials::Credentials;
+use arustio_types::ErrorKind;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
-use arustio_types::{ByteSize, ErrorKind};
 use arustio_ufs::uri::UfsUri;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
@@ -63,9 +64,6 @@ impl ClusterLink {
     ) -> Result<Self, ServerError> {
         let mut config = settings.s3.client.clone().unwrap_or_default();
         config.busy_timeout.get_or_insert(BUSY_TIMEOUT);
-        // All clients share these two buffers.
-        config.read.buffer = ByteSize::mib(128);
-        config.read.fill_buffer = ByteSize::mib(64);
         // There is a client for each key, and they share the process's descriptors.
         config.local.descriptors = 64;
         // Closing the clients must fit into the grace period of a shutdown.
@@ -75,7 +73,7 @@ impl ClusterLink {
             learned_servers,
             credentials,
             own_client: OnceCell::new(),
-            buffers: SharedBuffers::new(&config.read),
+            buffers: SharedBuffers::new(MemoryBudget::for_host(&config), &config.read),
             canceled: CanceledChanges::default(),
             config,
             allowed_stores: settings.identity.parsed_stores()?,

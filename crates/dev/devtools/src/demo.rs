@@ -122,7 +122,7 @@ its memory; from another host, they would be limited by the network.",
         latency = STORE_LATENCY.as_millis(),
         rate = CONNECTION_BYTES_PER_SECOND / 1_000_000,
         table = table::render(rows),
-        parallel = config.parallel,
+        parallel = readers::CONCURRENT_RANGES,
         part = config.part.human(),
     );
 }

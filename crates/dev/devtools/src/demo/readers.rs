@@ -11,6 +11,8 @@ use object_store::{GetOptions, ObjectStore as _};
 
 use super::data::DataSet;
 
+/// The number of ranges in the read-ahead window of a client with the default settings.
+pub(super) const CONCURRENT_RANGES: usize = 8;
 /// How long a client waits for the cache. With the defaults, a stall of a few seconds on a busy
 /// machine sends it to the store, and would fail the demo's check of the counts.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,7 +25,7 @@ pub(super) async fn read_directly(store: AmazonS3, data_set: DataSet) -> Result<
     let config = ClientConfig::default().read;
     let part_bytes = config.part.0;
     let concurrency = if data_set.file_size.0 > part_bytes {
-        config.parallel
+        CONCURRENT_RANGES
     } else {
         1
     };

@@ -206,7 +206,7 @@ def test_a_mount_that_exceeds_its_memory_affects_only_its_own_volume(apps, relea
     restarts = mounter.restarts()
 
     with undisturbed(apps, neighbor):
-        # No workload is known to need 1 GiB, so the volume's next process gets a lower limit.
+        # No workload is known to exceed the limit, so the volume's next process gets a lower limit.
         records = f"/proc/1/root/run/arustio-csi/{DRIVER}/volumes/*/volume.json"
         host.sh(f"""
             sed -i 's/"memory_bytes":[0-9]*/"memory_bytes":65536/' $(grep -l {greedy.uid} {records})

@@ -15,7 +15,7 @@ def test_the_guide_leads_from_an_empty_cluster_to_a_pod_that_reads_a_file(enviro
         "image": {"tag": environment.load_arustio_image()},
         "csi": {
             "tokenExpirationSeconds": TOKEN_LIFETIME_SECONDS,
-            "mount": {"cacheSize": f"{MOUNT_CACHE_MIB}Mi"},
+            "mount": {"cacheSize": f"{MOUNT_CACHE_MIB}Mi", "memoryLimit": "1Gi"},
         },
     }
     path = environment.directory / "test-values.json"

@@ -301,7 +301,7 @@ async fn unpolled_writers_do_not_use_up_the_upload_budget() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
-            config.write.buffer = arustio_client::ByteSize::mib(16);
+            config.buffer_memory = Some(arustio_client::ByteSize::mib(32));
         })
         .await;
     let data = Bytes::from(vec![7; PART + 1]);

@@ -17,7 +17,8 @@ use arustio_client::{
 use arustio_meta_client::ClusterIdentity;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, p, with_timeout};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, eventually, p, with_timeout};
+use arustio_ufs::layer::LimitConfig;
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
@@ -286,6 +287,24 @@ async fn load_waits_for_fill_buffer_space_instead_of_dropping_fills() {
         let cached_bytes = cached(&fs, &format!("/data/f{number}")).await;
         assert_eq!(cached_bytes, 3 * MIB as u64);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_requests_as_many_small_files_concurrently_as_the_store_limit_allows() {
+    let limit = u64::from(LimitConfig::default().initial_concurrency);
+    let (cluster, fs) = TestCluster::mounted().await;
+    for number in 0..limit {
+        cluster.put(&format!("f{number}"), vec![7; 100]);
+    }
+    fs.sync_all("/data").await;
+    cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject));
+    let mut events = fs.load(vec![p("/data")], LoadOptions::default());
+    with_timeout(events.try_next()).await.unwrap();
+    eventually(async || {
+        let peak = cluster.s3.stats().snapshot().peak_in_flight;
+        (peak >= limit).then_some(()).ok_or(peak)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

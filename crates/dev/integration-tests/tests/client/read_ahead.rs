@@ -26,7 +26,7 @@ async fn uncached(length: usize, buffer: ByteSize) -> (TestCluster, Client, Byte
     cluster.put("f", bytes.clone());
     let fs = cluster.client_with(|config| {
         config.read.cache = false;
-        config.read.buffer = buffer;
+        config.buffer_memory = Some(ByteSize(4 * buffer.get()));
     });
     let fs = fs.await;
     (cluster, fs, bytes)

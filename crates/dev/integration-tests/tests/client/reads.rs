@@ -44,7 +44,7 @@ async fn stream_fails_with_stale_when_its_object_is_replaced() {
         .client_with(|config| {
             config.read.whole_object = ByteSize::mib(1);
             config.read.part = ByteSize::mib(1);
-            config.read.parallel = 1;
+            config.buffer_memory = Some(ByteSize::mib(8));
             config.read.cache = false;
         })
         .await;

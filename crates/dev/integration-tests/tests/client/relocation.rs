@@ -30,7 +30,7 @@ async fn uncached_client(cluster: &TestCluster) -> Client {
         config.read.cache = false;
         config.read.whole_object = ByteSize::mib(1);
         config.read.part = ByteSize::mib(1);
-        config.read.parallel = 1;
+        config.buffer_memory = Some(ByteSize::mib(8));
     });
     client.await
 }

@@ -376,7 +376,7 @@ async fn writers_share_a_limit_on_bytes_in_flight() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
-            config.write.buffer = config.write.part;
+            config.buffer_memory = Some(arustio_client::ByteSize::mib(16));
         })
         .await;
     let hang = cluster.fault(

@@ -358,7 +358,8 @@ impl Cluster {
             fs::create_dir_all(&dir).unwrap();
         }
         let mut command = Command::new(cli_binary());
-        command.args(["fuse", "mount", "--foreground"]);
+        // The limit gives the buffers the same size on every host.
+        command.args(["fuse", "mount", "--foreground", "--memory-limit=1GiB"]);
         command.args(options.options.iter().flat_map(|option| ["-o", option]));
         command.arg(&dir).arg(options.root.unwrap_or("/data"));
         self.configure(command.env("XDG_CACHE_HOME", &cache));
