@@ -68,8 +68,11 @@ use space::WriteGate;
 
 /// Number of concurrent reads in one directory, enough to keep an SSD busy.
 const READ_THREADS: usize = 8;
-/// Number of concurrent writes in one directory. It is low so that writes do not slow down reads.
-const WRITE_THREADS: usize = 2;
+/// Number of concurrent writes in one directory on a small host. It is low so that writes do not
+/// slow down reads.
+const MIN_WRITE_THREADS: usize = 2;
+/// A larger host has one concurrent write for this many cores, but no more writes than reads.
+const CORES_PER_WRITE_THREAD: usize = 4;
 
 /// The disk cache in a single directory.
 ///
@@ -120,7 +123,9 @@ impl DiskTier {
         name: String,
     ) -> Self {
         let readers = Arc::new(BlockingPool::new(READ_THREADS));
-        let writers = BlockingPool::new(WRITE_THREADS);
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let write_threads = (cores / CORES_PER_WRITE_THREAD).clamp(MIN_WRITE_THREADS, READ_THREADS);
+        let writers = BlockingPool::new(write_threads);
         let files = Arc::new(BlockFiles {
             backend,
             catalog: Catalog::new(config.capacity, &config.pinned),

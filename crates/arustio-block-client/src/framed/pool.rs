@@ -19,6 +19,7 @@ use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
 use arustio_proto::frame::{Flags, FrameOperation, Status};
 use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{self, Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -32,10 +33,11 @@ use super::watchdog::{
 };
 use crate::NodeError;
 
-/// The maximum number of connections that transfer data from one node. Each receives and checksums
-/// data on one CPU core.
-const DATA_SLOTS: usize = 4;
-const CONTROL_SLOT: usize = DATA_SLOTS;
+/// The bounds of the limit on connections that transfer data from one node. Each receives and
+/// checksums data on one CPU core, at about 6 Gbit/s with TLS.
+const MIN_DATA_SLOTS: usize = 4;
+const MAX_DATA_SLOTS: usize = 16;
+const CONTROL_SLOT: usize = MAX_DATA_SLOTS;
 /// Another connection is opened once every connection has this many requests in flight.
 const TARGET_REQUESTS_PER_CONNECTION: usize = 2;
 /// A spare or control connection is closed after a whole period of this length without traffic.
@@ -61,7 +63,7 @@ pub(super) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    slots: [Slot; DATA_SLOTS + 1],
+    slots: [Slot; MAX_DATA_SLOTS + 1],
     /// Its only target is the node.
     breaker: CircuitBreaker<(), String>,
     ping: Option<AbortOnDropHandle<()>>,
@@ -305,7 +307,7 @@ impl Pool {
 
 impl State {
     fn data_connections(&self) -> impl Iterator<Item = &Arc<Connection>> {
-        let slots = self.slots[..DATA_SLOTS].iter();
+        let slots = self.slots[..MAX_DATA_SLOTS].iter();
         slots.filter_map(|slot| slot.connection.as_ref())
     }
 
@@ -320,7 +322,7 @@ impl State {
             return (None, Some(0));
         };
         let (connection, wanted) = if let Route::Lane(lane) = route {
-            let index = lane as usize % DATA_SLOTS;
+            let index = lane as usize % data_slots();
             match &self.slots[index].connection {
                 Some(own) if own.in_flight_count() > 0 => (own, None),
                 _ if first.serves_only(lane) => (first, None),
@@ -333,7 +335,7 @@ impl State {
                 .min_by_key(|it| it.in_flight_count());
             let least_loaded = least_loaded.unwrap_or(first);
             let is_busy = least_loaded.in_flight_count() >= TARGET_REQUESTS_PER_CONNECTION;
-            let free = (0..DATA_SLOTS).find(|index| self.slots[*index].connection.is_none());
+            let free = (0..data_slots()).find(|index| self.slots[*index].connection.is_none());
             (least_loaded, free.filter(|_| is_busy))
         };
         (Some(Arc::clone(connection)), wanted.filter(may_open))
@@ -413,6 +415,12 @@ impl Opener {
         state.slots[self.index] = Slot::default();
         None
     }
+}
+
+/// Returns the limit on data connections to one node, which can occupy half of the runtime's threads.
+fn data_slots() -> usize {
+    let threads = Handle::current().metrics().num_workers();
+    (threads / 2).clamp(MIN_DATA_SLOTS, MAX_DATA_SLOTS)
 }
 
 /// Returns whether a transfer took so long that the node should count it toward saturation.
