@@ -43,6 +43,8 @@ pub(crate) struct Contents {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) cache: Arc<ReadCache>,
+    /// Whether files that are read completely are copied into `cache`.
+    pub(crate) caches_reads: bool,
     pub(crate) memory: Arc<Budget>,
 }
 
@@ -249,7 +251,7 @@ impl Contents {
         };
         let source = self.namespace.retry().run(open).await?;
         let memory = Arc::clone(&self.memory);
-        let cache = Arc::clone(&self.cache);
+        let cache = self.caches_reads.then(|| Arc::clone(&self.cache));
         Ok(Arc::new(Reader::new(source, memory, cache)))
     }
 

@@ -139,6 +139,8 @@ pub struct MountConfig {
     /// The limit for everything that this mount stores in `cache_dir`. With `None`, the limit is 80% of
     /// the free space at startup, and the read cache uses at most 25% of the free space.
     pub cache_size: Option<ByteSize>,
+    /// Copies files that are read completely into the read cache, for a host without a block node.
+    pub cache_reads: bool,
     /// Rejects all changes with `EROFS`.
     pub read_only: bool,
     /// Allows access by other users, including root.
@@ -166,6 +168,7 @@ impl MountConfig {
             path: FsPath::root(),
             cache_dir: cache_dir.into(),
             cache_size: None,
+            cache_reads: false,
             read_only: false,
             allow_other: false,
             uid: rustix::process::geteuid().as_raw(),
@@ -355,6 +358,7 @@ fn compose(
             Arc::clone(&dir),
             config.cache_size.is_some(),
         )),
+        caches_reads: config.cache_reads,
         memory,
     });
     let publisher = Arc::new(Publisher {

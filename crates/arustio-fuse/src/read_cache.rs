@@ -1,8 +1,9 @@
 //! The read cache: complete copies of large files on the local disk.
 //!
-//! A file is added after it was read or written completely through this mount. It can then be read
-//! without a block node, modified without a download, and used for passthrough. The least recently used
-//! file that is not open is evicted first. The cache ends with the mount, so it needs no crash recovery.
+//! A file is added after it was written completely through this mount, or with `-o cache_reads` after
+//! it was read completely. It can then be read without a block node, modified without a download, and
+//! used for passthrough. The least recently used file that is not open is evicted first. The cache ends
+//! with the mount, so it needs no crash recovery.
 //! It has no checksums, which passthrough would bypass; a file that another process has modified is
 //! recognized by its mtime when it is opened.
 //!

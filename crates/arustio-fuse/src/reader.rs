@@ -1,4 +1,4 @@
-//! Reads one stored version of a file, and copies it into the read cache if it is read completely.
+//! Reads one stored version of a file, and can copy it into the read cache if it is read completely.
 //!
 //! The client library reads ahead. The start of the file and the data of the copy are charged to the
 //! mount's memory budget, and [`Reader::release_idle`] frees them if the reader is not in use.
@@ -31,7 +31,8 @@ pub(crate) struct Reader {
     source: Box<dyn FileReader>,
     pub(crate) version: Arc<FileStatus>,
     memory: Arc<Budget>,
-    cache: Arc<ReadCache>,
+    /// The cache that receives a copy of the file, if any.
+    cache: Option<Arc<ReadCache>>,
     state: Mutex<State>,
 }
 
@@ -46,7 +47,7 @@ impl Reader {
     pub(crate) fn new(
         source: Box<dyn FileReader>,
         memory: Arc<Budget>,
-        cache: Arc<ReadCache>,
+        cache: Option<Arc<ReadCache>>,
     ) -> Self {
         Self {
             version: source.provisional_status(),
@@ -88,9 +89,10 @@ impl Reader {
             }
             None => self.source.read_buffers_at(range.start, length).await?,
         };
-        let mut state = self.state.lock();
-        if let Some(copy) = state.copy.take() {
-            state.copy = copy.add(range.start, &buffers, &self.cache, &self.memory);
+        if let Some(cache) = &self.cache {
+            let mut state = self.state.lock();
+            let copy = state.copy.take();
+            state.copy = copy.and_then(|copy| copy.add(range.start, &buffers, cache, &self.memory));
         }
         Ok(buffers)
     }
@@ -128,7 +130,8 @@ impl Reader {
         let now = Instant::now();
         let size = self.version.size;
         state.last_used = now;
-        if range.start == 0 && size > SMALL_FILE_BYTES && state.copy.is_none() {
+        let is_copied = self.cache.is_some() && size > SMALL_FILE_BYTES;
+        if is_copied && range.start == 0 && state.copy.is_none() {
             state.copy = Some(CacheCopy::new(
                 FileKey::of(&self.version),
                 size,

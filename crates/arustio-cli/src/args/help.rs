@@ -7,7 +7,7 @@ use arustio_ufs::uri::Scheme;
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
-pub const FUSE_OPTIONS: [(&str, &str); 17] = [
+pub const FUSE_OPTIONS: [(&str, &str); 18] = [
     ("ro", "Rejects all changes. Same as `--read-only`."),
     (
         "allow_other",
@@ -60,6 +60,11 @@ pub const FUSE_OPTIONS: [(&str, &str); 17] = [
         "cache_size=SIZE",
         "The size limit of this mount's files in the cache directory, at least 4MiB. \
       Default: 80% of the free space.",
+    ),
+    (
+        "cache_reads",
+        "Copies files over 1 MiB that are read completely to the cache directory. Use it on \
+      a host without a block node.",
     ),
     (
         "passthrough=yes|no",

@@ -193,7 +193,13 @@ async fn serve(
     let path = config.path.clone();
     let cache_dir = config.cache_dir.clone();
     let owns_mount_point = matches!(point, MountPoint::Directory(_));
-    let is_passthrough_limited = config.passthrough == Passthrough::ReadOnly && !config.read_only;
+    let passthrough_scope = match config.passthrough {
+        Passthrough::ReadOnly if !config.cache_reads => "no passthrough without `-o cache_reads`",
+        Passthrough::ReadOnly if !config.read_only => {
+            "kernel passthrough is used only for read-only stores"
+        }
+        _ => "passthrough enabled",
+    };
     let mount = Mount::start(Arc::new(connection.fs().clone()), point, config).await;
     let mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
@@ -210,10 +216,7 @@ async fn serve(
         );
     }
     let passthrough = match mount.passthrough_disabled() {
-        None if is_passthrough_limited => {
-            "kernel passthrough is used only for read-only stores".to_owned()
-        }
-        None => "passthrough enabled".to_owned(),
+        None => passthrough_scope.to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
     // The task is aborted when this function returns.
@@ -398,6 +401,7 @@ fn apply_option(
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
+        None if option == "cache_reads" => config.cache_reads = true,
         None if option == "writable_root" => config.writable_root = true,
         None if option == MKDIR_OPTION || option == UNMOUNT_OPTION => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),

@@ -1,8 +1,8 @@
 //! Decides from earlier reads whether a large file should use the kernel's page cache.
 //!
 //! The kernel's read-ahead can double the bytes that a columnar query fetches, and a file that is read
-//! completely is in the page cache through its copy in the read cache anyway. Large files therefore
-//! bypass the page cache until their reads show that it would help.
+//! only once gains nothing from a copy in the page cache. Large files therefore bypass it until their
+//! reads show that it would help.
 
 use std::num::NonZeroUsize;
 

@@ -151,7 +151,7 @@ impl Run {
     fn mount(&self, name: &str) -> std::path::PathBuf {
         let options = MountOptions {
             options: if self.config.passthrough {
-                &["passthrough=yes"]
+                &["cache_reads", "passthrough=yes"]
             } else {
                 &[]
             },

@@ -22,7 +22,7 @@ use crate::syscalls::close;
 /// Mounts the whole namespace. Panics if the mount cannot use passthrough.
 fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Mount {
     let options = MountOptions {
-        options,
+        options: &[options, &["cache_reads"]].concat(),
         root: Some("/"),
         ..MountOptions::default()
     };
@@ -42,6 +42,14 @@ fn open_with_passthrough(mount: &Mount, name: &str) -> File {
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();
         read_while_stopped(mount, &file).map(|()| file)
     })
+}
+
+fn wait_for_cached_files(mount: &Mount, count: usize) {
+    eventually(|| {
+        let mut files = files_under(&mount.cache_dir);
+        files.retain(|path| path.iter().any(|name| name == "read-cache"));
+        (files.len() == count).then_some(()).ok_or(files)
+    });
 }
 
 /// Reads the byte at 1 MiB while the FUSE process is stopped. Fails if the kernel needs that process.
@@ -141,17 +149,28 @@ fn forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_read_is_copied_to_the_local_disk_only_with_cache_reads() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", vec![0; 3 * MIB]);
+        let plain = cluster.mount("plain");
+        let caching = cluster.mount_with_option("cache_reads");
+        for mount in [&plain, &caching] {
+            assert_eq!(read(mount.path("f")).len(), 3 * MIB);
+        }
+        wait_for_cached_files(&caching, 1);
+        wait_for_cached_files(&plain, 0);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn reader_of_a_cached_file_shares_its_inode_with_a_later_writer() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         write(mount.path("f"), random_bytes(0, 2 * MIB)).unwrap();
-        eventually(|| {
-            let files = files_under(&mount.cache_dir);
-            let is_cached =
-                |path: &std::path::PathBuf| path.iter().any(|name| name == "read-cache");
-            files.iter().any(is_cached).then_some(()).ok_or(files)
-        });
+        wait_for_cached_files(&mount, 1);
         let mut reader = File::open(mount.path("f")).unwrap();
         flock(&reader, FlockOperation::LockShared).unwrap();
         let writer = open(mount.path("f"), OFlags::RDWR).unwrap();
