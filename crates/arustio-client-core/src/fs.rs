@@ -283,7 +283,8 @@ pub trait FileReader: Send + Sync + fmt::Debug {
     /// Reads up to `length` bytes, starting at byte `offset`. The result is shorter only at the end
     /// of the file, and empty past the end.
     ///
-    /// Consecutive reads start read-ahead, for up to 16 interleaved sequences in one file.
+    /// Consecutive reads start read-ahead, for up to 16 interleaved sequences in one file. So do
+    /// forward strides, and the first read of a file after similar files were read whole.
     ///
     /// # Errors
     /// Returns `Stale` if the opened version was replaced or deleted and can no longer be read.

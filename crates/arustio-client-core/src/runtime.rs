@@ -9,8 +9,6 @@ pub mod memory_budget;
 pub mod panics;
 pub mod read_memory;
 pub mod shared_buffers;
-#[cfg(any(test, feature = "testing"))]
-pub mod simulated_link;
 pub mod store_retry;
 pub mod tasks;
 pub mod threads;

@@ -34,6 +34,7 @@ use arustio_client_core::telemetry::miss_log::MissLog;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::MountTable;
 
+use self::ahead::history::ReadHistory;
 use crate::base_services::BaseServices;
 use crate::sync::entry::EntrySync;
 use crate::sync::lookup::PathLookup;
@@ -62,6 +63,7 @@ pub(crate) struct ReadPath {
     pub(crate) config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
     consecutive_misses: AtomicU64,
+    history: Arc<ReadHistory>,
 }
 
 impl ReadPath {
@@ -78,6 +80,7 @@ impl ReadPath {
             tasks: base.tasks.clone(),
             config,
             consecutive_misses: AtomicU64::new(0),
+            history: ReadHistory::new(),
         }
     }
 

@@ -6,19 +6,23 @@
 //! budget. Bytes that no segment covers are read on demand and are not retained. Where random
 //! reads miss the cache with a high [`density`], they fetch larger ranges into it.
 //!
-//! Lock order: the state of a `ReadAhead`, and then a segment's buffer or the budget's owners.
+//! A stream starts with its first read if the client's [`history`] predicts that the file is read
+//! whole, and continues across gaps if the reads form [`strides`].
+//!
+//! Lock order: the state of a `ReadAhead`, and then a segment's buffer, the history or the budget's
+//! owners.
 
 mod density;
+pub(super) mod history;
 mod segment;
-mod split;
-pub(super) mod window;
+mod strides;
+mod window;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client_core::config::ReadConfig;
 use arustio_client_core::error::Result;
 use arustio_client_core::runtime::read_memory::{Reclaimable, Reservation};
 use bytes::Bytes;
@@ -31,8 +35,10 @@ use super::fetch::{Fetcher, Piece};
 use super::on_demand::concat;
 use super::plan;
 use density::{MissDensity, SPAN_BYTES};
+use history::Scan;
 use segment::Segment;
-use window::Window;
+use strides::Strides;
+use window::{Kind, Window};
 
 /// The maximum number of streams that are tracked in one file. Columnar formats and multi-threaded
 /// loaders read several ranges concurrently.
@@ -40,6 +46,8 @@ const MAX_STREAMS: usize = 16;
 /// How long a read that skipped ahead waits for its segment before it queries the cache itself. The
 /// segment may be waiting for the store although the requested bytes are cached.
 const SKIP_WAIT: Duration = Duration::from_millis(2);
+/// The size limit of a window over cached data. Only the latency of a store needs a larger one.
+const MAX_CACHED_WINDOW_BYTES: u64 = 64 << 20;
 
 /// The streams in one version of a file, and the data that was fetched for them.
 #[derive(Debug)]
@@ -55,6 +63,9 @@ struct State {
     /// By start offset. They do not overlap, and all streams share them.
     segments: BTreeMap<u64, Arc<Segment>>,
     density: MissDensity,
+    scan: Option<Scan>,
+    /// `None` once the reads have left that pattern, or a stream follows it.
+    strides: Option<Strides>,
     has_long_runs: bool,
     is_registered: bool,
 }
@@ -85,7 +96,7 @@ impl ReadAhead {
     pub(super) fn declared(fetcher: &Fetcher, range: Range<u64>) -> Arc<Self> {
         let this = Self::detecting(fetcher.for_new_stream());
         this.state.lock().streams.push(Stream {
-            window: Window::declared(range, Instant::now()),
+            window: Window::new(Kind::Declared, range, Instant::now()),
             lane: this.fetcher.lane,
         });
         this
@@ -117,7 +128,6 @@ impl ReadAhead {
         if let Some(stream) = state.streams.last_mut() {
             stream.window.record(&read, Instant::now());
         }
-        state.record_requests(&read, &self.fetcher.read_path.config);
         state.segments.retain(|_, it| it.range.end > read.end);
         Ok(bytes)
     }
@@ -161,23 +171,25 @@ impl ReadAhead {
         let read_path = &self.fetcher.read_path;
         let now = Instant::now();
         let mut state = self.state.lock();
-        let continues = |Stream { window, .. }: &Stream| {
-            window.is_continued_by(range) || window.is_repeated_by(range, &read_path.config)
-        };
+        let pattern = self.detect_pattern(&mut state, range);
+        let continues = |stream: &Stream| stream.window.is_continued_by(range);
         let found = state.streams.iter().rposition(continues);
-        let mut stream = match found {
-            Some(index) => state.streams.remove(index),
-            None => Stream {
-                window: Window::detected(range.start..self.fetcher.content.length(), now),
-                lane: None,
-            },
+        let new_stream = |kind, start| Stream {
+            window: Window::new(kind, start..self.fetcher.content.length(), now),
+            lane: None,
         };
-        let has_skipped = found.is_none() || range.start > stream.window.position;
+        let mut stream = match (pattern, found) {
+            (Some(kind), _) => new_stream(kind, 0),
+            (None, Some(index)) => state.streams.remove(index),
+            (None, None) => new_stream(Kind::Detected, range.start),
+        };
+        let is_random = pattern.is_none() && found.is_none();
+        let has_skipped = is_random || range.start > stream.window.position;
         stream.window.record(range, now);
         state.has_long_runs |= stream.window.is_long();
-        // A small read shares its request with the bytes that follow it, as does a short file's.
+        // A read shares its request with the bytes that follow it if it is small or starts a pattern.
         let is_small = range.end - range.start < read_path.config.min_fetch.get();
-        let start = if is_small || stream.window.scans_short_file(&read_path.config) {
+        let start = if is_small || pattern.is_some() {
             range.start
         } else {
             range.end
@@ -189,9 +201,6 @@ impl ReadAhead {
             state.streams.remove(0);
         }
         state.streams.push(stream);
-        // The segments of this read may still be in flight, unlike those of the previous one.
-        let previous = range.start.saturating_sub(range.end - range.start)..range.start;
-        state.record_requests(&previous, &read_path.config);
         let has_enough_memory = self.fill_window(&mut state, start);
         let parts = state.split(range);
         state.drop_unwanted_segments();
@@ -200,6 +209,38 @@ impl ReadAhead {
             read_path.cache.read_memory().reclaim(now);
         }
         (parts, has_skipped)
+    }
+
+    /// Records a read of `range`. Returns the kind of stream that it starts, if it shows that the
+    /// handle moves through the whole file.
+    fn detect_pattern(&self, state: &mut State, range: &Range<u64>) -> Option<Kind> {
+        let read_path = &self.fetcher.read_path;
+        let config = &read_path.config;
+        let file = &self.fetcher.content.status;
+        let is_first = state.streams.is_empty();
+        // A file that its first request covers needs no prediction. Nor does it show what the
+        // application reads, because a FUSE mount fetches every small file.
+        if is_first && range.start == 0 && file.size > range.end.max(config.min_fetch.get()) {
+            state.scan = Some(read_path.history.start(&file.path, file.size, config));
+            state.strides = Some(Strides::default());
+        }
+        let scan = state.scan.as_mut()?;
+        scan.record(range.end - range.start);
+        state.strides = state.strides.take().and_then(|it| it.followed_by(range));
+        if is_first && scan.is_predicted {
+            return Some(Kind::Predicted);
+        }
+        // Skipping cached bytes is faster than transferring them.
+        let waits_for_store = self.has_missed() && state.segment_at(range.start).is_none();
+        let strides = state
+            .strides
+            .take_if(|it| waits_for_store && it.is_pattern());
+        strides.map(|_| Kind::Strided)
+    }
+
+    /// Returns whether the handle has needed the store.
+    fn has_missed(&self) -> bool {
+        self.fetcher.counters.snapshot().ufs_bytes > 0
     }
 
     /// Starts the missing segments from `offset` to the end of the window of the most recently used
@@ -211,7 +252,11 @@ impl ReadAhead {
         let Some(Stream { window, lane }) = state.streams.last_mut() else {
             return true;
         };
-        window.extend(config, state.has_long_runs);
+        let mut max_bytes = memory.max_window_bytes();
+        if !self.has_missed() {
+            max_bytes = max_bytes.min(MAX_CACHED_WINDOW_BYTES);
+        }
+        window.extend(config, state.has_long_runs, max_bytes);
         if window.end == window.position {
             return true;
         }
@@ -237,7 +282,7 @@ impl ReadAhead {
             if let Some((next, _)) = state.segments.range(offset..end).next() {
                 end = *next;
             }
-            if held > 0 && held + (end - offset) > window.max_bytes(config) {
+            if held > 0 && held + (end - offset) > max_bytes {
                 break;
             }
             let reservation = loop {
@@ -332,19 +377,6 @@ impl State {
     fn segment_at(&self, offset: u64) -> Option<&Arc<Segment>> {
         let (_, segment) = self.segments.range(..=offset).next_back()?;
         (segment.range.end > offset).then_some(segment)
-    }
-
-    /// Reports the last segment that ends within `read` to the most recently used stream.
-    fn record_requests(&mut self, read: &Range<u64>, config: &ReadConfig) {
-        let Some(Stream { window, .. }) = self.streams.last_mut() else {
-            return;
-        };
-        let before_end = self.segments.range(..read.end).rev().map(|(_, it)| it);
-        let mut overlapping = before_end.take_while(|it| it.range.end > read.start);
-        if let Some(segment) = overlapping.find(|it| it.range.end <= read.end) {
-            let duration = segment.duration(window.last_read);
-            window.record_request(&segment.range, duration, config);
-        }
     }
 
     /// Splits `range` at the boundaries of the segments.

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::read_memory::{ReadMemory, Reservation};
@@ -25,7 +24,6 @@ use crate::read::plan;
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) range: Range<u64>,
-    started_at: Instant,
     buffer: Mutex<Buffer>,
     /// The offset up to which bytes have arrived. The channel closes when the task ends.
     received: watch::Receiver<u64>,
@@ -51,7 +49,6 @@ impl Segment {
         let memory = Arc::new(memory);
         let segment = Arc::new(Self {
             range: range.clone(),
-            started_at: Instant::now(),
             buffer: Mutex::default(),
             received,
             _memory: Arc::clone(&memory),
@@ -105,11 +102,6 @@ impl Segment {
             }
         }
         buffer.error.clone().map_or(Ok(None), Err)
-    }
-
-    /// Returns how long the request took, or has taken until `now`.
-    pub(super) fn duration(&self, now: Instant) -> Duration {
-        self.buffer.lock().finished_at.unwrap_or(now) - self.started_at
     }
 
     /// Returns whether the request ended before `instant`.

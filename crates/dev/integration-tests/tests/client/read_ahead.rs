@@ -4,7 +4,7 @@ use std::io::SeekFrom;
 use std::time::Duration;
 
 use arustio_client::{ByteSize, Bytes, CacheControl as _, Client, FileReader};
-use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_fake_s3::{Profile, S3Operation};
 use arustio_testkit::test_cluster::{TestCluster, eventually, with_timeout};
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -98,24 +98,81 @@ async fn concurrent_whole_file_reads_take_one_request_each_beyond_the_budget() {
     assert_eq!(stats.requests(S3Operation::GetObject), 12);
 }
 
-/// Reads like a FUSE mount, which fetches the start of a file when it is opened.
+/// Reads `expected` from the start of `/data/{name}` like a FUSE mount, which fetches the start of a
+/// file when it is opened.
+async fn read_like_a_mount(fs: &Client, name: &str, expected: &[u8]) -> Box<dyn FileReader> {
+    let reader = fs.open(format!("/data/{name}")).await.unwrap();
+    reader.read_at(0, 128 * KIB).await.unwrap();
+    for (offset, chunk) in (0..).step_by(256 * KIB).zip(expected.chunks(256 * KIB)) {
+        assert!(reader.read_at(offset, chunk.len()).await.unwrap() == chunk);
+    }
+    reader
+}
+
 #[tokio::test]
-async fn a_scan_of_a_short_file_fetches_all_after_its_first_quarter_at_once() {
-    for (length, step, requests) in [
-        (3 * MIB - 7, MIB, 2),
-        (2 * MIB, 512 * KIB, 2),
-        (8 * MIB, MIB, 3),
-    ] {
-        let (_cluster, fs, bytes) = uncached(length, ByteSize::mib(128)).await;
-        let reader = fs.open("/data/f").await.unwrap();
-        reader.read_at(0, 128 * KIB).await.unwrap();
-        let mut read = Vec::new();
-        while read.len() < length {
-            read.extend_from_slice(&reader.read_at(read.len() as u64, step).await.unwrap());
-        }
-        assert!(read == bytes);
+async fn after_two_whole_files_the_next_takes_the_requests_of_a_stream() {
+    for (length, requests) in [(3 * MIB - 7, 1), (12 * MIB, 1), (17 * MIB, 3)] {
+        let (cluster, fs, bytes) = uncached(length, ByteSize::mib(128)).await;
+        cluster.put("g", bytes.clone());
+        read_like_a_mount(&fs, "f", &bytes).await;
+        read_like_a_mount(&fs, "g", &bytes).await;
+        let reader = read_like_a_mount(&fs, "f", &bytes).await;
         assert_eq!(reader.stats().ufs_requests, requests, "{length} bytes");
     }
+}
+
+#[tokio::test]
+async fn a_job_that_turns_to_headers_fetches_only_one_more_whole_file() {
+    let (_cluster, fs, bytes) = uncached(3 * MIB, ByteSize::mib(128)).await;
+    for length in [3 * MIB, 3 * MIB, 3 * MIB, 3 * MIB, 0] {
+        read_like_a_mount(&fs, "f", &bytes[..length]).await;
+    }
+    let reader = read_like_a_mount(&fs, "f", &[]).await;
+    assert!(fetched_bytes(&*reader).await <= 256 * KIB);
+}
+
+/// Reads 1 KiB at each of `offsets` in `/data/f`, which contains `bytes`.
+async fn read_headers(
+    fs: &Client,
+    bytes: &[u8],
+    offsets: impl Iterator<Item = usize>,
+) -> Box<dyn FileReader> {
+    let reader = fs.open("/data/f").await.unwrap();
+    for offset in offsets {
+        let read = reader.read_at(offset as u64, KIB).await.unwrap();
+        assert!(read == bytes[offset..offset + KIB], "{offset}");
+    }
+    reader
+}
+
+#[tokio::test]
+async fn forward_strides_are_read_ahead_unless_the_footer_was_read_first() {
+    let (_cluster, fs, bytes) = uncached(24 * MIB, ByteSize::mib(128)).await;
+    for stride in [300_000, 2_000_000] {
+        let headers = (0..6).map(|number| number * stride);
+        let query = [0, bytes.len() - KIB].into_iter().chain(headers.clone());
+        let reader = read_headers(&fs, &bytes, query).await;
+        assert!(fetched_bytes(&*reader).await <= 8 * 256 * KIB);
+        let reader = read_headers(&fs, &bytes, headers).await;
+        eventually(async || {
+            let fetched = reader.stats().ufs_bytes as usize;
+            (fetched >= 8 * stride).then_some(()).ok_or(fetched)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn forward_strides_skip_the_gaps_of_a_cached_file() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let bytes = pattern(12 * MIB);
+    cluster.put("f", bytes.clone());
+    let first = cluster.client_with(|_| {}).await;
+    first.read("/data/f").await.unwrap();
+    first.close().await.unwrap();
+    let reader = read_headers(&fs, &bytes, (0..12 * MIB).step_by(MIB)).await;
+    let stats = reader.stats();
+    assert!(stats.cache_bytes as usize <= MIB, "{stats:?}");
 }
 
 /// The second and third reads are what the kernel makes of a program's read of 256 KiB.
@@ -214,26 +271,6 @@ async fn concurrent_reads_of_any_size_return_their_own_bytes() {
         let chunks: Vec<Bytes> = reads.buffered(8).try_collect().await.unwrap();
         assert!(chunks.concat() == bytes, "{length}");
     }
-}
-
-#[tokio::test]
-async fn a_long_stream_splits_slow_requests_and_fetches_each_byte_once() {
-    let (cluster, _) = TestCluster::mounted().await;
-    let bytes = pattern(20 * MIB);
-    cluster.put("f", bytes.clone());
-    let delay = FaultAction::Delay(Duration::from_millis(300));
-    cluster.fault(FaultRule::new(delay).on(S3Operation::GetObject));
-    let fs = cluster.client_with(|config| {
-        config.read.part = ByteSize::mib(1);
-        config.read.parallel = 4;
-    });
-    let fs = fs.await;
-    let reader = fs.open("/data/f").await.unwrap();
-    let chunks: Vec<Bytes> = reader.stream(0..u64::MAX).try_collect().await.unwrap();
-    assert!(chunks.concat() == bytes);
-    let stats = reader.stats();
-    assert_eq!(stats.ufs_bytes as usize, bytes.len());
-    assert!((30..80).contains(&stats.ufs_requests), "{stats:?}");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use crate::fixture::{Cluster, Mount, eventually, read, write};
+use crate::fixture::{Cluster, MIB, Mount, eventually, random_bytes, read, write};
 use crate::isolation::isolated;
 
 const FILES: u64 = 60;
@@ -48,6 +48,26 @@ fn reading_a_small_file_costs_one_query_and_one_get() {
         assert!(queries <= FILES, "{queries}");
         let requests = cluster.s3.stats().snapshot();
         assert_eq!(requests.requests(S3Operation::GetObject), FILES);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_job_that_reads_whole_files_of_a_few_megabytes_sends_one_get_for_each() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let content = random_bytes(0, 2 * MIB + 7);
+        for name in ["a", "b", "c", "d"] {
+            cluster.put(name, content.clone());
+        }
+        let mount = cluster.mount("mount");
+        let gets = ["a", "b", "c", "d"].map(|name| {
+            cluster.s3.stats().reset();
+            assert!(fs::read(mount.path(name)).unwrap() == content);
+            let requests = cluster.s3.stats().snapshot();
+            requests.requests(S3Operation::GetObject)
+        });
+        assert_eq!(gets[2..], [1, 1]);
     });
 }
 
