@@ -9,8 +9,8 @@
 //! The `file` module finds the missing blocks and verifies them. `delegate` has the loaders of their
 //! nodes fetch them, and `ordered` is the loader's side of that. `fill_task` fetches from the store,
 //! in a loader or, if that fails, in a caller that may fill the cache. `repair` restores pinned blocks
-//! for the leader. One shared [`LoadJob`] bounds the work across all files, their runs of blocks,
-//! and the bytes in flight.
+//! and prefetches data sets for the leader. One shared [`LoadJob`] bounds the work across all files,
+//! their runs of blocks, and the bytes in flight.
 //!
 //! Invariant: if a file is reported without an error, the nodes that own its blocks acknowledged
 //! every byte. The data may still be evicted later.

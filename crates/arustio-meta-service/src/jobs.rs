@@ -4,4 +4,5 @@ pub(crate) mod garbage_collection;
 pub(crate) mod monitor;
 pub(crate) mod pin_repair;
 pub(crate) mod pin_resolver;
+pub(crate) mod prefetch;
 pub(crate) mod recovery;

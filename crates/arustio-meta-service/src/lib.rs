@@ -6,7 +6,7 @@
 //!
 //! A request passes through `identity` and `limits`, which follow its row in `rpc_table`, to its
 //! handler in `rpc`. The handlers and the `jobs` work on one `node`, which is assembled from `raft`,
-//! `secrets`, `block_nodes` and `usage`.
+//! `secrets`, `block_nodes`, `usage` and `data_sets`.
 //!
 //! A server runs the service in this order:
 //!
@@ -20,6 +20,7 @@
 
 mod block_nodes;
 pub mod config;
+mod data_sets;
 mod deferred;
 pub mod error;
 mod identity;

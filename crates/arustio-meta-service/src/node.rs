@@ -23,9 +23,11 @@ use arustio_service::net::dial::context;
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, NodeId};
 use arustio_ufs::uri::UfsUri;
+use parking_lot::Mutex;
 
 use crate::block_nodes::cache_policy::PolicyPublisher;
 use crate::block_nodes::liveness::Liveness;
+use crate::data_sets::DataSets;
 use crate::deferred::Deferred;
 use crate::metrics::ClusterMetrics;
 use crate::raft::transport::GrpcTransport;
@@ -60,6 +62,8 @@ pub(crate) struct MetadataNode {
     pub(crate) liveness: Arc<Liveness>,
     /// The traffic that clients have reported.
     pub(crate) usage: ClusterUsage,
+    /// The directories in which clients have reported cache misses.
+    pub(crate) data_sets: Mutex<DataSets>,
     pub(crate) metrics: ClusterMetrics,
     pub(crate) transport: GrpcTransport,
     /// The stores that this server may access with its own identity: `identity.allowed_stores`.

@@ -29,7 +29,7 @@ pub use self::handlers::{HandlerDependencies, S3EndpointSettings};
 use crate::config::MetadataSettings;
 use crate::deferred::Deferred;
 use crate::error::{fatal_error, store_error};
-use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, recovery};
+use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, prefetch, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
 use crate::own_client::OwnClient;
@@ -227,11 +227,14 @@ impl MetadataService {
         jobs.spawn("garbage", job);
     }
 
-    /// Starts the job that repairs pins, which runs until `jobs` is closed. All block nodes must
-    /// accept the credentials of `own_client`.
-    pub fn start_pin_repair(&self, own_client: OwnClient, jobs: &Tasks) {
-        let job = pin_repair::run(Arc::clone(&self.node), own_client, jobs.stop_token());
+    /// Starts the jobs that repair pins and prefetch data sets, which run until `jobs` is closed.
+    /// All block nodes must accept the credentials of `own_client`.
+    pub fn start_cache_jobs(&self, own_client: OwnClient, jobs: &Tasks) {
+        let node = || Arc::clone(&self.node);
+        let job = pin_repair::run(node(), own_client.clone(), jobs.stop_token());
         jobs.spawn("pin repair", Box::pin(job));
+        let job = prefetch::run(node(), own_client, jobs.stop_token());
+        jobs.spawn("prefetch", Box::pin(job));
     }
 
     /// Transfers leadership. Call this before the handlers stop.

@@ -24,6 +24,7 @@ use arustio_types::cluster::ClusterView;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::{FileStatus, Rejection};
 use arustio_types::{Backoff, BlockKey, ErrorKind, EvictionHint, MountId, NodeId};
+use arustio_ufs::layer::Operation;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -40,6 +41,9 @@ use crate::load::repair::CacheRepair;
 
 /// The number of locks over which the copied blocks are distributed.
 const COPY_LOCKS: usize = 1024;
+/// The number of failed requests to a store during one job that stops a prefetch, so that readers
+/// get the store's remaining capacity. A healthy store has isolated errors too.
+const MAX_ERRORS_DURING_PREFETCH: u64 = 8;
 /// The time between the probes of a store that does not respond.
 const STORE_BACKOFF: Backoff = Backoff::constant(Duration::from_secs(2));
 
@@ -184,7 +188,15 @@ impl NodeLoader {
             .await;
         let services = &self.client.services;
         self.add_order(&mount, &file, order.url);
-        fetch_ordered(&services.read, file, job.key, &job.request, result).await
+        let usage = services.cache.usage_of(mount.id);
+        let store_errors = || usage.ufs.usage(Operation::Read).errors;
+        let earlier_errors = store_errors();
+        fetch_ordered(&services.read, file, job.key, &job.request, result).await?;
+        if job.request.prefetch && store_errors() - earlier_errors >= MAX_ERRORS_DURING_PREFETCH {
+            let message = "the store is throttling or failing requests";
+            return Err(FsError::new(ErrorKind::Unavailable, message));
+        }
+        Ok(())
     }
 
     /// Runs a reader's job. While the store is unreachable, it fails immediately, and some jobs run

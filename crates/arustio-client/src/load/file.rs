@@ -32,6 +32,8 @@ const VERIFY_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct FileLoad<'a> {
     pub(super) job: &'a LoadJob,
     pub(super) fetcher: Fetcher,
+    /// Whether the loaders may use only free or idle cache space.
+    pub(super) is_prefetch: bool,
 }
 
 /// A block that is missing from at least one of the nodes that should hold it.
@@ -60,7 +62,11 @@ impl<'a> FileLoad<'a> {
             lane: None,
         };
         fetcher.check_mount().await?;
-        Ok(Self { job, fetcher })
+        Ok(Self {
+            job,
+            fetcher,
+            is_prefetch: false,
+        })
     }
 
     /// Returns the keys of the file's blocks, in batches.
@@ -201,6 +207,7 @@ impl<'a> FileLoad<'a> {
                     .signed_order(&self.job.read_path)
                     .await?,
                 blocks: keys.len() as u64,
+                prefetch: self.is_prefetch,
                 waits_for_store: !self.fetcher.may_fill(),
                 ..LoadRequest::default()
             };

@@ -1,4 +1,4 @@
-//! Finds the blocks that their owners lack, and has the loaders restore them (Q4).
+//! Finds the blocks that their owners lack, and has the loaders restore (Q4) or prefetch them.
 //!
 //! Unlike a load, a repair never transfers data itself, and never substitutes another node for an
 //! owner that does not respond.
@@ -10,8 +10,8 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, NodeId, placement};
-use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 
 use super::LoadJob;
@@ -47,6 +47,21 @@ impl LostBlocks {
             .iter()
             .map(|(file, key)| key.len_in(file.size))
             .sum()
+    }
+
+    /// Removes and returns the first blocks, up to a total size of `max_bytes`.
+    #[must_use]
+    pub fn take(&mut self, max_bytes: u64) -> Self {
+        let mut bytes = 0;
+        let fitting = self.blocks.iter().take_while(|(file, key)| {
+            bytes += key.len_in(file.size);
+            bytes <= max_bytes
+        });
+        let count = fitting.count();
+        Self {
+            blocks: self.blocks.drain(..count).collect(),
+            unreachable: BTreeSet::new(),
+        }
     }
 }
 
@@ -118,6 +133,45 @@ impl CacheRepair {
             }
             (restored_bytes, first_error)
         })
+    }
+
+    /// Fetches the `missing` blocks from the store into free or idle cache space, with half the
+    /// concurrency of a load. Skips files that have changed, and stops at any other error.
+    pub fn prefetch(&self, missing: LostBlocks) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let read_path = &self.job.read_path;
+            let run_bytes = read_path.config.whole_object.get();
+            let run_of = |key: &BlockKey| {
+                let owner = placement::owner(&self.view, key).map(|node| node.id);
+                (key.content, key.start() / run_bytes, owner)
+            };
+            let mut jobs = Vec::new();
+            for run in missing
+                .blocks
+                .chunk_by(|(_, a), (_, b)| a.index + 1 == b.index && run_of(a) == run_of(b))
+            {
+                jobs.push(self.prefetch_run(run));
+            }
+            let jobs = futures::stream::iter(jobs).buffer_unordered(self.job.concurrency / 2);
+            jobs.try_collect::<()>().await?;
+            read_path.read_headers.limit_queued_headers().await;
+            Ok(())
+        })
+    }
+
+    /// Prefetches a nonempty run of adjacent blocks that have one owner, with one store request.
+    async fn prefetch_run(&self, run: &[(Arc<FileStatus>, BlockKey)]) -> Result<()> {
+        let (file, first) = &run[0];
+        let Some(owner) = placement::owner(&self.view, first) else {
+            return Ok(());
+        };
+        let keys: Vec<_> = run.iter().map(|(_, key)| *key).collect();
+        let mut loader = FileLoad::new(&self.job, FileStatus::clone(file), Arc::default()).await?;
+        loader.is_prefetch = true;
+        match loader.fetch_by_loader(owner, &keys).await {
+            Err(error) if is_file_changed(&error) => Ok(()),
+            result => result,
+        }
     }
 
     /// Restores one block on its owner, and returns its length in bytes.

@@ -231,6 +231,7 @@ impl MetadataNodeStarter {
             monotonic: MonotonicClock::new(),
             liveness,
             usage: Default::default(),
+            data_sets: Default::default(),
             metrics,
             transport,
             allowed_stores: self.settings.identity.parsed_stores()?,

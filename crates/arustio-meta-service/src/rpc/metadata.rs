@@ -33,7 +33,7 @@ use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::sync::SyncCompletion;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
-use arustio_types::{ErrorKind, LogIndex, MountId, SystemClock, WallClock};
+use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, OpenRequest};
 use async_trait::async_trait;
 use futures::future::join_all;
@@ -169,11 +169,12 @@ impl MetadataNode {
         }
     }
 
-    /// Adds a client's report to the leader's ledger, and returns the usage that was counted.
+    /// Adds a client's report to the leader's ledger and data sets, and returns the usage that was
+    /// counted.
     fn record_usage(
         &self,
         principal: &Principal,
-        report: wire::ReportUsageRequest,
+        mut report: wire::ReportUsageRequest,
     ) -> Result<Vec<(MountId, ClientUsage)>, Failure> {
         let permissions = self.local_permissions(principal)?;
         let user = match principal.user.as_str() {
@@ -181,8 +182,27 @@ impl MetadataNode {
             user if principal.authority == Authority::Oidc => format!("{OIDC_PREFIX}{user}"),
             user => user.to_owned(),
         };
-        let mut ledger = self.usage.ledger(require_leader(&self.store)?.term);
-        Ok(ledger.record(&user, &permissions, report, tokio::time::Instant::now()))
+        let term = require_leader(&self.store)?.term;
+        let now = tokio::time::Instant::now();
+        let missed_files = std::mem::take(&mut report.missed_files);
+        let counted = self
+            .usage
+            .ledger(term)
+            .record(&user, &permissions, report, now);
+        for file in missed_files {
+            let mount = MountId::new(file.mount);
+            let age = file.age.map(Duration::from).unwrap_or_default();
+            // The ledger has counted neither a repeated report nor a mount without a grant.
+            if counted.iter().any(|(id, _)| *id == mount)
+                && let Ok(path) = FsPath::new(&file.path)
+                && let Some(read_at) = now.checked_sub(age)
+            {
+                self.data_sets
+                    .lock()
+                    .record_miss(mount, &path, file.bytes, read_at);
+            }
+        }
+        Ok(counted)
     }
 
     /// Proposes all commands in a batched request concurrently, so that they can share one Raft log

@@ -273,11 +273,11 @@ impl Server {
         }
         if let Some(metadata) = &self.metadata {
             metadata.start_jobs(self.own_client()?, &self.jobs);
-            let repair_client = OwnClient {
+            let cache_client = OwnClient {
                 address: self.own_address(),
                 credentials: self.node_credentials(self.own_credentials()?)?,
             };
-            metadata.start_pin_repair(repair_client, &self.jobs);
+            metadata.start_cache_jobs(cache_client, &self.jobs);
         }
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())

@@ -1,0 +1,184 @@
+//! The prefetch policy, on an explicit clock.
+
+use std::ops::Range;
+
+use super::*;
+
+const MOUNT: MountId = MountId::new(1);
+const FILE_BYTES: u64 = 100;
+const CACHE_FILES: u64 = 10_000_000;
+
+struct Fixture {
+    sets: DataSets,
+    mount: MountId,
+    now: Instant,
+}
+
+fn jpegs(dir: &str) -> DataSet {
+    DataSet {
+        mount: MOUNT,
+        dir: dir.parse().unwrap(),
+        extension: "jpg".to_owned(),
+    }
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self {
+            sets: DataSets::default(),
+            mount: MOUNT,
+            now: Instant::now(),
+        }
+    }
+
+    /// Records a miss for each of `numbers`, which replaces the `#` in `pattern`.
+    fn miss(&mut self, pattern: &str, numbers: Range<usize>) {
+        for number in numbers {
+            let path = FsPath::new(&pattern.replace('#', &number.to_string())).unwrap();
+            self.sets
+                .record_miss(self.mount, &path, FILE_BYTES, self.now);
+        }
+    }
+
+    /// Measures `dir` as having `files` files, and returns whether its load starts.
+    fn measure(&mut self, dir: &str, files: u64) -> bool {
+        let set = jpegs(dir);
+        let limit = self.sets.measurement_limit(&set).unwrap();
+        let bytes = Some(files * FILE_BYTES).filter(|bytes| *bytes <= limit.bytes);
+        self.sets.record_size(&set, bytes, CACHE_FILES * FILE_BYTES);
+        self.sets.load_start(&set).is_some()
+    }
+
+    fn scheduled(&mut self) -> Vec<DataSet> {
+        self.sets.schedule(self.now)
+    }
+}
+
+#[test]
+fn a_load_needs_32_files_with_one_extension() {
+    let mut fixture = Fixture::new();
+    fixture.miss("/set/#.jpg", 0..31);
+    fixture.miss("/set/#.bin", 0..4);
+    assert_eq!(fixture.scheduled(), []);
+    fixture.miss("/set/#.jpg", 31..32);
+    assert_eq!(fixture.scheduled(), [jpegs("/set")]);
+    assert!(fixture.measure("/set", 100));
+}
+
+#[test]
+fn a_large_data_set_starts_at_five_percent_after_a_few_measurements() {
+    let mut fixture = Fixture::new();
+    let mut measurements = 0;
+    let last = (0..20_000).find(|number| {
+        fixture.miss("/set/#.jpg", *number..number + 1);
+        let is_due = !fixture.scheduled().is_empty();
+        measurements += u32::from(is_due);
+        is_due && fixture.measure("/set", 200_000)
+    });
+    assert_eq!(last, Some(9_999));
+    assert!(measurements <= 10, "{measurements}");
+}
+
+#[test]
+fn a_directory_is_a_data_set_only_with_misses_under_four_entries_within_a_minute() {
+    let mut fixture = Fixture::new();
+    fixture.miss("/table/0/#.jpg", 0..100);
+    assert_eq!(fixture.scheduled(), [jpegs("/table/0")]);
+    fixture.now += Duration::from_secs(61);
+    fixture.miss("/table/#/0.jpg", 1..4);
+    assert_eq!(fixture.scheduled(), []);
+    fixture.miss("/table/#/0.jpg", 4..5);
+    assert_eq!(fixture.scheduled(), [jpegs("/table")]);
+}
+
+#[test]
+fn a_load_stops_within_ten_seconds_of_the_last_miss_and_resumes_after_the_next() {
+    let mut fixture = Fixture::new();
+    let set = jpegs("/set");
+    fixture.miss("/set/#.jpg", 0..50);
+    assert!(fixture.measure("/set", 1_000));
+    fixture.now += Duration::from_secs(6);
+    assert_eq!(fixture.scheduled(), [jpegs("/set")]);
+    fixture.now += Duration::from_secs(3);
+    assert_eq!(fixture.scheduled(), []);
+    fixture.miss("/set/#.jpg", 700..701);
+    assert_eq!(fixture.scheduled(), [jpegs("/set")]);
+    assert_eq!(
+        fixture.sets.load_start(&set).unwrap().name(),
+        Some("700.jpg")
+    );
+
+    fixture.now += RETENTION;
+    fixture.miss("/set/#.jpg", 900..920);
+    assert_eq!(fixture.scheduled(), []);
+}
+
+#[test]
+fn nested_loads_together_stay_within_16_times_the_bytes_read() {
+    for order in [["/set", "/set/0"], ["/set/0", "/set"]] {
+        let mut fixture = Fixture::new();
+        fixture.miss("/set/0/#.jpg", 0..40);
+        fixture.miss("/set/#/0.jpg", 1..11);
+        let mut fetched = 50 * FILE_BYTES;
+        for set in order.map(jpegs) {
+            let credit = fixture.sets.credit(&set);
+            fixture.sets.spend(&set, credit);
+            fetched += credit;
+        }
+        assert_eq!(fetched, 16 * 50 * FILE_BYTES);
+    }
+}
+
+#[test]
+fn a_tree_is_loaded_as_a_whole_and_not_at_all_if_it_exceeds_the_cache() {
+    let bytes = 500 * FILE_BYTES;
+    for (cache_bytes, expected) in [(bytes, vec![jpegs("/set")]), (bytes / 10, vec![])] {
+        let mut fixture = Fixture::new();
+        fixture.miss("/set/0/#.jpg", 0..40);
+        fixture.miss("/set/#/0.jpg", 1..4);
+        fixture
+            .sets
+            .record_size(&jpegs("/set"), Some(bytes), cache_bytes);
+        assert_eq!(fixture.scheduled(), expected);
+    }
+}
+
+#[test]
+fn a_failed_or_completed_load_runs_again_only_after_many_new_misses() {
+    let mut fixture = Fixture::new();
+    fixture.miss("/set/#.jpg", 0..100);
+    assert!(fixture.measure("/set", 1_000));
+    fixture.sets.record_failure(&jpegs("/set"));
+    fixture.miss("/set/#.jpg", 100..125);
+    assert_eq!(fixture.scheduled(), []);
+    fixture.miss("/set/#.jpg", 125..126);
+    assert_eq!(fixture.scheduled(), [jpegs("/set")]);
+    fixture.sets.record_completion(&jpegs("/set"));
+    fixture.miss("/set/#.jpg", 0..49);
+    assert!(!fixture.measure("/set", 1_000));
+}
+
+#[test]
+fn a_flood_of_misses_is_bounded_and_spares_its_own_root_and_other_mounts() {
+    let mut fixture = Fixture::new();
+    let other = MountId::new(2);
+    fixture.mount = other;
+    fixture.miss("/other/#.jpg", 0..32);
+    fixture.mount = MOUNT;
+    let count = MAX_RECORDS / 7;
+    fixture.miss("/set/#/a/b/c/d/e/f/g/0.jpg", 0..count);
+    assert!(fixture.sets.records.len() <= MAX_RECORDS);
+    assert_eq!(
+        fixture.sets.records[&jpegs("/set")].missed_files,
+        count as u64
+    );
+    for extension in 0..20 {
+        fixture.miss(&format!("/set/#.{extension}"), 0..32);
+    }
+    let huge = FsPath::new("/set/huge.jpg").unwrap();
+    fixture
+        .sets
+        .record_miss(MOUNT, &huge, u64::MAX, fixture.now);
+    assert!(fixture.measure("/set", 1_000));
+    assert!(fixture.scheduled().iter().any(|set| set.mount == other));
+}
