@@ -9,6 +9,7 @@ mod grants;
 mod join;
 pub(crate) mod machine;
 pub(crate) mod oidc;
+mod prefetch;
 mod reader_fills;
 mod readers;
 mod rotation;

@@ -39,6 +39,7 @@ fn reading_a_small_file_costs_one_query_and_one_get() {
     isolated(|| {
         let cluster = Cluster::start();
         let mount = mount_files(&cluster, 2 * FILES);
+        cluster.cli(&["fs", "set-conf", "/data", "cache.prefetch=false"]);
         cluster.s3.stats().reset();
         let queries = count_queries(&cluster, || {
             for number in 0..FILES {

@@ -1,6 +1,7 @@
-//! Listed files that are small enough to be symbolic links (M16).
+//! Listed files that are small enough to be symbolic links (M16), or to be fetched by `open`.
 
 use std::fs;
+use std::io::Read as _;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -118,6 +119,7 @@ fn shuffled_cold_reads_cost_one_request_per_file() {
         }
         put_link(&cluster, "samples/latest", "7");
         list_bucket(&cluster);
+        cluster.cli(&["fs", "set-conf", "/data", "cache.prefetch=false"]);
         // A slow lookup also tests the store with a `HEAD` (R10).
         let check = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::HeadObject);
         let checks = cluster.s3.faults().add(check.key_glob("*.arustio-check"));
@@ -135,5 +137,32 @@ fn shuffled_cold_reads_cost_one_request_per_file() {
         let heads = heads.saturating_sub(cluster.s3.faults().hits(checks));
         assert!(heads <= 8 + 16, "{heads}");
         assert_eq!(read(mount.path("samples/latest/label")), "label");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn reading_whole_files_prefetches_the_rest_and_reading_headers_does_not() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        for number in 0..50 {
+            cluster.put(&format!("headers/{number}"), vec![0_u8; 200 << 10]);
+            cluster.put(&format!("whole/{number}"), vec![0_u8; 8 << 10]);
+        }
+        // With this file, loading the wrong directory gives another count.
+        cluster.put("headers/last", "x");
+        list_bucket(&cluster);
+        let mount = cluster.mount("mount");
+        for number in 0..44 {
+            let mut file = fs::File::open(mount.path(&format!("headers/{number}"))).unwrap();
+            file.read_exact(&mut [0; 100]).unwrap();
+        }
+        for number in 0..44 {
+            fs::read(mount.path(&format!("whole/{number}"))).unwrap();
+        }
+        eventually(|| {
+            let gets = requests(&cluster, S3Operation::GetObject);
+            (gets == 44 + 50).then_some(()).ok_or(gets)
+        });
     });
 }

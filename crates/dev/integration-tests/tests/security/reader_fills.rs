@@ -37,14 +37,14 @@ async fn reader(cluster: &TestCluster) -> Client {
 }
 
 /// Returns the `GET` requests and their bytes since the last call.
-fn take_gets(cluster: &TestCluster) -> [u64; 2] {
+pub(super) fn take_gets(cluster: &TestCluster) -> [u64; 2] {
     let stats = cluster.s3.stats().snapshot_and_reset();
     let gets = stats.of(S3Operation::GetObject);
     [gets.requests, gets.bytes_out]
 }
 
 /// Keeps a slow machine from fetching a range twice.
-fn use_long_fill_leases(config: &mut ServerConfig) {
+pub(super) fn use_long_fill_leases(config: &mut ServerConfig) {
     config.block.fill.lease = Duration::from_secs(60);
 }
 
