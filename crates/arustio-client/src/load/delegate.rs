@@ -12,7 +12,7 @@ use arustio_client_core::runtime::budget::Budget;
 use arustio_client_core::runtime::circuit_breaker::CircuitBreaker;
 use arustio_types::{Backoff, ErrorKind, MountId, NodeId};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 /// The number of small jobs that one load runs on each loader. The rest of the 256 requests that a
 /// loader sends to a store concurrently is left for readers.
@@ -22,6 +22,9 @@ pub(super) const JOBS_PER_LOADER: usize = 192;
 const SMALL_JOB_BYTES: u64 = 2 << 20;
 /// A larger job counts only as this many bytes, because it still has one connection.
 const LARGE_JOB_BYTES: u64 = 8 << 20;
+/// How long small jobs are collected to start together. Their orders then share one request to the
+/// leader and one signature, which otherwise cost about as much CPU time as the transfer.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// The minimum time for which a failure suspends its route.
 const MIN_SUSPENSION: Duration = Duration::from_secs(10);
 /// The length of a suspension as a multiple of the time that the failed job took, which limits the
@@ -39,6 +42,8 @@ pub(super) enum Route {
 #[derive(Debug, Default)]
 pub(super) struct Delegation {
     budgets: Mutex<HashMap<NodeId, Budget>>,
+    /// When the latest batch of small jobs starts.
+    batch_start: Mutex<Option<Instant>>,
     breaker: CircuitBreaker<Route, FsError>,
 }
 
@@ -60,8 +65,11 @@ impl Delegation {
             .entry(node)
             .or_insert_with(new_budget)
             .clone();
-        let bytes = bytes.clamp(SMALL_JOB_BYTES, LARGE_JOB_BYTES);
-        let _permit = budget.acquire(bytes).await;
+        let counted_bytes = bytes.clamp(SMALL_JOB_BYTES, LARGE_JOB_BYTES);
+        let _permit = budget.acquire(counted_bytes).await;
+        if bytes < SMALL_JOB_BYTES {
+            sleep_until(self.join_batch(Instant::now())).await;
+        }
         let started = Instant::now();
         self.breaker.check(route)?;
         job.await.inspect_err(|error| {
@@ -72,6 +80,13 @@ impl Delegation {
                     .record_failure(route, error.clone(), Backoff::constant(duration));
             }
         })
+    }
+
+    /// Returns when the next batch starts, and opens one if none is waiting.
+    fn join_batch(&self, now: Instant) -> Instant {
+        let mut start = self.batch_start.lock();
+        start.take_if(|start| *start <= now);
+        *start.get_or_insert(now + BATCH_DELAY)
     }
 }
 
@@ -94,6 +109,15 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+
+    #[test]
+    fn jobs_that_arrive_within_the_delay_start_together() {
+        let delegation = Delegation::default();
+        let now = Instant::now();
+        let first = delegation.join_batch(now);
+        assert_eq!(delegation.join_batch(now + BATCH_DELAY / 2), first);
+        assert_eq!(delegation.join_batch(first), first + BATCH_DELAY);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_loader_gets_many_small_jobs_or_fewer_large_ones() {
