@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use arustio_client::ClientConfig;
+use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_testkit::processes;
 use object_store::ObjectStoreExt;
 use rand::SeedableRng;
@@ -35,8 +37,6 @@ const THREADS: u64 = 8;
 /// The create job writes fewer files than the read jobs read. Its file count is the number of small
 /// input files divided by this.
 const FILES_PER_CREATED_FILE: u64 = 10;
-/// The maximum memory of Arustio's FUSE process, in bytes.
-const MAX_MEMORY_BYTES: f64 = 512.0 * MIB as f64;
 /// The required rate of file creation on a high-latency store: `(store delay in milliseconds,
 /// minimum files per second, target files per second)`. The rates assume that each create waits for
 /// only one `PUT`.
@@ -237,9 +237,10 @@ async fn compare_mounts(
     let lines = lines.map(|(case, rates)| line(case, rates, &traffic, sizes, delay));
     let mut lines = lines.collect::<Result<Vec<_>>>()?;
     let peak = median(&memory)?;
-    let ratios: Vec<_> = memory.iter().map(|peak| MAX_MEMORY_BYTES / peak).collect();
+    let budget = MemoryBudget::for_host(&ClientConfig::new()).total().get() as f64;
+    let ratios: Vec<_> = memory.iter().map(|peak| budget / peak).collect();
     let line = ReportLine::new(Benchmark::Mount, "memory", json!({}), peak, "B");
-    let line = line.with_baseline("budget", &[MAX_MEMORY_BYTES], &ratios)?;
+    let line = line.with_baseline("budget", &[budget], &ratios)?;
     lines.push(line.with_threshold(1.0, 1.0));
     Ok(lines)
 }
