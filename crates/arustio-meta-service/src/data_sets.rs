@@ -60,7 +60,7 @@ pub(crate) struct DataSet {
 impl DataSet {
     /// Returns whether the file at `path` has the extension of this data set.
     pub(crate) fn has_extension_of(&self, path: &FsPath) -> bool {
-        extension(path) == self.extension
+        path.file_type() == self.extension
     }
 
     /// Returns this data set and those that contain it, innermost first.
@@ -134,7 +134,7 @@ impl DataSets {
             let set = DataSet {
                 mount,
                 dir,
-                extension: extension(path).to_owned(),
+                extension: path.file_type().to_owned(),
             };
             let record = self.records.entry(set.clone()).or_default();
             record.add_miss(entry, bytes, read_at);
@@ -294,10 +294,4 @@ impl Record {
             .filter(|(_, at)| now.saturating_duration_since(*at) < window)
             .count()
     }
-}
-
-/// Returns the part of a file's name after its last dot, which is empty if it has none.
-fn extension(path: &FsPath) -> &str {
-    let name = path.name().unwrap_or_default();
-    name.rsplit_once('.').map_or("", |(_, extension)| extension)
 }

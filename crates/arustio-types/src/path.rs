@@ -100,6 +100,18 @@ impl FsPath {
         self.0.get(last_slash + 1..).filter(|name| !name.is_empty())
     }
 
+    /// Returns the last extension of the name that is not a number, without any suffix, or `""`.
+    /// Numbered files such as `train.tfrecord-00007-of-01024` thus have the same type.
+    pub fn file_type(&self) -> &str {
+        let name = self.name().unwrap_or_default();
+        let (_, extensions) = name.split_once('.').unwrap_or_default();
+        extensions
+            .rsplit('.')
+            .filter_map(|extension| extension.split(['-', '_']).next())
+            .find(|word| word.contains(char::is_alphabetic))
+            .unwrap_or_default()
+    }
+
     /// Returns an iterator over the path's components. The root has none.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.0.split('/').filter(|name| !name.is_empty())
@@ -323,6 +335,19 @@ fn shorten(text: &str) -> String {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_file_type_ignores_the_numbers_of_shards() {
+        for (path, expected) in [
+            ("/a.b/song.v2.mp3", "mp3"),
+            ("/a.b/part-7", ""),
+            ("/array.zarr/0.1.7", ""),
+            ("/backup.7z.001", "7z"),
+            ("/train.tfrecord-00007-of-01024", "tfrecord"),
+        ] {
+            assert_eq!(FsPath::new(path).unwrap().file_type(), expected);
+        }
+    }
 
     fn fault(path: &str) -> PathFault {
         FsPath::new(path).unwrap_err().fault()

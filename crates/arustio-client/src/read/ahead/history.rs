@@ -62,7 +62,7 @@ impl ReadHistory {
     }
 
     fn try_spend(&self, path: &FsPath, bytes: u64) -> bool {
-        match self.0.lock().get_mut(file_type(path)) {
+        match self.0.lock().get_mut(path.file_type()) {
             Some(streak) if path.starts_with(&streak.tree) && streak.credit_bytes >= bytes => {
                 streak.credit_bytes -= bytes;
                 true
@@ -73,7 +73,7 @@ impl ReadHistory {
 
     fn earn(&self, path: &FsPath, bytes: u64) {
         let mut streaks = self.0.lock();
-        let streak = streaks.get_or_insert_mut(file_type(path).to_owned(), || Streak {
+        let streak = streaks.get_or_insert_mut(path.file_type().to_owned(), || Streak {
             tree: path.clone(),
             credit_bytes: 0,
         });
@@ -87,9 +87,9 @@ impl ReadHistory {
 
     fn end_streak(&self, path: &FsPath) {
         let mut streaks = self.0.lock();
-        let streak = streaks.peek(file_type(path));
+        let streak = streaks.peek(path.file_type());
         if streak.is_some_and(|streak| path.starts_with(&streak.tree)) {
-            streaks.pop(file_type(path));
+            streaks.pop(path.file_type());
         }
     }
 }
@@ -113,15 +113,6 @@ impl Drop for Scan {
             self.history.end_streak(&self.path);
         }
     }
-}
-
-/// Returns the leading letters of the extension, because shards have names such as
-/// `train.tfrecord-00007-of-01024`.
-fn file_type(path: &FsPath) -> &str {
-    let name = path.name().unwrap_or_default();
-    let (_, extension) = name.rsplit_once('.').unwrap_or_default();
-    let mut words = extension.split(|character: char| !character.is_alphabetic());
-    words.next().unwrap_or_default()
 }
 
 #[cfg(test)]
