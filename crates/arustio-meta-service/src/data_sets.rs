@@ -29,8 +29,8 @@ const START_RATIO: u64 = 20;
 /// The bytes that may be loaded for each missed byte, so that at most 16 leave the store.
 const CREDIT_PER_BYTE: u64 = 15;
 /// How long a load continues after the last miss. It exceeds the clients' report interval of 5 s,
-/// and leaves the requests in flight time to end within 10 s.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
+/// and block nodes take up to 4 s more to cancel the jobs in flight.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long the counts outlast the last miss. A job that reads in listing order has no misses until
 /// it reaches the end of what was loaded.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -151,18 +151,23 @@ impl DataSets {
 
     /// Returns the data sets to measure and load at `now`. The caller cancels its work on others.
     pub(crate) fn schedule(&mut self, now: Instant) -> Vec<DataSet> {
-        self.due
-            .retain(|set| self.records.get(set).is_some_and(|it| it.is_due(now)));
         let mut running: Vec<DataSet> = Vec::new();
-        for set in &self.due {
+        let mut due = std::mem::take(&mut self.due);
+        // A data set that is dropped here returns with its next miss.
+        due.retain(|set| {
+            if !self.records.get(set).is_some_and(|it| it.is_due(now)) {
+                return false;
+            }
             let in_mount = running.iter().filter(|it| it.mount == set.mount).count();
-            if running.len() < MAX_RUNNING
-                && in_mount < MAX_RUNNING_PER_MOUNT
-                && !self.is_decided_by_ancestor(set, now)
-            {
+            if running.len() < MAX_RUNNING && in_mount < MAX_RUNNING_PER_MOUNT {
+                if self.is_decided_by_ancestor(set, now) {
+                    return false;
+                }
                 running.push(set.clone());
             }
-        }
+            true
+        });
+        self.due = due;
         running
     }
 
@@ -184,7 +189,8 @@ impl DataSets {
         };
         let doubled = record.missed_bytes.saturating_mul(2).max(1);
         (record.stage, record.due_at_bytes) = match bytes {
-            None => (Stage::Counting, doubled),
+            // A directory outside the mount is empty.
+            None | Some(0) => (Stage::Counting, doubled),
             Some(bytes) if bytes > cache_bytes => (Stage::Postponed, doubled),
             Some(bytes) if record.missed_bytes >= bytes / START_RATIO => (Stage::Loading, 0),
             Some(bytes) => (Stage::Counting, bytes / START_RATIO),

@@ -149,7 +149,9 @@ impl Outbox {
         for (mount, current) in usage {
             let reported = self.reported.entry(*mount).or_default();
             let delta = current.since(reported);
-            if !delta.is_zero() && mounts.len() < MAX_MOUNTS_PER_REPORT {
+            // A slow reader can finish a file whose bytes are in an earlier report.
+            let has_news = !delta.is_zero() || self.misses.iter().any(|it| it.mount == *mount);
+            if has_news && mounts.len() < MAX_MOUNTS_PER_REPORT {
                 *reported = reported.plus(&delta);
                 mounts.push((*mount, delta));
             }
@@ -231,6 +233,20 @@ mod tests {
         assert_eq!(second.total.cache_bytes, 9);
         outbox.acknowledge(2, now);
         assert_eq!(outbox.next(&usage(1, 9), &[], true, now), None);
+    }
+
+    #[test]
+    fn a_miss_is_reported_with_its_mount_even_without_new_traffic() {
+        let now = Instant::now();
+        let mut outbox = Outbox::new(ClientKind::Cli, now);
+        outbox.misses.push(FileMiss {
+            mount: MountId::new(1),
+            path: "/file".parse().unwrap(),
+            bytes: 1,
+            read_at: now,
+        });
+        let report = outbox.next(&usage(2, 0), &[], false, now).unwrap();
+        assert_eq!((report.mounts.len(), report.misses.len()), (1, 1));
     }
 
     #[test]

@@ -62,6 +62,7 @@ fn a_load_needs_32_files_with_one_extension() {
     assert_eq!(fixture.scheduled(), []);
     fixture.miss("/set/#.jpg", 31..32);
     assert_eq!(fixture.scheduled(), [jpegs("/set")]);
+    assert!(!fixture.measure("/set", 0));
     assert!(fixture.measure("/set", 100));
 }
 
@@ -97,9 +98,9 @@ fn a_load_stops_within_ten_seconds_of_the_last_miss_and_resumes_after_the_next()
     let set = jpegs("/set");
     fixture.miss("/set/#.jpg", 0..50);
     assert!(fixture.measure("/set", 1_000));
-    fixture.now += Duration::from_secs(6);
+    fixture.now += Duration::from_secs(5);
     assert_eq!(fixture.scheduled(), [jpegs("/set")]);
-    fixture.now += Duration::from_secs(3);
+    fixture.now += Duration::from_secs(1);
     assert_eq!(fixture.scheduled(), []);
     fixture.miss("/set/#.jpg", 700..701);
     assert_eq!(fixture.scheduled(), [jpegs("/set")]);

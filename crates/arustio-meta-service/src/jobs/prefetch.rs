@@ -31,6 +31,9 @@ use crate::own_client::OwnClient;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of blocks that are checked with one request to each node, and then loaded.
 const BATCH_BLOCKS: u64 = 2048;
+/// A file with more blocks is skipped, because a batch holds all of their keys. By default, that is
+/// 1 TiB.
+const MAX_FILE_BLOCKS: u64 = 1 << 18;
 /// The most credit that a load spends in advance, and so loses if it is canceled.
 const MAX_ADVANCE_BYTES: u64 = 4 << 30;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -151,7 +154,11 @@ async fn load(
             continue;
         }
         for file in files {
-            blocks += file.size.div_ceil(file.block_size.bytes()).max(1);
+            let file_blocks = file.size.div_ceil(file.block_size.bytes());
+            if !(1..=MAX_FILE_BLOCKS).contains(&file_blocks) {
+                continue;
+            }
+            blocks += file_blocks;
             batch.push(file);
             if blocks >= BATCH_BLOCKS {
                 load_batch(node, set, std::mem::take(&mut batch), repair).await?;

@@ -100,7 +100,7 @@ impl Ledger {
         };
         let mounts: Vec<_> = mounts.filter(is_accepted).collect();
         let delta = sum(mounts.iter().map(|(_, usage)| usage));
-        if !self.clients.record(user, report, &delta, now) || delta.is_zero() {
+        if !self.clients.record(user, report, &delta, now) {
             return Vec::new();
         }
         self.advance(now);
