@@ -1,4 +1,4 @@
-"""Trains a small image classifier, and prints the time and the store requests of each epoch.
+"""Trains a small image classifier, and prints the time and its own store requests per epoch.
 
 The first epoch reads the images from the store, and later epochs read them from the cache. It
 needs torch, numpy and pillow. Without --server, it starts a temporary server with generated images:

@@ -92,6 +92,8 @@ pub(crate) async fn measure(fixture: &Fixture, options: RunOptions) -> Result<Ve
 async fn create_files(fs: &Client, count: u64, mebibytes: u64) -> Result<Vec<String>> {
     let conf = PathConf {
         sync_interval: Some(SyncInterval::Never),
+        // Prefetching would replace the misses that this benchmark measures.
+        cache_prefetch: Some(false),
         ..PathConf::default()
     };
     fs.set_conf(&FsPath::new(MOUNT)?, conf, Vec::new()).await?;

@@ -28,7 +28,8 @@ def test_training_starts_its_own_server():
     output, requests = run_training()
     assert "1200 images in 3 classes" in output
     assert len(requests) == 3
-    assert requests[0] >= 1200
+    # The cluster may prefetch the other images.
+    assert requests[0] >= 60
     assert "saved and reloaded /model.pt" in output
 
 
@@ -42,9 +43,10 @@ def test_training_reports_the_store_requests_of_its_workers(fake_s3, server, cli
         writer.mount("/s3", s3.uri, options=s3.options)
         writer.write_many((f"/s3/{i % 2}/{i}.jpg", jpeg.getvalue()) for i in range(200))
     client.mount(f"{root}/s3", s3.uri, options=s3.options)
-    # Periodic listings would add requests on a slow machine.
+    # Periodic listings would add requests on a slow machine, and prefetching would take
+    # requests from the workers.
     set_conf = ["arustio", "--server", server.address, "fs", "set-conf", f"{root}/s3"]
-    subprocess.run([*set_conf, "sync.interval=never"], check=True)
+    subprocess.run([*set_conf, "sync.interval=never", "cache.prefetch=false"], check=True)
     s3.reset()
 
     _, requests = run_training("--server", server.address, "--data", f"{root}/s3")

@@ -28,8 +28,8 @@ const FILE_BYTES: [(&str, u32); 3] = [
 const DEFAULT_FILES: u64 = 100;
 /// The default limit on the data of one run, which fits into the default memory tier.
 const DEFAULT_MIB: u64 = 512;
-/// A run reads 2% of the data set, which is too little for the cluster to prefetch the rest.
-const OBJECTS_PER_FILE_READ: u32 = 50;
+/// Each interface reads 1% of the data set, which together is too little to start prefetching.
+const OBJECTS_PER_FILE_READ: u32 = 100;
 
 /// The runs on files of one size.
 struct DataPath<'a> {
