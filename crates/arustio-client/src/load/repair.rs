@@ -152,6 +152,11 @@ impl CacheRepair {
             {
                 jobs.push(self.prefetch_run(run));
             }
+            // A job that reads in order would otherwise follow right behind the load, and wait for
+            // every file without a miss of its own. The load then lapses for lack of misses.
+            for window in jobs.chunks_mut(self.job.concurrency) {
+                window.reverse();
+            }
             let jobs = futures::stream::iter(jobs).buffer_unordered(self.job.concurrency / 2);
             jobs.try_collect::<()>().await?;
             read_path.read_headers.limit_queued_headers().await;
