@@ -20,7 +20,6 @@ const MAX_COALESCED_BYTES: u64 = 8 << 20;
 /// It does no I/O.
 #[derive(Debug)]
 pub(super) struct FillCoalescer {
-    max_bytes: u64,
     max_delay: Duration,
     buffered: Option<CoalescedRun>,
 }
@@ -33,12 +32,9 @@ struct CoalescedRun {
 }
 
 impl FillCoalescer {
-    /// Creates a coalescer that buffers data for at most `max_delay`. `fill_buffer` is the client's
-    /// limit on bytes in flight to block nodes, and the coalescer flushes no later than when it
-    /// holds a quarter of that limit.
-    pub(super) fn new(fill_buffer: u64, max_delay: Duration) -> Self {
+    /// Creates a coalescer that buffers data for at most `max_delay`.
+    pub(super) fn new(max_delay: Duration) -> Self {
         Self {
-            max_bytes: MAX_COALESCED_BYTES.min(fill_buffer / 4),
             max_delay,
             buffered: None,
         }
@@ -70,7 +66,7 @@ impl FillCoalescer {
         buffered.length += length;
         let reaches_end = buffered.block_piece.offset + buffered.length >= end;
         let is_overdue = now.duration_since(buffered.since) >= self.max_delay;
-        let should_flush = reaches_end || is_overdue || buffered.length >= self.max_bytes;
+        let should_flush = reaches_end || is_overdue || buffered.length >= MAX_COALESCED_BYTES;
         if should_flush { self.take() } else { None }
     }
 
@@ -108,7 +104,7 @@ mod tests {
 
     #[test]
     fn fast_data_is_coalesced_until_the_end_of_its_block() {
-        let mut coalescer = FillCoalescer::new(32 << 20, COALESCE_DELAY);
+        let mut coalescer = FillCoalescer::new(COALESCE_DELAY);
         let now = Instant::now();
         assert!(coalescer.push(block_piece(100, 0), 1000, now).is_none());
         assert_eq!(
@@ -125,7 +121,7 @@ mod tests {
 
     #[test]
     fn buffered_data_is_flushed_after_the_maximum_delay() {
-        let mut coalescer = FillCoalescer::new(32 << 20, COALESCE_DELAY);
+        let mut coalescer = FillCoalescer::new(COALESCE_DELAY);
         let now = Instant::now();
         assert!(coalescer.push(block_piece(0, 10), 1000, now).is_none());
         assert_eq!(coalescer.flush_deadline(), Some(now + COALESCE_DELAY));
@@ -137,15 +133,15 @@ mod tests {
     }
 
     #[test]
-    fn at_most_a_quarter_of_the_fill_buffer_is_coalesced() {
-        let mut coalescer = FillCoalescer::new(1024 * KIB, COALESCE_DELAY);
+    fn a_large_block_is_flushed_in_parts() {
+        let mut coalescer = FillCoalescer::new(COALESCE_DELAY);
         let now = Instant::now();
         assert!(
             coalescer
-                .push(block_piece(0, 255 * KIB), u64::MAX, now)
+                .push(block_piece(0, 8191 * KIB), u64::MAX, now)
                 .is_none()
         );
-        let full = coalescer.push(block_piece(255 * KIB, KIB), u64::MAX, now);
-        assert_eq!(offset_and_length(full), Some((0, 256 * KIB)));
+        let full = coalescer.push(block_piece(8191 * KIB, KIB), u64::MAX, now);
+        assert_eq!(offset_and_length(full), Some((0, 8192 * KIB)));
     }
 }

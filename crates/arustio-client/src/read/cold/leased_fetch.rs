@@ -34,7 +34,7 @@ pub(super) async fn run_leased_fetch(
     let is_load = purpose.is_load();
     let mut fetch = LeasedFetch {
         leases: leases.into(),
-        coalescer: FillCoalescer::new(fetcher.read_path.config.fill_buffer.get(), max_delay),
+        coalescer: FillCoalescer::new(max_delay),
         fetcher,
         purpose,
         sender: sender.clone(),

@@ -276,7 +276,7 @@ async fn concurrent_loads_and_reads_fetch_a_cold_file_once() {
 async fn load_waits_for_fill_buffer_space_instead_of_dropping_fills() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
-        .client_with(|config| config.read.fill_buffer = ByteSize::kib(64))
+        .client_with(|config| config.buffer_memory = Some(ByteSize::mib(8)))
         .await;
     for number in 0..8 {
         cluster.put(&format!("f{number}"), vec![number; 3 * MIB]);
