@@ -334,7 +334,7 @@ fn compose(
 ) -> Session {
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
     let tasks = Tasks::default();
-    // The client's buffers can take half of a memory limit.
+    // The client's buffers can take another quarter of a memory limit.
     let memory = Budget::new(MEMORY_BYTES.min(cgroup_limit().unwrap_or(u64::MAX) / 4));
     let kernel = Arc::new(Kernel::new());
     let locks = Arc::new(NameLocks::new());

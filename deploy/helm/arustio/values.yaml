@@ -223,7 +223,7 @@ csi:
   # The limits of one volume of one pod. Changes apply to new volumes.
   mount:
     # Its process is killed and replaced above this. A multiple of 1Gi. Its transfer buffers follow
-    # the node's memory, up to half of this.
+    # the node's memory, up to a quarter of this.
     memoryLimit: 4Gi
     # For staging files and the read cache, on the node's ephemeral storage.
     cacheSize: 10Gi

@@ -18,6 +18,9 @@ const DEFAULT_BYTES: u64 = 512 << 20;
 const MAX_HOST_BYTES: u64 = 8 << 30;
 /// A process that serves a host takes this fraction of its memory.
 const HOST_DIVISOR: u64 = 8;
+/// The budget is at most this fraction of a memory limit. The process also needs memory for the part
+/// that each writer is filling, for the reads that callers wait for, and for its allocator.
+const LIMIT_DIVISOR: u64 = 4;
 /// cgroup v1 reports "no memory limit" as a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
 
@@ -46,10 +49,10 @@ impl MemoryBudget {
         Self(config.buffer_memory.map_or(default, ByteSize::get)).within(limit_bytes)
     }
 
-    /// Shrinks the budget to half of the memory limit of its process, if there is one.
+    /// Shrinks the budget to its share of the memory limit of its process, if there is one.
     #[must_use]
     pub fn within(self, limit_bytes: Option<u64>) -> Self {
-        let max_bytes = limit_bytes.unwrap_or(u64::MAX) / 2;
+        let max_bytes = limit_bytes.unwrap_or(u64::MAX) / LIMIT_DIVISOR;
         Self(self.0.min(max_bytes).max(MIN_BUFFER_MEMORY.get()))
     }
 
@@ -117,9 +120,9 @@ mod tests {
             (None, Some(16 * GIB), None, 2 * GIB),
             (None, Some(1024 * GIB), None, 8 * GIB),
             (None, Some(1024 * GIB), Some(8 * GIB), GIB),
-            (None, Some(1024 * GIB), Some(512 * MIB), 256 * MIB),
+            (None, Some(1024 * GIB), Some(512 * MIB), 128 * MIB),
             (Some(64 * MIB), Some(16 * GIB), None, 64 * MIB),
-            (Some(16 * GIB), None, Some(4 * GIB), 2 * GIB),
+            (Some(16 * GIB), None, Some(4 * GIB), GIB),
         ] {
             let config = ClientConfig::new().buffer_memory(setting.map(ByteSize));
             let budget = MemoryBudget::new(&config, host, limit);

@@ -359,7 +359,7 @@ impl Cluster {
         }
         let mut command = Command::new(cli_binary());
         // The limit gives the buffers the same size on every host.
-        command.args(["fuse", "mount", "--foreground", "--memory-limit=1GiB"]);
+        command.args(["fuse", "mount", "--foreground", "--memory-limit=2GiB"]);
         command.args(options.options.iter().flat_map(|option| ["-o", option]));
         command.arg(&dir).arg(options.root.unwrap_or("/data"));
         self.configure(command.env("XDG_CACHE_HOME", &cache));
