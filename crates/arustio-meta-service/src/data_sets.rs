@@ -97,6 +97,8 @@ struct Record {
     /// The name hashes of the direct entries with the latest misses, and their times, newest first.
     entries: Vec<(u64, Instant)>,
     last_file: Option<FsPath>,
+    /// The depth of the deepest file that was missed.
+    max_depth: usize,
     sequence: u64,
     missed_files: u64,
     missed_bytes: u64,
@@ -139,6 +141,7 @@ impl DataSets {
             let record = self.records.entry(set.clone()).or_default();
             record.add_miss(entry, bytes, read_at);
             record.last_file = Some(path.clone());
+            record.max_depth = record.max_depth.max(path.depth());
             record.sequence = self.sequence;
             if record.is_due(read_at) {
                 self.due.insert(set);
@@ -204,6 +207,14 @@ impl DataSets {
             .last_file
             .clone()
             .filter(|_| record.stage == Stage::Loading)
+    }
+
+    /// Returns whether `set` has had a miss at least as deep as the files in `dir`. Deeper files are
+    /// not loaded, because they are often variants, such as a model's `fp32/` weights.
+    pub(crate) fn reaches(&self, set: &DataSet, dir: &FsPath) -> bool {
+        self.records
+            .get(set)
+            .is_some_and(|record| dir.depth() < record.max_depth)
     }
 
     /// Returns how many more bytes of `set` may be loaded. The data sets that contain it need that

@@ -150,7 +150,8 @@ async fn load(
     let mut batch = Vec::new();
     let mut blocks = 0;
     while let Some((dir, files)) = walk.next_page().await? {
-        if !is_enabled(node, dir) {
+        let is_reached = node.data_sets.lock().reaches(set, &dir);
+        if !is_reached || !is_enabled(node, dir) {
             continue;
         }
         for file in files {
