@@ -76,6 +76,9 @@ pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
             name: tier.tier.name().to_owned(),
             used: tier.used,
             capacity: tier.capacity,
+            spare: tier
+                .capacity
+                .saturating_sub(tier.used.saturating_sub(tier.idle)),
             blocks: tier.blocks,
             pinned: tier.pinned,
             writable: tier.writable,

@@ -282,6 +282,7 @@ impl DiskTier {
             tier: Tier::Disk,
             capacity: self.files.config.capacity,
             used: usage.used,
+            idle: usage.idle,
             blocks: usage.blocks,
             pinned: usage.pinned,
             protected: usage.protected,

@@ -10,6 +10,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
+use std::time::Duration;
 
 use arustio_types::pinned::PinnedContents;
 use arustio_types::{BlockKey, EvictionHint};
@@ -21,6 +22,10 @@ use crate::eviction::{EvictionPolicy, KeyFingerprint, Slot, push_with_small_grow
 
 /// The number of entries whose protection is updated before other threads get the tier's lock.
 const PROTECTED_PER_LOCK: usize = 1024;
+/// The number of entries from which the unused weight is estimated, to within a few percent.
+const SAMPLED_ENTRIES: usize = 1024;
+/// How long that estimate is reused, because a node checks its usage for every shared block.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A map from block keys to entries that selects eviction victims with an [`EvictionPolicy`].
 #[derive(Debug)]
@@ -30,6 +35,9 @@ pub struct EvictionMap<E> {
     policy: EvictionPolicy,
     /// The origin of the policy's clock.
     created: Instant,
+    /// The estimate from the sample that was taken at `sampled_at`.
+    unused_weight: u64,
+    sampled_at: Instant,
     protected: PinnedContents,
     /// The hasher for block keys. It is randomly seeded to resist hash flooding, because clients
     /// choose the keys.
@@ -55,6 +63,8 @@ impl<E> Default for EvictionMap<E> {
             slots: Vec::new(),
             policy: EvictionPolicy::default(),
             created: Instant::now(),
+            unused_weight: 0,
+            sampled_at: Instant::now(),
             protected: PinnedContents::default(),
             hasher: RandomState::new(),
         }
@@ -148,6 +158,19 @@ impl<E> EvictionMap<E> {
     pub fn has_spare_space(&mut self, weight: u64, free: u64) -> bool {
         self.policy.set_time(self.created.elapsed());
         self.policy.has_spare_space(weight, free)
+    }
+
+    /// Estimates the total weight of the entries that are idle or unwanted, in bytes.
+    pub fn unused_weight(&mut self) -> u64 {
+        if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
+            self.sampled_at = Instant::now();
+            self.policy.set_time(self.created.elapsed());
+            let slots = &self.slots;
+            let indexes = (0..slots.len()).step_by(slots.len() / SAMPLED_ENTRIES + 1);
+            let sample = indexes.filter(|index| slots[*index].is_some());
+            self.unused_weight = self.policy.unused_weight(sample.map(Slot::at));
+        }
+        self.unused_weight
     }
 
     /// Returns whether `key` was recently evicted.

@@ -624,11 +624,12 @@ impl BlockStore for MemoryTier {
     }
 
     fn usage(&self) -> Vec<TierUsage> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         vec![TierUsage {
             tier: Tier::Memory,
             capacity: self.budget.total,
             used: self.budget.used() + self.budget.external.load(Ordering::Relaxed),
+            idle: state.blocks.unused_weight(),
             blocks: state.blocks.len() as u64,
             pinned: state.blocks.pinned_weight(),
             protected: state.blocks.protected_weight(),

@@ -313,6 +313,8 @@ pub struct TierUsage {
     pub capacity: u64,
     /// Bytes in use, including headers, the index and in-flight writes.
     pub used: u64,
+    /// An estimate of the bytes in `used` whose blocks are idle or unwanted.
+    pub idle: u64,
     /// Number of cached blocks, including partial ones.
     pub blocks: u64,
     /// Bytes that are pinned and cannot currently be evicted.

@@ -186,7 +186,7 @@ impl DataSets {
     }
 
     /// Records the size of `set`, which is `None` if the measurement has reached its limit.
-    pub(crate) fn record_size(&mut self, set: &DataSet, bytes: Option<u64>, cache_bytes: u64) {
+    pub(crate) fn record_size(&mut self, set: &DataSet, bytes: Option<u64>, spare_bytes: u64) {
         let Some(record) = self.records.get_mut(set) else {
             return;
         };
@@ -194,7 +194,7 @@ impl DataSets {
         (record.stage, record.due_at_bytes) = match bytes {
             // A directory outside the mount is empty.
             None | Some(0) => (Stage::Counting, doubled),
-            Some(bytes) if bytes > cache_bytes => (Stage::Postponed, doubled),
+            Some(bytes) if bytes > spare_bytes => (Stage::Postponed, doubled),
             Some(bytes) if record.missed_bytes >= bytes / START_RATIO => (Stage::Loading, 0),
             Some(bytes) => (Stage::Counting, bytes / START_RATIO),
         };

@@ -113,6 +113,7 @@ pub(crate) enum WalkStep {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CatalogUsage {
     pub(crate) used: u64,
+    pub(crate) idle: u64,
     pub(crate) blocks: u64,
     pub(crate) pinned: u64,
     pub(crate) protected: u64,
@@ -214,9 +215,10 @@ impl Catalog {
     }
 
     pub(crate) fn usage(&self) -> CatalogUsage {
-        let index = self.index.lock();
+        let mut index = self.index.lock();
         CatalogUsage {
             used: index.used,
+            idle: index.blocks.unused_weight(),
             blocks: index.blocks.len() as u64,
             pinned: index.blocks.pinned_weight(),
             protected: index.blocks.protected_weight(),

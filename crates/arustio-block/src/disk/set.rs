@@ -326,6 +326,7 @@ impl Disks {
             tier: Tier::Disk,
             capacity: 0,
             used: 0,
+            idle: 0,
             blocks: 0,
             pinned: 0,
             protected: 0,
@@ -338,6 +339,7 @@ impl Disks {
             TierUsage {
                 capacity: total.capacity.saturating_add(usage.capacity),
                 used: total.used + usage.used,
+                idle: total.idle + usage.idle,
                 blocks: total.blocks + usage.blocks,
                 pinned: total.pinned + usage.pinned,
                 protected: total.protected + usage.protected,

@@ -68,7 +68,7 @@ const ABANDONED_AFTER_MINUTES: u16 = 24 * 60;
 ///   serializes all calls.
 /// - A pinned slot is never evicted. Pins are counted, up to 65,535.
 /// - [`weight`](Self::weight) is the sum over all slots, including pinned ones.
-/// - Every call takes constant time, apart from memory growth. `pop_victim` takes amortized
+/// - Every call takes constant time, apart from memory growth and sampling. `pop_victim` takes amortized
 ///   constant time, and does not reexamine a slot that it skipped because it was pinned.
 #[derive(Debug, Default)]
 pub struct EvictionPolicy {
@@ -250,6 +250,22 @@ impl EvictionPolicy {
         (weight <= free && !self.is_overcommitted)
             || self.queues.oldest(DEMOTED).is_some()
             || self.idle_key().is_some()
+    }
+
+    /// Estimates the total weight of the idle and demoted keys, from a `sample` of all keys.
+    pub fn unused_weight(&mut self, sample: impl Iterator<Item = Slot>) -> u64 {
+        let mut sampled = 0;
+        let mut unused = 0;
+        for slot in sample {
+            let node = self.queues.node(slot);
+            let weight = u128::from(node.weight);
+            let queue = node.queue;
+            sampled += weight;
+            if queue == DEMOTED || (queue != PROTECTED && self.is_idle(slot)) {
+                unused += weight;
+            }
+        }
+        (u128::from(self.weight()) * unused / u128::max(sampled, 1)) as u64
     }
 
     /// Returns whether the key was evicted recently enough to have a ghost.

@@ -22,6 +22,9 @@ use tokio::sync::Notify;
 const MAX_PINNED_PERCENT: u128 = 75;
 /// The share of its capacity that a node protects.
 const MAX_PROTECTED_PERCENT: u128 = 90;
+/// The share of the free and idle space that a prefetched data set may take. The rest is a margin
+/// for block headers and uneven placement.
+const MAX_PREFETCHED_PERCENT: u128 = 90;
 /// The number of content IDs per heartbeat response: 1 MiB, well within the gRPC message limit.
 const MAX_IDS_PER_PAGE: usize = 1 << 16;
 
@@ -243,21 +246,39 @@ impl PolicyPublisher {
 }
 
 /// Returns the bytes that all pins together may take, or `None` if `tiers_of` does not know a node.
-///
-/// Blocks are placed by weight, so the node with the least capacity per weight sets the limit. A
-/// node's capacity is that of its slowest tier.
 pub(crate) fn pin_capacity<'a>(
     view: &ClusterView,
     tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
 ) -> Option<u64> {
+    usable_bytes(view, tiers_of, |tier| tier.capacity, MAX_PINNED_PERCENT)
+}
+
+/// Returns the size of the largest data set to prefetch, or `None` if `tiers_of` does not know a node.
+/// The misses of a larger one would evict its prefetched blocks before they are read.
+pub(crate) fn prefetch_capacity<'a>(
+    view: &ClusterView,
+    tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
+) -> Option<u64> {
+    usable_bytes(view, tiers_of, |tier| tier.spare, MAX_PREFETCHED_PERCENT)
+}
+
+/// Returns `percent` of the bytes that fit in the `space` of the nodes' slowest tiers.
+///
+/// Blocks are placed by weight, so the node with the least space per weight sets the limit.
+fn usable_bytes<'a>(
+    view: &ClusterView,
+    tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
+    space: fn(&TierUsage) -> u64,
+    percent: u128,
+) -> Option<u64> {
     let total_weight = total_weight(view);
     let mut limits = Vec::new();
     for node in owners(view) {
-        let capacity = tiers_of(node.id)?.last().map_or(0, |tier| tier.capacity);
+        let capacity = tiers_of(node.id)?.last().map_or(0, space);
         limits.push(u128::from(capacity) * total_weight / u128::from(node.weight));
     }
     let cache = limits.into_iter().min().unwrap_or(0);
-    Some(u64::try_from(cache * MAX_PINNED_PERCENT / 100).unwrap_or(u64::MAX))
+    Some(u64::try_from(cache * percent / 100).unwrap_or(u64::MAX))
 }
 
 /// Returns the bytes that nodes with this result of [`pin_capacity`] can protect.
@@ -324,6 +345,16 @@ mod tests {
         assert_eq!(pin_capacity(&view(), |_| Some(&tiers[..])), Some(1200));
         assert_eq!(pin_capacity(&view(), |_| None), None);
         assert_eq!(pin_capacity(&ClusterView::default(), |_| None), Some(0));
+    }
+
+    #[test]
+    fn a_prefetch_must_fit_in_the_spare_space_with_a_margin() {
+        let tiers = [TierUsage {
+            capacity: 1200,
+            spare: 300,
+            ..TierUsage::default()
+        }];
+        assert_eq!(prefetch_capacity(&view(), |_| Some(&tiers[..])), Some(360));
     }
 
     #[test]

@@ -133,13 +133,13 @@ fn nested_loads_together_stay_within_16_times_the_bytes_read() {
 #[test]
 fn a_tree_is_loaded_as_a_whole_and_not_at_all_if_it_exceeds_the_cache() {
     let bytes = 500 * FILE_BYTES;
-    for (cache_bytes, expected) in [(bytes, vec![jpegs("/set")]), (bytes / 10, vec![])] {
+    for (spare_bytes, expected) in [(bytes, vec![jpegs("/set")]), (bytes / 10, vec![])] {
         let mut fixture = Fixture::new();
         fixture.miss("/set/0/#.jpg", 0..40);
         fixture.miss("/set/#/0.jpg", 1..4);
         fixture
             .sets
-            .record_size(&jpegs("/set"), Some(bytes), cache_bytes);
+            .record_size(&jpegs("/set"), Some(bytes), spare_bytes);
         assert_eq!(fixture.scheduled(), expected);
     }
 }

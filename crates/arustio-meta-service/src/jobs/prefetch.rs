@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::walk::Walk;
-use crate::block_nodes::cache_policy::{pin_capacity, protected_capacity};
+use crate::block_nodes::cache_policy::prefetch_capacity;
 use crate::data_sets::{DataSet, DataSets, MeasurementLimit};
 use crate::deferred::Deferred;
 use crate::node::{MetadataNode, is_leader};
@@ -104,9 +104,9 @@ impl Prefetcher {
         if let Some(limit) = limit {
             let bytes = measure(Walk::new(node, set), limit).await?;
             let heartbeats = node.liveness.last_heartbeats(term);
-            let capacity = pin_capacity(&view, |id| Some(&heartbeats.get(&id)?.tiers[..]));
-            let cache_bytes = capacity.map_or(0, protected_capacity);
-            node.data_sets.lock().record_size(set, bytes, cache_bytes);
+            let capacity = prefetch_capacity(&view, |id| Some(&heartbeats.get(&id)?.tiers[..]));
+            let spare_bytes = capacity.unwrap_or(0);
+            node.data_sets.lock().record_size(set, bytes, spare_bytes);
         }
         let Some(start) = node.data_sets.lock().load_start(set) else {
             return Ok(());

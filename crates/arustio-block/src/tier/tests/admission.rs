@@ -148,6 +148,8 @@ async fn a_prefetch_takes_only_free_and_idle_space() {
         node.epoch((0..30).map(file)).await;
         tokio::time::advance(Duration::from_secs(600)).await;
         node.epoch((100..150).map(file)).await;
+        let usage = node.store.usage().pop().unwrap();
+        assert_eq!(usage.idle, usage.used * 30 / 80, "{}", node.name);
         let stored = node.prefetch(1000..1200).await;
         assert!((48..=50).contains(&stored), "{}: {stored}", node.name);
         assert_eq!(node.epoch((100..150).map(file)).await, 50, "{}", node.name);
