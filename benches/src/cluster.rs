@@ -2,7 +2,7 @@
 //!
 //! Each scenario starts its own secured clusters ([`fleet`]) and uses them only through the CLI, so
 //! the results depend on the binaries under test and not on this program's build. Only the cache
-//! sizes differ from the default settings. `docs/scale.md` lists the scenarios.
+//! sizes differ from the default settings. `docs/reference/scale.md` lists the scenarios.
 
 mod capacity;
 mod data;
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn every_scenario_is_documented() {
-        let page = include_str!("../../docs/scale.md");
+        let page = include_str!("../../docs/reference/scale.md");
         for scenario in Scenario::value_variants() {
             let name = format!("`{}`", scenario.to_possible_value().unwrap().get_name());
             assert!(page.contains(&name), "{name}");

@@ -1,4 +1,4 @@
-//! Runs the benchmarks of `docs/performance.md`, most of them compared with a baseline from the same run.
+//! Runs the benchmarks of `docs/reference/performance.md`, most of them compared with a baseline from the same run.
 //!
 //! `arustio-bench-rows` starts real servers on free loopback ports, measures Arustio and the
 //! baseline alternately (A B A B ...), and prints one result per line. The reported ratio is the
@@ -33,7 +33,7 @@ use std::process::ExitCode;
 use arustio_testkit::processes;
 use clap::{Parser, Subcommand};
 
-/// Run the benchmarks of docs/performance.md.
+/// Run the benchmarks of docs/reference/performance.md.
 #[derive(Debug, Parser)]
 struct Args {
     /// The directory that contains `arustio` and `arustio-server`
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn every_benchmark_is_listed_and_documented() {
-        let page = include_str!("../../docs/performance.md");
+        let page = include_str!("../../docs/reference/performance.md");
         let names = Args::try_parse_from(["bench", "--list"]).unwrap().names;
         for benchmark in names.selected() {
             assert!(names.listing().contains(&format!("{benchmark}  ")));

@@ -1,4 +1,4 @@
-# Prometheus alert rules for Arustio. See docs/monitoring.md.
+# Prometheus alert rules for Arustio. See docs/operations/monitoring.md.
 #
 # The `job` label identifies a cluster. Only the leader exports values other than 0 for cluster-wide
 # gauges, so the rules take their maximum. A critical alert means that requests fail, or soon will.

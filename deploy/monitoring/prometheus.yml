@@ -1,4 +1,4 @@
-# Sample Prometheus configuration for the cluster of ../three-machines.toml. See docs/monitoring.md.
+# Sample Prometheus configuration for the cluster of ../three-machines.toml. See docs/operations/monitoring.md.
 
 global:
   scrape_interval: 15s

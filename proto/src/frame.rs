@@ -1,6 +1,6 @@
 //! The frame protocol, which carries block data between clients and block nodes.
 //!
-//! The format is specified in `docs/frames.md`. Every frame starts with a [`Header`], and [`body`]
+//! The format is specified in `docs/reference/frames.md`. Every frame starts with a [`Header`], and [`body`]
 //! encodes the structured payloads. The `arustio-frames` crate sends and receives frames for both
 //! clients and nodes.
 //!

@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn every_step_has_a_unique_name_and_is_documented() {
-        let page = include_str!("../../docs/testing.md");
+        let page = include_str!("../../docs/contributing/testing.md");
         for name in all_names() {
             assert_eq!(all_names().filter(|it| *it == name).count(), 1, "{name}");
             // The page lists numbered jobs as a range.

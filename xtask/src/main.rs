@@ -2,7 +2,7 @@
 //!
 //! It covers what a single cargo command cannot do: finding build tools, reporting the progress of
 //! long builds, scheduling the CI checks, and checking the source tree against
-//! `docs/style.md` and `layers.toml`.
+//! `docs/contributing/style.md` and `layers.toml`.
 //!
 //! Programs that need a network protocol belong in `arustio-devtools` or `arustio-benches`. xtask
 //! only builds and starts them, so that it compiles in seconds. It depends on no other workspace

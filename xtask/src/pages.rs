@@ -17,7 +17,7 @@ use self::sections::{LOSS_COLUMNS, SECTIONS, Section};
 use crate::results::Results;
 use crate::{files, workspace};
 
-const PAGES: [&str; 2] = ["docs/performance.md", "docs/scale.md"];
+const PAGES: [&str; 2] = ["docs/reference/performance.md", "docs/reference/scale.md"];
 const CHARTS: &str = "docs/charts";
 const SECTION_START: &str = "<!-- results: ";
 const SECTION_END: &str = "<!-- end -->";

@@ -315,8 +315,9 @@ impl Peer {
     /// Returns the program's name and version. Fails if it is not installed.
     fn describe(&self) -> Result<String> {
         let name = self.program;
-        let program = find_program(name)
-            .with_context(|| format!("{name} is not installed; see docs/performance.md"))?;
+        let program = find_program(name).with_context(|| {
+            format!("{name} is not installed; see docs/reference/performance.md")
+        })?;
         let output = Cmd::new(program).arg(self.version_argument).read()?;
         let mut words = output.split(|c: char| !c.is_ascii_digit() && c != '.');
         let version = words.find(|word| word.contains('.'));

@@ -1,7 +1,7 @@
 //! `cargo xtask tidy`: project lint rules that neither the compiler nor clippy checks.
 //!
 //! Each rule is a pure function from file contents to findings, so its tests need no files.
-//! `docs/style.md` explains the purpose of each rule. Rules have no exception lists: if a file
+//! `docs/contributing/style.md` explains the purpose of each rule. Rules have no exception lists: if a file
 //! cannot follow a rule, change the rule.
 
 mod files;
@@ -72,7 +72,7 @@ pub(crate) fn run() -> Result<()> {
     }
     if !findings.is_empty() {
         bail!(
-            "{}; docs/style.md explains the rules",
+            "{}; docs/contributing/style.md explains the rules",
             plural(findings.len(), "finding")
         );
     }

@@ -86,7 +86,7 @@ impl DoctorCheck {
 pub struct DoctorFinding {
     /// The check that found it.
     pub check: DoctorCheck,
-    /// A stable identifier for programs, such as `clock_skew`. `docs/monitoring.md` lists them.
+    /// A stable identifier for programs, such as `clock_skew`. `docs/operations/monitoring.md` lists them.
     pub code: &'static str,
     /// What is wrong. It may contain control characters.
     pub message: String,

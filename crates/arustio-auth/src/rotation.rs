@@ -54,7 +54,7 @@ pub enum RotationError {
     /// The generation of the key is higher than rotations can have made it.
     #[error(
         "the key's generation is far ahead of this member's, which no rotation causes. The cluster \
-         key may have been stolen; see \"Recovering from a stolen key\" in docs/security.md"
+         key may have been stolen; see \"Recovering from a stolen key\" in docs/operations/security.md"
     )]
     GenerationTooHigh,
 }

@@ -825,7 +825,7 @@ pub enum AdminCommand {
     ///
     /// Every metadata server must be running. All join tokens become invalid; access tokens stay
     /// valid. The command is safe to interrupt and to repeat. It does not exclude an attacker who
-    /// has stolen the key; see docs/security.md.
+    /// has stolen the key; see docs/operations/security.md.
     #[command(after_help = examples(&["arustio admin rotate-key"]))]
     RotateKey,
     /// Back up or verify the cluster's metadata

@@ -1,4 +1,4 @@
-"""Runs the code in docs/python.md and the README."""
+"""Runs the code in docs/guides/python.md and the README."""
 
 import os
 import subprocess

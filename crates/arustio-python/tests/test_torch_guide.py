@@ -1,4 +1,4 @@
-"""Runs the code in docs/pytorch.md, except for the Ray section, which test_ray.py runs."""
+"""Runs the code in docs/guides/pytorch.md, except for the Ray section, which test_ray.py runs."""
 
 import io
 import subprocess

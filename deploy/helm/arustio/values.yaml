@@ -1,4 +1,4 @@
-# The values of the Arustio chart, with their defaults. docs/kubernetes.md is the guide.
+# The values of the Arustio chart, with their defaults. docs/operations/kubernetes.md is the guide.
 
 # Replaces the prefix of all object names, which is otherwise derived from the release name.
 fullnameOverride: ""
@@ -190,7 +190,7 @@ networkPolicy:
   # NetworkPolicy peers that may use the port of the metrics and the console (7413).
   monitoring: []
 
-# The CSI driver, which gives pods their volumes. See docs/kubernetes-volumes.md.
+# The CSI driver, which gives pods their volumes. See docs/guides/kubernetes-volumes.md.
 csi:
   enabled: true
   # Each release in a Kubernetes cluster needs its own name.

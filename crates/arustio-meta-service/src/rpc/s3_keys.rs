@@ -222,7 +222,7 @@ impl S3KeyHandler {
         if user.starts_with(OIDC_PREFIX) {
             let message = "an OIDC user cannot have a long-lived S3 key; pass its token to the S3 \
                            client in AWS_WEB_IDENTITY_TOKEN_FILE (see \"Single sign-on\" in \
-                           docs/s3.md)";
+                           docs/guides/s3.md)";
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
         if manager.privilege == Privilege::None {

@@ -5,7 +5,7 @@
 //! [`schedule`], [`tokens`] expire, and the [`sampler`] measures. These tasks only write to the
 //! [`journal`], so a violation does not stop the run. The [`verdict`] is a function of the journal.
 //!
-//! No workload retries an operation. `docs/reliability.md` lists the criteria.
+//! No workload retries an operation. `docs/contributing/reliability.md` lists the criteria.
 
 mod analytics;
 mod dataset;

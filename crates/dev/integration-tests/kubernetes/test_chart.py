@@ -248,7 +248,7 @@ def test_the_chart_creates_no_namespace_and_uses_only_that_of_the_release(values
 
 def test_the_guide_deletes_no_namespace_of_an_application():
     # That would delete its claims, and with them files in the store.
-    guide = (ROOT / "docs/kubernetes.md").read_text()
+    guide = (ROOT / "docs/operations/kubernetes.md").read_text()
     deleted = " ".join(re.findall(r"kubectl delete namespace ([\w -]+?) --", guide))
     assert deleted.split() == ["arustio"]
 

@@ -41,7 +41,7 @@ def get(s3, bucket, key, **arguments):
 
 
 def guide_blocks(heading):
-    """Returns the language and the code of each block in a section of docs/s3.md."""
+    """Returns the language and the code of each block in a section of docs/guides/s3.md."""
     section = re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", GUIDE.read_text(), re.S | re.M)[1]
     blocks = re.findall(r"^```(\w+)\n(.*?)^```", section, re.S | re.M)
     assert blocks, f"the section {heading} has no code"

@@ -1,4 +1,4 @@
-"""Runs the code in docs/s3.md, on a new server whose only mount is the quick start's."""
+"""Runs the code in docs/guides/s3.md, on a new server whose only mount is the quick start's."""
 
 import sys
 

@@ -27,7 +27,7 @@ const REVOCATION_NOTE: &str = "Metadata access ends now, and access to cached bl
 /// The note that is printed after a user has lost its administrator rights.
 const FORMER_ADMIN_NOTE: &str = "This user was an administrator. Its join tokens are revoked, but \
     the users and servers that it has added remain, and it may know the credentials of all mounts. \
-    If you no longer trust it, see \"After a theft\" in docs/security.md.";
+    If you no longer trust it, see \"After a theft\" in docs/operations/security.md.";
 /// The warning that is printed after a grant on a `file://` mount.
 const LOCAL_STORE_WARNING: &str = "Warning: Unix permissions do not protect the files of a file:// \
     mount. Through the cache and the S3 endpoint, the grantee can get any file that another user or \

@@ -49,7 +49,7 @@ const MAX_UNFINISHED_KEYS: usize = 4;
 const RESEAL_BATCH_SIZE: usize = 64;
 /// The end of an error about a key that the leader did not send.
 const THEFT_ADVICE: &str = "The cluster key may have been stolen; see \"Recovering from a stolen \
-                            key\" in docs/security.md";
+                            key\" in docs/operations/security.md";
 
 /// The response of each member to one step.
 type StepResponses = Vec<(NodeId, wire::UpdateKeysResponse)>;

@@ -76,7 +76,7 @@ impl CertificateFiles {
         let (ca, certificate) = self.parse(&contents)?;
         if tls::fingerprint(&ca) != Some(expected_ca) {
             let reason = "the CA has changed, and every token names the previous one; to replace \
-                          the CA, restart all servers as docs/security.md describes";
+                          the CA, restart all servers as docs/operations/security.md describes";
             return Err(unusable(CA_FILE, &self.ca, reason));
         }
         *self.loaded.lock() = hash;

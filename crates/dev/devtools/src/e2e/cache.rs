@@ -69,7 +69,7 @@ async fn read_warm(fixture: &Fixture, subtree: &Tree) -> Result<StepCounters> {
     Ok(counters)
 }
 
-/// Replaces a block node under load, as described in docs/operations.md.
+/// Replaces a block node under load, as described in docs/operations/cluster.md.
 async fn replace_block_node(fixture: &mut Fixture) -> Result<StepCounters> {
     let old = "block-1";
     let mut load = Load::start(fixture, "replaced").await?;

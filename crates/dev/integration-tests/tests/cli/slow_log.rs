@@ -106,7 +106,7 @@ async fn a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
     }
     let text = http_get(&address, "/metrics").await.unwrap().text;
     assert!(!text.contains('/') && !text.contains(BUCKET), "{text}");
-    let manual = include_str!("../../../../../docs/monitoring.md");
+    let manual = include_str!("../../../../../docs/operations/monitoring.md");
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let name = line.split(' ').next().unwrap();
         assert!(manual.contains(name), "{name} is not documented");

@@ -1,5 +1,5 @@
 //! Counts the store requests of each operation and compares them with the table in
-//! `docs/performance.md`.
+//! `docs/reference/performance.md`.
 //!
 //! Stores charge per request, and commands wait for each one, so adding a request must be a
 //! deliberate decision.
@@ -18,7 +18,7 @@ const MIB: usize = 1 << 20;
 const DELETE_BATCH_DELAY_SECONDS: u64 = 5;
 /// A small batch checks each key with its own request.
 const MAX_REQUESTS_PER_SPLIT: u64 = 40;
-const PERFORMANCE_DOC: &str = include_str!("../../../../../docs/performance.md");
+const PERFORMANCE_DOC: &str = include_str!("../../../../../docs/reference/performance.md");
 const TABLE_HEADER: &str = "| Operation | Store requests |\n|---|---|\n";
 
 /// The measured request counts, as a Markdown table.
@@ -146,6 +146,6 @@ async fn store_requests_per_operation_match_the_documentation() {
     let rows = table.rows;
     assert!(
         PERFORMANCE_DOC.contains(&rows),
-        "docs/performance.md does not have this table:\n{rows}"
+        "docs/reference/performance.md does not have this table:\n{rows}"
     );
 }

@@ -1,5 +1,5 @@
 //! Runs the conformance suite and the [story](crate::story) on real S3 servers. The table in
-//! `docs/stores.md` reports the results, and explains the checks that a server is known to fail.
+//! `docs/guides/stores.md` reports the results, and explains the checks that a server is known to fail.
 
 use arustio_testkit::s3::S3Server;
 
@@ -113,7 +113,7 @@ mod full {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
     async fn minio_with_the_policy_from_the_guide_works() {
-        let guide = include_str!("../../../../../docs/stores.md");
+        let guide = include_str!("../../../../../docs/guides/stores.md");
         let section = guide.split_once("### A minimal IAM policy").unwrap().1;
         let policy = section
             .split("```")

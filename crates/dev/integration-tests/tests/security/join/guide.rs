@@ -1,4 +1,4 @@
-//! Runs the commands that `docs/operations.md` gives for restoring a backup and for losing all
+//! Runs the commands that `docs/operations/cluster.md` gives for restoring a backup and for losing all
 //! metadata, as they are written there.
 
 use std::fs;
@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use crate::security::machine::{CLI, Machine, SERVER, finish};
 
-const GUIDE: &str = include_str!("../../../../../../docs/operations.md");
+const GUIDE: &str = include_str!("../../../../../../docs/operations/cluster.md");
 
 /// Returns the commands in the section `heading` of the guide, with `values` for its placeholders.
 fn commands(heading: &str, values: &[(&str, &str)]) -> Vec<String> {
