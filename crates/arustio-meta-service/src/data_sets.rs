@@ -1,4 +1,4 @@
-//! Decides which data sets the cluster prefetches, and how far (`docs/design/prefetch.md`).
+//! Decides which data sets the cluster prefetches, and how far (`docs/design/reads.md`).
 //!
 //! A *miss* is a file that an application has read whole, at least partly from its store. It counts
 //! for every directory above the file. Cache hits are not reported, so they cannot start or continue
