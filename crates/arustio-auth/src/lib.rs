@@ -1,7 +1,7 @@
 //! Keys, certificates and token verification for Arustio servers.
 //!
 //! This crate does no network I/O and reads no clock: callers pass the time in. All primitives come
-//! from `ring`. `docs/operations/security.md` in the source repository has the threat model.
+//! from `ring`. `docs/design/security.md` in the source repository has the threat model.
 #![forbid(unsafe_code)]
 
 pub mod access_token;
