@@ -45,7 +45,8 @@ pub(super) fn online_restore_error(file: &Path) -> FsError {
          Stop every metadata server; on one machine, with a new or empty data directory, run: \
          arustio-server --data-dir DIR metadata restore {file}; then start that server: \
          arustio-server --data-dir DIR --init --advertise HOST (without the last two options if \
-         it serves only its own host); then follow \"Restoring a backup\" in docs/operations/cluster.md"
+         it serves only its own host); then follow \"Restoring a backup\" in \
+         docs/operations/recovery.md"
     );
     FsError::new(ErrorKind::Unsupported, message).during("restore the metadata")
 }

@@ -40,8 +40,8 @@ async fn back_up(fixture: &mut Fixture) -> Result<StepCounters> {
     })
 }
 
-/// Restores the backup as described in docs/operations/cluster.md, while the original cluster keeps
-/// running.
+/// Restores the backup as described in docs/operations/recovery.md, while the original cluster
+/// keeps running.
 async fn restore(fixture: &mut Fixture) -> Result<StepCounters> {
     let program = fixture.options.bin_dir.join("arustio-server");
     let dir = fixture.path("restored");

@@ -1,5 +1,5 @@
-//! Runs the commands that `docs/operations/cluster.md` gives for restoring a backup and for losing all
-//! metadata, as they are written there.
+//! Runs the commands that `docs/operations/recovery.md` gives for restoring a backup and for
+//! losing all metadata, as they are written there.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use crate::security::machine::{CLI, Machine, SERVER, finish};
 
-const GUIDE: &str = include_str!("../../../../../../docs/operations/cluster.md");
+const GUIDE: &str = include_str!("../../../../../../docs/operations/recovery.md");
 
 /// Returns the commands in the section `heading` of the guide, with `values` for its placeholders.
 fn commands(heading: &str, values: &[(&str, &str)]) -> Vec<String> {
