@@ -100,8 +100,8 @@ pub(crate) fn release() -> Result<PathBuf> {
     Ok(workspace::target_dir()?.join("release"))
 }
 
-/// Builds release binaries of [`PROGRAMS`] and `other_packages` that also run on older distributions
-/// (ADR 0126), and returns their directory.
+/// Builds release binaries of [`PROGRAMS`] and `other_packages` that also run on older distributions,
+/// and returns their directory.
 pub(crate) fn portable_release(other_packages: &[&str]) -> Result<PathBuf> {
     let packages = other_packages.iter().flat_map(|name| ["-p", name]);
     run_release(Zig::install()?.cargo_build()?.args(packages))?;

@@ -1,5 +1,5 @@
 //! `cargo xtask ci`: runs the lints, the Rust tests and the short suites, and with `--full` the long
-//! jobs too (ADR 0078).
+//! jobs too.
 //!
 //! Each step runs in its own process and writes to its own log, so that steps can overlap. A stage
 //! runs all its steps, and the run stops after the first stage with a failure. A step that this
@@ -8,6 +8,7 @@
 mod features;
 mod jobs;
 mod package;
+pub(crate) mod site;
 mod steps;
 mod tools;
 

@@ -60,7 +60,7 @@ enum Command {
     Test(suite::Test),
     /// Run the lints, the Rust tests and the short suites, or one CI step
     Ci(ci::Ci),
-    /// Check module structure, file sizes, trait contracts, guarantee coverage and paths
+    /// Check module structure, file sizes, trait contracts, the invariants' tests and paths
     Tidy,
     /// Check the dependencies against xtask/layers.toml
     Layers,
@@ -80,6 +80,8 @@ enum Command {
     Cluster(Forwarded),
     /// Regenerate docs/reference from the code, and the benchmark results from docs/results.json
     Docs,
+    /// Build the documentation site in target/site, and check the links of all documents
+    Site,
     /// Install `arustio` and `arustio-server`
     Install(install::Install),
     /// Remove the binaries that `install` installed
@@ -121,6 +123,7 @@ fn run(command: Command) -> Result<()> {
             pages::write(&workspace::root()?)?;
             suite::regenerate_reference()
         }
+        Command::Site => ci::site::build(),
         Command::Install(install) => install.run(),
         Command::Uninstall(uninstall) => uninstall.run(),
         Command::Dist(dist) => dist.run(),

@@ -3,7 +3,7 @@
 //! RocksDB takes longer to compile than everything else combined, and Debian and Ubuntu ship it as
 //! a static library. `.cargo/config.toml` therefore links that library in every cargo command,
 //! unless [`COMPILE_VAR`] is set. xtask sets the variable if the library is unusable, and for all
-//! binaries that store real data; see `docs/adr/0022`.
+//! binaries that store real data, because versions before 9.5 can lose data after a disk error.
 
 use std::fs;
 use std::path::{Path, PathBuf};

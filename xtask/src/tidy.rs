@@ -58,8 +58,8 @@ const RULES: [Rule; 13] = [
     manifests::python_versions,
     modules::structure,
     modules::unique_public_type_names,
-    guarantees::tested_and_cited,
-    guarantees::word_limits,
+    guarantees::tested_invariants,
+    guarantees::contract_length,
 ];
 
 pub(crate) fn run() -> Result<()> {

@@ -1,4 +1,4 @@
-//! Installs Zig, the C compiler and linker of release builds (ADR 0126).
+//! Installs Zig, the C compiler and linker of release builds.
 //!
 //! Zig can link against any version of glibc, and links its own C++ library statically. Its makers
 //! publish it on PyPI, as do those of cargo-zigbuild.

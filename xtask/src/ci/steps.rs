@@ -3,7 +3,7 @@
 use anyhow::Result;
 use cargo_metadata::TargetKind;
 
-use super::{package, tools};
+use super::{package, site, tools};
 use crate::build::{self, CLUSTER_PROGRAMS, CSI_DRIVER, Profile};
 use crate::programs::{DEMO, E2E, Forwarded};
 use crate::setup::{self, Need};
@@ -52,6 +52,7 @@ const LINTS: Stage = Stage {
         &[
             Step::new("spelling", tools::check_spelling),
             Step::new("workflows", tools::check_workflows),
+            Step::new("site", site::build),
             Step::new("deny", tools::check_dependencies),
             ADVISORIES,
             Step::new("setup", install_tools),

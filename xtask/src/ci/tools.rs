@@ -12,6 +12,8 @@ use crate::workspace;
 
 const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
+const LYCHEE_VERSION: &str = "0.23.0";
+const MDBOOK_VERSION: &str = "0.5.2";
 const TYPOS_VERSION: &str = "1.53.0";
 const MIN_RUST_VERSION: &str = env!("CARGO_PKG_RUST_VERSION");
 /// How long the download of the advisory database may take, in seconds. It usually takes a few.
@@ -83,11 +85,24 @@ fn deny(checks: &str) -> Result<()> {
 }
 
 fn cargo_deny() -> Result<PathBuf> {
-    install("cargo-deny", CARGO_DENY_VERSION, |prefix| {
+    install_rust_tool("cargo-deny", CARGO_DENY_VERSION)
+}
+
+pub(super) fn lychee() -> Result<PathBuf> {
+    install_rust_tool("lychee", LYCHEE_VERSION)
+}
+
+pub(super) fn mdbook() -> Result<PathBuf> {
+    install_rust_tool("mdbook", MDBOOK_VERSION)
+}
+
+/// Returns the path of a tool that has the same name on conda-forge and crates.io.
+fn install_rust_tool(name: &str, version: &str) -> Result<PathBuf> {
+    install(name, version, |prefix| {
         if find_program("micromamba").is_some() {
-            return from_conda("cargo-deny", CARGO_DENY_VERSION, prefix);
+            return from_conda(name, version, prefix);
         }
-        cargo_install("cargo-deny", CARGO_DENY_VERSION, prefix).print_and_run()
+        cargo_install(name, version, prefix).print_and_run()
     })
 }
 
@@ -117,7 +132,11 @@ pub(super) fn check_min_rust_version() -> Result<()> {
 
 /// Returns the path of the tool `name`. If it is missing, calls `installer` first, which installs
 /// it into the `bin` subdirectory of a prefix.
-fn install(name: &str, version: &str, installer: fn(&Path) -> Result<()>) -> Result<PathBuf> {
+fn install(
+    name: &str,
+    version: &str,
+    installer: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     let prefix = workspace::build_dir()?.join(format!("{name}-{version}"));
     let binary = prefix.join("bin").join(name);
     if !binary.exists() {

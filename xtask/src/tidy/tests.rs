@@ -161,68 +161,31 @@ fn a_manifest_must_inherit_the_workspace_settings() {
 }
 
 #[test]
-fn untested_guarantees_and_unknown_citations_are_reported() {
-    let rules = [
-        "- N1. Tested.",
-        "  - Tests: `writes_last`, `reads_hold`.",
-        "- R12. Names a helper.",
-        "  - Tests: `writes_last`, `is_no_test`.",
-        "- W3. Only mentions `reads_hold`.",
-        "- No number.",
+fn an_invariant_must_name_tests_that_exist() {
+    let lines = [
+        "## Invariants",
+        "- **Tested.** It uses `PUT`. Tests: `writes_last`, `reads_hold`.",
+        "- **Names a helper.** Tests: `writes_last`, `is_no_test`.",
+        "### A group",
+        "- **Only mentions** `reads_hold`.",
+        "## Rejected alternatives",
+        "- No invariant.",
+        "A paragraph. Tests: `removed`.",
     ];
     let tests = "#[test]\nfn writes_last() {}\n\n#[tokio::test(flavor = \"current_thread\")]\n#[cfg(unix)]\nasync fn reads_hold() {}\n\nfn is_no_test() {}\n";
-    let comments = "//! Keeps both (N1 and R12).\n/// Was promised once (F1).\nfn a() {}\n// Stores (S3, GCS) differ (S3 most).\n";
-    let files = [
-        ("docs/rules.md", &*rules.join("\n")),
-        ("crates/arustio-meta/src/a.rs", tests),
-        ("crates/arustio-meta/src/b.rs", comments),
-    ];
-    let expected = [
-        ("docs/rules.md", 3),
-        ("docs/rules.md", 5),
-        ("crates/arustio-meta/src/b.rs", 2),
-    ];
-    check(guarantees::tested_and_cited, &files, &expected);
+    let page = "docs/design/a.md";
+    let files = [(page, &*lines.join("\n")), ("a.rs", tests)];
+    let expected = [(page, 3), (page, 5), (page, 8)];
+    check(guarantees::tested_invariants, &files, &expected);
 }
 
 #[test]
-fn a_guarantee_needs_an_existing_rule_and_a_number_of_its_own() {
-    let contract = [
-        "- G1. Tested. (N1)",
-        "- G2. Cites only a guarantee (G1).",
-        "- G3. Cites a removed rule. (N1, N2)",
-        "- G1. Has a used number. (N1)",
-        "A limit (N3).",
-    ];
-    let page = "docs/semantics.md";
-    let files = [
-        (page, &*contract.join("\n")),
-        (
-            "docs/rules.md",
-            "- N1. Tested.\n  - Tests: `writes_last`.\n",
-        ),
-        ("a.rs", "#[test]\nfn writes_last() {}\n"),
-    ];
-    let expected = [(page, 4), (page, 2), (page, 3), (page, 5)];
-    check(guarantees::tested_and_cited, &files, &expected);
-}
-
-#[test]
-fn a_guarantee_or_rule_has_at_most_150_words_with_its_sub_items() {
-    let words = |count| "word ".repeat(count);
-    let text = [
-        format!("- N1. {}", words(148)),
-        "  - Tests: `names_do_not_count`.".to_owned(),
-        format!("- N2. {}", words(100)),
-        format!("  - {}", words(24)),
-        format!("\n  - {}", words(23)),
-        format!("- N3. {}", words(100)),
-        format!("\nA paragraph.\n  {}", words(100)),
-    ]
-    .join("\n");
-    for page in ["docs/semantics.md", "docs/rules.md"] {
-        check(guarantees::word_limits, &[(page, &text)], &[(page, 3)]);
-    }
+fn an_invariant_can_name_a_python_test() {
+    let text = "## Invariants\n- Tested. Tests: `test_reads`.\n- Untested. Tests: `helper`.\n";
+    let tests = "def test_reads(client):\n\ndef helper():\n";
+    let page = "docs/design/a.md";
+    let files = [(page, text), ("test_a.py", tests)];
+    check(guarantees::tested_invariants, &files, &[(page, 3)]);
 }
 
 #[test]
@@ -230,21 +193,9 @@ fn only_the_contract_is_limited_to_3000_words() {
     let page = "docs/semantics.md";
     let long = "word\n".repeat(3001);
     let fitting = "word\n".repeat(3000);
-    check(guarantees::word_limits, &[(page, &long)], &[(page, 1)]);
-    check(guarantees::word_limits, &[(page, &fitting)], &[]);
-    check(guarantees::word_limits, &[("docs/rules.md", &long)], &[]);
-}
-
-#[test]
-fn a_rule_can_name_a_python_test() {
-    let rules = "- Y1. Tested.\n  - Tests: `test_reads`.\n- Y2. Untested.\n  - Tests: `helper`.\n";
-    let tests = "def test_reads(client):\n\ndef helper():\n";
-    let files = [
-        ("docs/rules.md", rules),
-        ("crates/arustio-python/tests/test_a.py", tests),
-    ];
-    let expected = [("docs/rules.md", 3)];
-    check(guarantees::tested_and_cited, &files, &expected);
+    check(guarantees::contract_length, &[(page, &long)], &[(page, 1)]);
+    check(guarantees::contract_length, &[(page, &fitting)], &[]);
+    check(guarantees::contract_length, &[("docs/a.md", &long)], &[]);
 }
 
 #[test]
@@ -267,16 +218,6 @@ fn the_python_lock_file_must_agree_with_the_workspace() {
         let files = [("Cargo.lock", &*root), (path, &*lock(&[package]))];
         check(manifests::python_versions, &files, &[(path, 1)][..findings]);
     }
-}
-
-#[test]
-fn citations_are_not_checked_without_the_numbered_pages() {
-    let comment = "//! Not promised yet (N1).\n";
-    check(
-        guarantees::tested_and_cited,
-        &[("crates/a/src/a.rs", comment)],
-        &[],
-    );
 }
 
 #[test]
