@@ -1,8 +1,8 @@
 //! The frame protocol, which carries block data between clients and block nodes.
 //!
-//! The format is specified in `docs/reference/frames.md`. Every frame starts with a [`Header`], and [`body`]
-//! encodes the structured payloads. The `arustio-frames` crate sends and receives frames for both
-//! clients and nodes.
+//! `docs/reference/frames.md` describes the protocol. Every frame starts with a [`Header`], and
+//! [`body`] encodes the structured payloads. The `arustio-frames` crate sends and receives frames
+//! for both clients and nodes.
 //!
 //! Receivers can rely on two properties. [`Header::decode`] bounds the payload length before
 //! anything is allocated. The header also has its own checksum, so a flipped bit cannot attribute

@@ -83,7 +83,7 @@ def test_ray_data_reads_from_the_cache_that_ray_tasks_warmed(
 def test_the_code_in_the_guide_runs(example, server, client, root):
     with client.open(f"{root}/0.parquet", "wb") as file:
         pq.write_table(pa.table({"id": range(5)}), file)
-    (block,) = [block for block in guide_blocks("pytorch.md") if "import ray" in block]
+    (block,) = [block for block in guide_blocks("guides/pytorch.md") if "import ray" in block]
     names = {"__name__": "__main__"}
     exec(block.replace("meta-1:7411", server.address).replace("/data/events", root), names)
     assert [row["id"] for row in names["events"].take_all()] == list(range(5))

@@ -25,7 +25,7 @@ os.sync = lambda: None
 
 
 def test_the_code_in_the_guide_runs_and_resumes(tmp_path, monkeypatch):
-    blocks = [block for block in guide_blocks("pytorch.md") if "import ray" not in block]
+    blocks = [block for block in guide_blocks("guides/pytorch.md") if "import ray" not in block]
     # The first block only creates its loader.
     blocks.insert(1, "assert len(next(iter(loader))[0]) == 3")
     script = tmp_path / "guide.py"

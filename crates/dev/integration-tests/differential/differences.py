@@ -8,7 +8,7 @@ import re
 import tomllib
 from pathlib import Path
 
-DOCS = Path(__file__).parents[4] / "docs"
+DOCS = Path(__file__).parents[4] / "docs/guides"
 GUIDES = {"s3": DOCS / "s3.md", "fsspec": DOCS / "python.md"}
 INTENDED = tomllib.loads(Path(__file__).with_name("differences.toml").read_text())
 _LIST_IN_GUIDE = re.compile(r"(<!-- [^\n]*differences\.toml[^\n]*-->\n\n)(?:- .*\n)*")

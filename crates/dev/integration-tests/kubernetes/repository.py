@@ -6,7 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[4]
 CHART = ROOT / "deploy/helm/arustio"
-GUIDE_PAGES = sorted(ROOT.glob("docs/kubernetes*.md"))
+GUIDE_PAGES = [ROOT / "docs/guides/kubernetes-volumes.md", ROOT / "docs/operations/kubernetes.md"]
 
 
 def guide_sections(language="sh"):

@@ -34,7 +34,7 @@ def test_every_alert_has_a_severity_a_summary_and_a_fix():
 
 
 def test_the_guide_lists_every_alert_with_its_severity_and_delay():
-    guide = (deployed.ROOT / "docs" / "monitoring.md").read_text()
+    guide = (deployed.ROOT / "docs/operations/monitoring.md").read_text()
     rows = re.findall(r"^\| `(Arustio\w+)` \| (\w+) \| (\w+) \|", guide, re.M)
     assert rows == [
         (rule["alert"], rule["labels"]["severity"], rule.get("for", "none")) for rule in ALERTS

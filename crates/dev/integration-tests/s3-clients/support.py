@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cluster import MIB, STORE_BUCKET
 
-GUIDE = Path(__file__).resolve().parents[4] / "docs" / "s3.md"
+GUIDE = Path(__file__).resolve().parents[4] / "docs/guides/s3.md"
 
 
 def random_bytes(size, seed=0):

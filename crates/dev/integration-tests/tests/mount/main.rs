@@ -1,5 +1,5 @@
 //! Black-box tests of the FUSE mount: real binaries, real mounts, and an S3 server with injected
-//! faults. `docs/contributing/testing.md` lists the environment variables.
+//! faults. `docs/contributing/testing.md` explains how to run them.
 
 #![expect(
     clippy::panic,

@@ -56,7 +56,7 @@ fn mount_options_page_is_up_to_date() {
     page.block("## FUSE options");
     page.block(
         "Pass these to `arustio fuse mount` with `-o`, separated by commas, or put them in \
-         `/etc/fstab`. [Mounting with FUSE](../mount.md) explains the cache directory and \
+         `/etc/fstab`. [Mounting with FUSE](../guides/mount.md) explains the cache directory and \
          passthrough.",
     );
     let rows = FUSE_OPTIONS.map(|(syntax, text)| [code_list([syntax]), text.to_owned()]);

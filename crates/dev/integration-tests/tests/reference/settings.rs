@@ -66,9 +66,7 @@ fn client_settings_page_is_up_to_date() {
          mount derives `request_timeout`, `pending_wait`, `store_timeout` and `busy_timeout` from \
          [`-o timeout`](mount-options.md#fuse-options).",
     );
-    page.block(format!(
-        "{FORMATS} Labels such as (P5) refer to the [protocol rules](../rules.md)."
-    ));
+    page.block(FORMATS);
     let source = source::read(&["arustio-client-core/src/config.rs"]);
     describe::<ClientConfig>(&mut page, &source, "ClientConfig", &[], "");
     page.check("client-settings.md");
